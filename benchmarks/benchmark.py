@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 
 from benchmarks.figures import Column, Ratio, compute_ratio
 from benchmarks.quiet import SAMPLE_S, IdleWaiter
-from copycat.cli.measuring import Measurements, describe_machine, medians
+from copycat.cli.measuring import Measurements, describe_host, median_measurements
 from copycat.errors import CopycatError
 
 T = TypeVar("T")
@@ -146,7 +146,7 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
         notes = list(plan.notes)
     return {
         "benchmark": benchmark.name,
-        "machine": describe_machine(),
+        "machine": describe_host(),
         "date": time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(began)),
         "load_before": round(load, 2),
         "busy_before": round(statistics.median(quiet.utilizations), 2) if quiet.utilizations else None,
@@ -162,4 +162,4 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
 def case_medians(case: str, rounds: Sequence[Mapping[str, Measurements]]) -> Measurements:
     """Return a case's medians over the rounds that measured it, or an empty dict if no round did."""
     measured = [each[case] for each in rounds if case in each]
-    return medians(measured) if measured else {}
+    return median_measurements(measured) if measured else {}

@@ -18,7 +18,7 @@ from copycat.cli.measuring import (
     difference_or_none,
     do_nothing,
     measure_each_client,
-    server_cpu_costs,
+    server_cpu_per_operation,
     summarize_latencies,
 )
 from copycat.testing.processes import LocalCluster
@@ -68,7 +68,10 @@ class RunningCluster:
         """
         leader = await self.leader()
         found, used = await self.run_jobs_unmerged(*jobs, on_start=on_start)
-        return {**combine_client_results(found), **server_cpu_costs(used, leader, sum(each["count"] for each in found))}
+        return {
+            **combine_client_results(found),
+            **server_cpu_per_operation(used, leader, sum(each["count"] for each in found)),
+        }
 
     async def run_jobs_unmerged(
         self, *jobs: BenchJob, on_start: Callable[[], object] = do_nothing
@@ -112,7 +115,7 @@ async def measure_in_process(servers: RunningCluster, work: Awaitable[list[float
     found = {"seconds": seconds, "cpu_seconds": cpu, **summarize_latencies(latencies)}
     return {
         **combine_client_results([found]),
-        **server_cpu_costs(cpu_used_since(before, servers.process_ids), leader, len(latencies)),
+        **server_cpu_per_operation(cpu_used_since(before, servers.process_ids), leader, len(latencies)),
     }
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.benchmark import Benchmark, Case, ChartSpec, Options, Plan
 from benchmarks.cluster import RunningCluster, create_job, max_resident_bytes, running_cluster
 from benchmarks.figures import PER_SECOND, Column, Ratio
-from copycat.cli.measuring import Measurements, do_nothing, medians
+from copycat.cli.measuring import Measurements, do_nothing, median_measurements
 from copycat.io.storage.storage import MEBIBYTE, SEGMENT_BYTES
 
 COMMANDS = 10_000_000
@@ -75,11 +75,11 @@ class LongRunBenchmark:
                 count += round(figures["per_second"] * self._options.seconds)
         finally:
             sampling.cancel()
-        both = medians(windows[True] + windows[False])
+        both = median_measurements(windows[True] + windows[False])
         return {
             "per_second": both["per_second"],
-            "p99_with_ms": medians(windows[True])["p99_ms"] if windows[True] else None,
-            "p99_without_ms": medians(windows[False])["p99_ms"] if windows[False] else None,
+            "p99_with_ms": median_measurements(windows[True])["p99_ms"] if windows[True] else None,
+            "p99_without_ms": median_measurements(windows[False])["p99_ms"] if windows[False] else None,
             "disk_mib": self._peak_disk_bytes / MEBIBYTE,
             "bound_mib": self._disk_bound_bytes() / MEBIBYTE,
             "mib": self._peak_memory_bytes / MEBIBYTE,
@@ -96,7 +96,7 @@ class LongRunBenchmark:
         while count < self._options.full_or_tiny(MISSED_COMMANDS, 1):
             rates.append(await self._run_puts())
             count += round(rates[-1]["per_second"] * self._options.seconds)
-        return {"per_second": medians(rates)["per_second"]}
+        return {"per_second": median_measurements(rates)["per_second"]}
 
     async def measure_catch_up(self) -> Measurements:
         """Restart the killed follower under load, and measure throughput and the time it takes to catch up."""

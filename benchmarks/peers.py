@@ -34,7 +34,7 @@ from copycat.cli.measuring import (
     measure_each_client,
     read_line,
     send_line,
-    server_cpu_costs,
+    server_cpu_per_operation,
     spawn,
 )
 from copycat.testing.processes import free_ports
@@ -151,7 +151,7 @@ async def run_job_in_leader(processes: list[asyncio.subprocess.Process]) -> Meas
     others = {str(number): process.pid for number, process in enumerate(processes) if number != at}
     found, used = await measure_each_client([processes[at]], others)
     used[LEADER] = found[0]["cpu_seconds"]
-    figures = {**combine_client_results(found), **server_cpu_costs(used, LEADER, found[0]["count"])}
+    figures = {**combine_client_results(found), **server_cpu_per_operation(used, LEADER, found[0]["count"])}
     return {**figures, "cpu_us_client": None}
 
 

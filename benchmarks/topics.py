@@ -20,7 +20,7 @@ from copycat.cli.measuring import (
     expect_line,
     kill_clients,
     read_result,
-    server_cpu_costs,
+    server_cpu_per_operation,
     spawn,
 )
 from copycat.client import CopycatClient
@@ -111,7 +111,7 @@ async def measure(options: Options, servers: RunningCluster, listeners: int, in_
         "median_ms": found["median_ms"],
         "p99_ms": found["p99_ms"],
         "cpu_us_client": found["cpu_seconds"] * 1e6 / found["count"],
-        **server_cpu_costs(used, leader, found["count"]),
+        **server_cpu_per_operation(used, leader, found["count"]),
     }
 
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import BACKUP_STATUS_PATH, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, BackupStatus
 from copycat.collections import DistributedMap
 from copycat.io.transport.local import LocalTransport
 from copycat.opening import STANDALONE_MEMBER
@@ -32,24 +32,24 @@ def told(cc: CopycatReplica) -> list[tuple[str, str]]:
 async def test_overdue_backup_is_reported_until_next_backup_completes() -> None:
     async with alone() as cc:
         assert told(cc) == []  # none is wanted
-        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
+        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])
         assert told(cc) == []
 
-        await note.set(BackupNote(every_s=DAY, last=ago(1.2 * DAY)))
+        await note.set(BackupStatus(every_s=DAY, last=ago(1.2 * DAY)))
         assert told(cc) == []
         late = ago(1.3 * DAY)
-        await note.set(BackupNote(every_s=DAY, last=late))
+        await note.set(BackupStatus(every_s=DAY, last=late))
         assert told(cc) == [
             ("no_backup", f"no backup: a backup is due every 24 h, and the last backup was taken at {late}")
         ]
-        await note.set(BackupNote(every_s=DAY, last=ago(0)))
+        await note.set(BackupStatus(every_s=DAY, last=ago(0)))
         assert told(cc) == []
 
 
 async def test_failing_backups_are_reported_until_schedule_is_cleared() -> None:
     async with alone() as cc:
-        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
-        await note.set(BackupNote(every_s=DAY, problem="the disk is full"))
+        note = await cc.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])
+        await note.set(BackupStatus(every_s=DAY, problem="the disk is full"))
         assert told(cc) == [("no_backup", "no backup: the disk is full; no backup has been taken yet")]
         await note.set(None)
         assert told(cc) == []

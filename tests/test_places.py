@@ -16,7 +16,7 @@ import pytest
 import copycat
 from copycat.cli import server
 from copycat.cli.command import MEMBERS_SETTING, Setting, resolve_settings
-from copycat.cli.servers import parse_member_addresses, parse_target
+from copycat.cli.servers import parse_cluster_location, parse_member_addresses
 from copycat.errors import ConfigurationError
 from copycat.plugins import Location
 from copycat.util.place import DataDirectory, Servers, parse_directory
@@ -104,7 +104,7 @@ FOR_URLS: dict[str, Door] = {
 def commanded(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
     """What `COPYCAT_MEMBERS` names."""
     named = set_for(MEMBERS_SETTING, text, monkeypatch)
-    place = parse_target(named)
+    place = parse_cluster_location(named)
     if isinstance(place, DataDirectory):
         return (str(Path(place.path)),)
     return tuple(member.address for member in parse_member_addresses(named))
@@ -276,4 +276,4 @@ def test_unescaped_semicolon_in_celery_url_is_rejected(tmp_path: Path) -> None:
 def test_cli_rejects_namespace_in_url_and_suggests_path_prefix() -> None:
     with pytest.raises(ConfigurationError, match="write 'copycat://h1:5001', and begin paths with 'shop/'"):
         parse_member_addresses("copycat://h1:5001/shop")
-    assert isinstance(parse_target("copycat://h1:5001/shop"), Servers)
+    assert isinstance(parse_cluster_location("copycat://h1:5001/shop"), Servers)

@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.rights import (
-    PATH_QUOTA,
+    PATH_QUOTA_SCOPE,
     USER_PREFIX,
-    USER_QUOTA,
+    USER_QUOTA_SCOPE,
     AdminCommand,
     Mode,
     Quota,
@@ -19,7 +19,7 @@ from copycat.raft.protocol.rights import (
 
 __all__ = ["Access", "AccessLog", "Grants", "Mode", "Quota", "Record", "Refusal", "Right", "Usage"]
 
-_ALL_PATH_RIGHTS = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
+_ALL_RESOURCE_RIGHTS = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,9 @@ class Access:
         """
         if rights is None:
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
-            rights = granted.get(path.rstrip("/"), _ALL_PATH_RIGHTS)  # if the user has none, the cluster reports that
+            rights = granted.get(
+                path.rstrip("/"), _ALL_RESOURCE_RIGHTS
+            )  # if the user has none, the cluster reports that
         await self._administer(AdminCommand.REVOKE, user, path, int(rights))
 
     async def open_etcd(self) -> None:
@@ -209,9 +211,9 @@ class Access:
             commands: The maximum average number of commands per second, by the user or at the path.
         """
         if user is None and path is not None:
-            kind, name = PATH_QUOTA, path
+            kind, name = PATH_QUOTA_SCOPE, path
         elif path is None and user is not None:
-            kind, name = USER_QUOTA, user
+            kind, name = USER_QUOTA_SCOPE, user
         else:
             raise ConfigurationError("a quota is that of a user, or that of a path: name one of them")
         numbers = (entries, size_bytes, sessions, commands)
@@ -230,8 +232,8 @@ class Access:
         found = await self._administer(AdminCommand.QUOTAS)
         return [
             Usage(
-                name if kind == USER_QUOTA else None,
-                name if kind == PATH_QUOTA else None,
+                name if kind == USER_QUOTA_SCOPE else None,
+                name if kind == PATH_QUOTA_SCOPE else None,
                 Quota(*limits),
                 Quota(*used),
                 refusals,

@@ -26,7 +26,7 @@ The margin allows for the time that a backup takes, and for retries.
 """
 
 
-class BackupNote(msgspec.Struct, frozen=True, kw_only=True):
+class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The backup status that is stored in the cluster.
 
     Attributes:
@@ -55,7 +55,7 @@ def describe_backup_problem(machines: "Machines", now_ms: int) -> str | None:
     if data is None:
         return None
     try:
-        note = msgspec.convert(decode_value(data), BackupNote)
+        note = msgspec.convert(decode_value(data), BackupStatus)
         last = None if note.last is None else datetime.fromisoformat(note.last).timestamp()
     except (CopycatError, msgspec.ValidationError, ValueError):  # another program has written to that path
         return None

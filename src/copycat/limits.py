@@ -32,7 +32,7 @@ EXPIRY_KEY_SUFFIX: Final = " ends"
 KEY_BYTES_MAX_BEFORE_SUFFIX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
 """The maximum length of a rate-limit key, in bytes. It leaves room for `EXPIRY_KEY_SUFFIX` within a map key."""
 
-Hit = tuple[float, int]
+HitRecord = tuple[float, int]
 """The Unix time of a request, and the number of hits that it counts as."""
 
 HitCounterMap = DistributedMap[str, int]
@@ -78,9 +78,9 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return self._location.handle(HIT_COUNTERS_PATH, HitCounterMap)
 
     @property
-    def _moving_windows(self) -> DistributedMap[str, list[Hit]]:
+    def _moving_windows(self) -> DistributedMap[str, list[HitRecord]]:
         """The map that holds the list of hits of each moving window, newest first."""
-        return self._location.handle(MOVING_WINDOWS_PATH, DistributedMap[str, list[Hit]])
+        return self._location.handle(MOVING_WINDOWS_PATH, DistributedMap[str, list[HitRecord]])
 
     def check(self) -> bool:
         """Return whether the storage is reachable."""
@@ -153,7 +153,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         if amount <= 0:
             return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
-        def add_hit(old: list[Hit] | None) -> list[Hit]:
+        def add_hit(old: list[HitRecord] | None) -> list[HitRecord]:
             now = time()
             recent = [each for each in old or () if each[0] >= now - expiry]
             if sum(number for _, number in recent) + amount > limit:

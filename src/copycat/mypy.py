@@ -17,7 +17,7 @@ from mypy.plugin import AttributeContext, MethodContext, MethodSigContext, Plugi
 from mypy.typeops import bind_self
 from mypy.types import CallableType, ExtraAttrs, FunctionLike, Instance, Type, get_proper_type
 
-HANDLE_FACTORIES = frozenset({"copycat.handle.Copycat.create", "copycat.handle.Copycat.get"})
+HANDLE_RETURNING_METHODS = frozenset({"copycat.handle.Copycat.create", "copycat.handle.Copycat.get"})
 STATE_MACHINE_FULLNAME = "copycat.raft.protocol.state_machine.StateMachine"
 RESOURCE_FULLNAME = "copycat.resource.resource.Resource"
 EVENT_STREAM_FULLNAME = "copycat.resource.event_stream.EventStream"
@@ -31,11 +31,11 @@ class HandlePlugin(Plugin):
 
     def get_method_hook(self, fullname: str) -> Callable[[MethodContext], Type] | None:
         """Return a hook that marks the result of `Copycat.create` or `Copycat.get` as a handle."""
-        return self._mark_as_handle if fullname in HANDLE_FACTORIES else None
+        return self._mark_as_handle if fullname in HANDLE_RETURNING_METHODS else None
 
     def get_attribute_hook(self, fullname: str) -> Callable[[AttributeContext], Type] | None:
         """Return a hook that reports access to a state machine's state through a handle."""
-        owner, node = self._machine_and_member(fullname)
+        owner, node = self._lookup_class_and_attribute(fullname)
         if owner is None or not isinstance(node, Var):
             return None
 
@@ -52,7 +52,7 @@ class HandlePlugin(Plugin):
 
         Methods that all handles have get their signature from `Resource`.
         """
-        owner, node = self._machine_and_member(fullname)
+        owner, node = self._lookup_class_and_attribute(fullname)
         if owner is None or not isinstance(node, FuncDef) or node.name in UNCHECKED_HANDLE_METHODS:
             return None
         own = self.lookup_fully_qualified(f"{RESOURCE_FULLNAME}.{node.name}")
@@ -68,7 +68,7 @@ class HandlePlugin(Plugin):
 
         return check
 
-    def _machine_and_member(self, fullname: str) -> tuple[TypeInfo | None, SymbolNode | None]:
+    def _lookup_class_and_attribute(self, fullname: str) -> tuple[TypeInfo | None, SymbolNode | None]:
         """Return the state machine class and the member that `fullname` refers to, or two Nones for other names."""
         owner, _, name = fullname.rpartition(".")
         found = self.lookup_fully_qualified(owner)

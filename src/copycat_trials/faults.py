@@ -126,7 +126,7 @@ def _draw_leader_partition(picker: FaultArgumentPicker[FaultTarget]) -> dict[str
     return {"side": tuple(side), "other": tuple(name for name in (*names, *clients) if name not in side)}
 
 
-def _draw_old_leader_reconnection(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_reconnect_old_leader_arguments(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     election = picker.cluster.config.election_timeout_ms / 1000
     sides = _draw_leader_partition(picker)
     return sides and {
@@ -166,7 +166,7 @@ def _reconnect_old_leader(
     cluster.later(seconds, reconnect)
 
 
-def _draw_leader_stall(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_stall_leader_arguments(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw random arguments for `_stall_leader`, or return None if a member is already paused.
 
     The other members must be running, so that they can elect a new leader. If `visit` is not 0, the leader gets a
@@ -277,14 +277,14 @@ def _degrade_network(cluster: SimulatedCluster, stall: float, cut: float) -> End
 # -- disks and clocks --------------------------------------------------------------------------------------------------
 
 # The disk stays slow for this many jobs. Taking a snapshot needs more jobs, and installing one needs fewer.
-SLOW_DISK_JOB_COUNT = 6
+SLOW_DISK_DURATION_IN_JOBS = 6
 CLOCK_DRIFT_FRACTION_MAX = 0.01  # far below the clock drift that leases and session timeouts tolerate
 
 
 def _draw_member_safe_to_wipe(picker: FaultArgumentPicker[SimulatedCluster]) -> dict[str, ArgumentValue] | None:
     """Draw a member whose disk can be lost without endangering the quorum, or return None."""
     name = picker.member()
-    return {"member": name} if picker.cluster.membership.may_lose_disks(name) else None
+    return {"member": name} if picker.cluster.membership.can_survive_disk_loss(name) else None
 
 
 def _draw_corruption(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
@@ -294,14 +294,14 @@ def _draw_corruption(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments
 
 
 def _corrupt_disk(cluster: SimulatedCluster, member: str, kind: str, place: float) -> EndFaultCallback | None:
-    if not cluster.membership.may_lose_disks(member):
+    if not cluster.membership.can_survive_disk_loss(member):
         return None
     cluster.rot(member, kind, place)
     return partial(cluster.revive, member)
 
 
 def _wipe(cluster: SimulatedCluster, member: str) -> None:
-    if cluster.membership.may_lose_disks(member):
+    if cluster.membership.can_survive_disk_loss(member):
         cluster.wipe(member)
 
 
@@ -322,7 +322,7 @@ def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut:
     completes afterwards, and is already obsolete.
 
     Args:
-        seconds: The maximum duration of each disk job. The disk stays slow for SLOW_DISK_JOB_COUNT such jobs.
+        seconds: The maximum duration of each disk job. The disk stays slow for SLOW_DISK_DURATION_IN_JOBS such jobs.
         cut: The duration of the partition, in seconds.
     """
 
@@ -332,7 +332,7 @@ def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut:
             node.host.start(_call_ignoring_errors(node.server.take_snapshot), name=f"{name}-snapshot")
 
     others = [name for name in cluster.nodes if name != member]
-    cluster.later(cut + SLOW_DISK_JOB_COUNT * seconds, cluster.slow_disk(member, seconds))
+    cluster.later(cut + SLOW_DISK_DURATION_IN_JOBS * seconds, cluster.slow_disk(member, seconds))
     take_snapshot(member)
     cluster.later(cut, cluster.partition([member], others, refusing=True))
     for number in (1, 2):
@@ -357,7 +357,7 @@ RECONNECT_POLL_SECONDS = 0.1
 LEADER_DOWNTIME_SECONDS = 2.0  # for a leader that is crashed after another member lost data
 
 
-def _draw_data_loss(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
+def _draw_data_loss_arguments(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw random arguments for a fault in which one member, or two followers, lose acknowledged data.
 
     If two members lose data, neither may be the leader, because only the leader can detect which entries they lost.
@@ -402,7 +402,7 @@ def _lose_acknowledged_data(
 
     def lose_data() -> None:
         # A member that has restarted meanwhile no longer knows which entries these members acknowledged.
-        if not cluster.membership.may_lose_disks(*members) or any(
+        if not cluster.membership.can_survive_disk_loss(*members) or any(
             nodes[name].host is not hosts[name] for name in hosts
         ):
             heal()
@@ -436,15 +436,15 @@ def _lose_acknowledged_data(
 
 MEMBERS_MAX = 5
 # A voter is added only if there are at most this many, because such a cluster can hardly spare a member.
-SMALL_CLUSTER_VOTERS = 3
+ADD_VOTER_THRESHOLD = 3
 TRANSFER_WAIT_SECONDS = 1.0  # how long to watch for the election that a requested transfer causes
 TRANSFER_POLL_SECONDS = 0.0005
 ELECTION_TIMEOUTS_TO_DETECT_FAILURE = 4  # election timeouts after which a leader has noticed which members are down
-UNRESPONSIVE_TRANSFEREE_FAULT = "leadership was handed to silence"
+UNRESPONSIVE_TRANSFEREE_FAULT_NAME = "leadership was handed to silence"
 UNRESPONSIVE_TRANSFEREE_FAULTS_MAX = 2  # per simulation, because each costs a few hundred commands
-REQUEST_BURST_LEAD_SECONDS = 0.1  # time for all clients to start their burst of requests
-LEADER_PAUSE_SECONDS = 0.03
-LEVEL_CAPPED_UPGRADE_FRACTION = 0.25  # the fraction of upgraded members that get `level_max=1`
+BURST_BEFORE_TRANSFER_SECONDS = 0.1  # time for all clients to start their burst of requests
+LEADER_PAUSE_AT_TRANSFER_SECONDS = 0.03
+FEATURE_LEVEL_CAP_PROBABILITY = 0.25  # the fraction of upgraded members that get `level_max=1`
 
 
 def _draw_join(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
@@ -465,9 +465,9 @@ def _draw_new_voter(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments 
     """Draw a learner to promote or a new member to add, if the cluster has few voters."""
     membership = picker.cluster.membership
     nodes = picker.cluster.nodes
-    if membership.is_changing or len(membership.voters) > SMALL_CLUSTER_VOTERS:
+    if membership.is_changing or len(membership.voters) > ADD_VOTER_THRESHOLD:
         return None
-    waiting = [member.id for member in membership.members if membership.may_change(Change.PROMOTE, member.id)]
+    waiting = [member.id for member in membership.members if membership.is_change_safe(Change.PROMOTE, member.id)]
     return (
         {"member": waiting[0] if waiting else MEMBER_NAMES[len(nodes)]}
         if waiting or len(nodes) < len(MEMBER_NAMES)
@@ -477,7 +477,7 @@ def _draw_new_voter(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments 
 
 def _add_voter(cluster: SimulatedCluster, member: str) -> None:
     if member in cluster.nodes:
-        cluster.membership.ask(Change.PROMOTE, member)
+        cluster.membership.request_change_if_safe(Change.PROMOTE, member)
     elif not cluster.membership.is_changing:
         cluster.join(member)
 
@@ -485,7 +485,7 @@ def _add_voter(cluster: SimulatedCluster, member: str) -> None:
 def _draw_removal(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     name = picker.member()
     kind = picker.rng.choice(("leave", "removed"))
-    return {"member": name, "kind": kind} if picker.cluster.membership.may_change(Change.REMOVE, name) else None
+    return {"member": name, "kind": kind} if picker.cluster.membership.is_change_safe(Change.REMOVE, name) else None
 
 
 def _remove_member(cluster: SimulatedCluster, member: str, kind: str) -> None:
@@ -497,13 +497,13 @@ def _remove_member(cluster: SimulatedCluster, member: str, kind: str) -> None:
     if kind == "leave":
         cluster.membership.leave_if_safe(member)
     else:
-        cluster.membership.ask(Change.REMOVE, member)
+        cluster.membership.request_change_if_safe(Change.REMOVE, member)
 
 
 def _draw_promotion_or_demotion(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     name = picker.rng.choice(picker.cluster.there())
     for change in (Change.PROMOTE, Change.DEMOTE):
-        if picker.cluster.membership.may_change(change, name):
+        if picker.cluster.membership.is_change_safe(change, name):
             return {"member": name, "kind": str(change), "cut": _draw_isolation_seconds(picker, 0.5)}
     return None
 
@@ -515,7 +515,7 @@ def _promote_or_demote(cluster: SimulatedCluster, member: str, kind: str, cut: f
         kind: "promote" or "demote".
         cut: How long the leader is then partitioned from the other members, in seconds.
     """
-    cluster.membership.ask(Change(kind), member)
+    cluster.membership.request_change_if_safe(Change(kind), member)
     if cut:
         _isolate_from_members(cluster, cluster.leader(), cut)
 
@@ -545,7 +545,7 @@ def _transfer_leadership(cluster: SimulatedCluster, member: str, cut: float) -> 
     leader = cluster.leader()
     until = cluster.now + TRANSFER_WAIT_SECONDS
     term = cluster.term(leader)
-    cluster.membership.ask(Change.TRANSFER, member)
+    cluster.membership.request_change_if_safe(Change.TRANSFER, member)
 
     def poll_for_election() -> None:
         if any(cluster.term(name) > term for name in cluster.nodes if name != leader):
@@ -596,7 +596,10 @@ def _request_unsafe_change(
 def _draw_unresponsive_transferee(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     leader = picker.cluster.leader()
     transferees = [member.id for member in picker.cluster.membership.voters if member.id != leader]
-    if not transferees or picker.cluster.faults[UNRESPONSIVE_TRANSFEREE_FAULT] >= UNRESPONSIVE_TRANSFEREE_FAULTS_MAX:
+    if (
+        not transferees
+        or picker.cluster.faults[UNRESPONSIVE_TRANSFEREE_FAULT_NAME] >= UNRESPONSIVE_TRANSFEREE_FAULTS_MAX
+    ):
         return None
     return {"member": picker.rng.choice(transferees), "kind": picker.rng.choice(("paused", "dead"))}
 
@@ -612,7 +615,7 @@ def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kin
     """
     node = cluster.nodes[cluster.leader()]
     silenced = cluster.nodes[member].host
-    cluster.note(UNRESPONSIVE_TRANSFEREE_FAULT, member, kind)
+    cluster.note(UNRESPONSIVE_TRANSFEREE_FAULT_NAME, member, kind)
     cluster.rush.set()
     cluster.rush.clear()
 
@@ -626,7 +629,7 @@ def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kin
             node.host.start(
                 _call_ignoring_errors(partial(node.server.transfer_leadership, member)), name=f"{node.name}-hand-over"
             )
-            cluster.later(LEADER_PAUSE_SECONDS, node.host.resume)
+            cluster.later(LEADER_PAUSE_AT_TRANSFER_SECONDS, node.host.resume)
 
     def end() -> None:
         if kind == "paused" and silenced is not None:
@@ -634,7 +637,7 @@ def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kin
         else:
             cluster.revive(member)
 
-    cluster.later(REQUEST_BURST_LEAD_SECONDS, request_transfer)
+    cluster.later(BURST_BEFORE_TRANSFER_SECONDS, request_transfer)
     return end
 
 
@@ -648,13 +651,17 @@ def _draw_upgrade(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | 
     """
     releases = picker.cluster.releases
     hindered = picker.cluster.hindrances.members
-    earlier = [name for name in releases.behind if releases[name].machines is not releases.latest.machines]
+    earlier = [name for name in releases.members_to_upgrade if releases[name].machines is not releases.latest.machines]
     voting = [member.id for member in picker.cluster.membership.voters if member.id in earlier]
-    names = [name for name in voting or earlier or releases.behind or picker.cluster.there() if name not in hindered]
+    names = [
+        name
+        for name in voting or earlier or releases.members_to_upgrade or picker.cluster.there()
+        if name not in hindered
+    ]
     if not names:
         return None
     name = picker.rng.choice(names)
-    is_held = name in earlier and picker.rng.random() < LEVEL_CAPPED_UPGRADE_FRACTION
+    is_held = name in earlier and picker.rng.random() < FEATURE_LEVEL_CAP_PROBABILITY
     return {"member": name, "kind": "held-back" if is_held else "free"}
 
 
@@ -708,11 +715,11 @@ def _draw_member(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"member": picker.member()}
 
 
-def _draw_member_host(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
+def _draw_member_as_host_argument(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"host": picker.member()}
 
 
-def _draw_client_host(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
+def _draw_client_as_host_argument(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     name = picker.client()
     return {"host": name} if name is not None else None
 
@@ -721,14 +728,14 @@ def _draw_members(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     return {"members": picker.members()}
 
 
-PAUSE = Fault(draw=_draw_member_host, begin=lambda cluster, host: cluster.pause(host))
+PAUSE = Fault(draw=_draw_member_as_host_argument, begin=lambda cluster, host: cluster.pause(host))
 SUSPEND = Fault(
     draw=lambda picker: {"host": picker.member(), "seconds": picker.seconds(0.1, picker.duration_max)},
     begin=lambda cluster, host, seconds: cluster.suspend(host, seconds),
     has_duration=False,
 )
 PARTITION = Fault(draw=_draw_partition, begin=lambda cluster, side, other: cluster.partition(side, other))
-ISOLATE = Fault(draw=_draw_member_host, begin=lambda cluster, host: cluster.isolate(host))
+ISOLATE = Fault(draw=_draw_member_as_host_argument, begin=lambda cluster, host: cluster.isolate(host))
 
 FAULTS: dict[str, Fault] = {
     "kill": Fault(draw=_draw_members, begin=_kill),
@@ -744,8 +751,8 @@ FAULTS: dict[str, Fault] = {
     "refusing-partition": Fault(
         draw=_draw_leader_partition, begin=lambda cluster, side, other: cluster.partition(side, other, refusing=True)
     ),
-    "old-leader": Fault(draw=_draw_old_leader_reconnection, begin=_reconnect_old_leader, has_duration=False),
-    "standstill": Fault(draw=_draw_leader_stall, begin=_stall_leader, has_duration=False),
+    "old-leader": Fault(draw=_draw_reconnect_old_leader_arguments, begin=_reconnect_old_leader, has_duration=False),
+    "standstill": Fault(draw=_draw_stall_leader_arguments, begin=_stall_leader, has_duration=False),
     "isolate": ISOLATE,
     "bridge": replace(PARTITION, draw=_draw_bridged_partition),
     "flap": Fault(draw=_draw_flapping_link, begin=_flap_link, has_duration=False),
@@ -778,8 +785,8 @@ FAULTS: dict[str, Fault] = {
         begin=lambda cluster, host, rate: cluster.skew(host, rate=rate),
         has_duration=False,
     ),
-    "wipe": Fault(draw=_draw_member_safe_to_wipe, begin=_wipe, has_duration=False, loses_disk=True),
-    "forget": Fault(draw=_draw_data_loss, begin=_lose_acknowledged_data, has_duration=False),
+    "wipe": Fault(draw=_draw_member_safe_to_wipe, begin=_wipe, has_duration=False, destroys_disk=True),
+    "forget": Fault(draw=_draw_data_loss_arguments, begin=_lose_acknowledged_data, has_duration=False),
     "late-snapshot": Fault(draw=_draw_delayed_snapshot, begin=_delay_snapshot, has_duration=False),
     "renew": Fault(draw=_draw_member, begin=_erase_directory_during_bootstrap),
     **{
@@ -796,9 +803,9 @@ FAULTS: dict[str, Fault] = {
     "unwise-change": Fault(draw=_draw_unsafe_change, begin=_request_unsafe_change),
     "upgrade": Fault(draw=_draw_upgrade, begin=_upgrade, has_duration=False),
     "silent-heir": Fault(draw=_draw_unresponsive_transferee, begin=_transfer_to_unresponsive_member),
-    "pause-client": replace(PAUSE, draw=_draw_client_host),
+    "pause-client": replace(PAUSE, draw=_draw_client_as_host_argument),
     "suspend-client": replace(SUSPEND, draw=_draw_suspended_client),
-    "isolate-client": replace(ISOLATE, draw=_draw_client_host),
+    "isolate-client": replace(ISOLATE, draw=_draw_client_as_host_argument),
     "kill-client": Fault(
         draw=_draw_killed_client,
         begin=lambda cluster, client, power: cluster.crash(client, power=bool(power)),

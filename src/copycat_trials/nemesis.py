@@ -20,7 +20,7 @@ Ts = TypeVarTuple("Ts")
 DECIMAL_PLACES = 3  # drawn numbers are rounded, to keep scripts readable
 DELAY_SECONDS_MIN = 10**-DECIMAL_PLACES  # keeps a rounded time from falling in the past
 FAULT_SECONDS_MIN = 0.05
-ORDERED_FAULT_INTERVAL_SECONDS = 0.5
+FAULT_SEQUENCE_INTERVAL_SECONDS = 0.5
 
 ArgumentValue = str | float | tuple[str, ...]
 """The value of a fault's argument: a host name, a number, or a tuple of host names."""
@@ -136,7 +136,7 @@ class Fault:
             fault.
         has_duration: Whether the nemesis ends the fault after a random time.
         duration_min: The minimum of that time, in seconds.
-        loses_disk: Whether the fault permanently destroys the disk of its `member` argument.
+        destroys_disk: Whether the fault permanently destroys the disk of its `member` argument.
         may_add_member: Whether its `member` argument may name a new member.
     """
 
@@ -144,7 +144,7 @@ class Fault:
     begin: Callable[..., EndFaultCallback | None]
     has_duration: bool = True
     duration_min: float = FAULT_SECONDS_MIN
-    loses_disk: bool = False
+    destroys_disk: bool = False
     may_add_member: bool = False
 
     @property
@@ -235,7 +235,7 @@ class Nemesis:
                 else:
                     self._try_inject(picker, "reinforce")
                 self.cluster.call_at(
-                    round(self.cluster.now + ORDERED_FAULT_INTERVAL_SECONDS, DECIMAL_PLACES), inject_next
+                    round(self.cluster.now + FAULT_SEQUENCE_INTERVAL_SECONDS, DECIMAL_PLACES), inject_next
                 )
 
         self.cluster.call_at(round(at, DECIMAL_PLACES), inject_next)

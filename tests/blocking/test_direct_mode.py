@@ -130,7 +130,7 @@ def made(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def lent(cc: blocking.Copycat) -> None:
     """Call until the next simple call finds a loan."""
     bridge = cc._bridge
-    while bridge._engine.direct_mode is None or bridge.queued_calls:
+    while bridge._engine.direct_mode is None or bridge.calls_not_yet_started:
         cc.create("nothing", DistributedCounter).get()
 
 
@@ -278,7 +278,7 @@ def test_direct_mode_pauses_for_session_keep_alive_and_then_resumes(place: Place
     first, keep_alive = client.direct_mode, client.session.keep_alive
     sent_at, keep_alive.next_send_at = keep_alive.sent_at, 0.0
     cc._bridge.tell(partial(client._set_timer, cc._bridge._loop.time()))
-    while client.direct_mode in (None, first) or cc._bridge.queued_calls:
+    while client.direct_mode in (None, first) or cc._bridge.calls_not_yet_started:
         time.sleep(0.001)
 
     assert keep_alive.sent_at > sent_at

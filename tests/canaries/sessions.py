@@ -53,9 +53,9 @@ SESSIONS = (
     Canary(
         name="A command whose session ended is said not to have been applied",
         module="copycat.raft.client.submitter",
-        before="for future in ended.sent:",
+        before="for future in ended.commands_in_doubt:",
         after="""
-            ended.unsent += ended.sent
+            ended.unapplied_commands += ended.commands_in_doubt
             for future in ():
         """,
         danger="a program repeats what has happened",
@@ -72,7 +72,7 @@ SESSIONS = (
         """,
         after="""
             again = [batch for batch in self._in_flight if batch.results is None]
-            ended.sent.clear()
+            ended.commands_in_doubt.clear()
             outcomes.append(ended)
             operations = [each for batch in again for each in batch.operations()] + self._unsent_operations[failed:]
             tokens = [each for batch in again for each in batch.tokens] + self._unsent_tokens[failed:]

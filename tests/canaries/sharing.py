@@ -54,7 +54,7 @@ SHARING = (
     Canary(
         name="A keeper begins a directory again that was moved away",
         module="copycat.shared.keeping",
-        before="if not self._last_wills.disk.exists(self._last_wills.directory):\n    return False",
+        before="if not self._last_will_registry.disk.exists(self._last_will_registry.directory):\n    return False",
         after="",
         danger="acknowledged writes are gone when the directory comes back",
         judges=("one directory",),

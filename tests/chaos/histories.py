@@ -3,8 +3,8 @@
 from typing import Any
 
 from copycat.testing.history import INFO, INVOKE, NEMESIS, OK, UNSTATED, Event, History
-from copycat_trials.workload.reads import ENTRY_LOG_INDICES_NOTE
-from copycat_trials.workload.work import ACQUIRED_NOTE, NOTES_PATH_SUFFIX, STILL_HELD_NOTE
+from copycat_trials.workload.reads import LOG_INDICES_EVENT_NAME
+from copycat_trials.workload.work import ACQUIRED_EVENT_NAME, OBSERVATIONS_PATH_SUFFIX, STILL_HELD_EVENT_NAME
 
 LEDGER, TOPIC, READS = "ledger", "topic", "reads"
 
@@ -25,11 +25,13 @@ class Writer:
 
     def granted(self, process: int, who: str, token: int) -> None:
         """Note that a client has learned that it holds the lock."""
-        self.call(process, ACQUIRED_NOTE, f"lock{NOTES_PATH_SUFFIX}", None, (who, token), key="lock")
+        self.call(process, ACQUIRED_EVENT_NAME, f"lock{OBSERVATIONS_PATH_SUFFIX}", None, (who, token), key="lock")
 
     def used(self, process: int, who: str, token: int) -> None:
         """Note that it was sure to hold it."""
-        self.call(process, STILL_HELD_NOTE, f"lock{NOTES_PATH_SUFFIX}", (who, token, 1, 1), UNSTATED, key="lock")
+        self.call(
+            process, STILL_HELD_EVENT_NAME, f"lock{OBSERVATIONS_PATH_SUFFIX}", (who, token, 1, 1), UNSTATED, key="lock"
+        )
 
     def fault(self, f: str, **facts: Any) -> None:
         self.line(NEMESIS, INFO, f, value=tuple(sorted(facts.items())))
@@ -75,5 +77,5 @@ def good(*, entries: tuple[str, ...] = ("0.0-1", "1.1-1", "0.0-2", "last")) -> W
     log.call(999, "read", LEDGER, None, entries)
     log.call(999, "get", "map", None, "x", key="0-1")
     log.call(999, "read", READS, None, ("0.0-0",))
-    log.call(999, ENTRY_LOG_INDICES_NOTE, f"{READS}{NOTES_PATH_SUFFIX}", None, (70,))
+    log.call(999, LOG_INDICES_EVENT_NAME, f"{READS}{OBSERVATIONS_PATH_SUFFIX}", None, (70,))
     return log

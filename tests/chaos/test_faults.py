@@ -233,7 +233,7 @@ def held(servers: ChaosServers) -> set[str]:
     ways = set()
     for (near, far), link in servers.links.items():
         for direction, lane in link._directions.items():
-            if lane.active_block_count:
+            if lane.blocking_fault_count:
                 ways.add(f"{near}→{far}" if direction.value == "forward" else f"{far}→{near}")
     return ways
 

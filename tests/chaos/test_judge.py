@@ -9,7 +9,7 @@ from copycat.testing.history import FAIL, INFO, INVOKE, OK, Event, History
 from copycat_trials.chaos.judge import check_history, longest_write_outage, max_read_staleness
 from copycat_trials.chaos.processes import close_killed_listeners
 from copycat_trials.workload import work as judging
-from copycat_trials.workload.work import NOTES_PATH_SUFFIX, strip_rotation_suffix
+from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, strip_path_number_suffix
 from tests.chaos.histories import LEDGER, READS, TOPIC, Writer, good
 
 CHECKS = [
@@ -229,10 +229,10 @@ def test_longest_stop_measures_the_largest_gap_between_acknowledged_writes() -> 
 
 
 def test_kind_of_strips_the_numeric_suffix_from_a_resource_path() -> None:
-    assert [strip_rotation_suffix(path) for path in ("map", "value-12", f"lock-3{NOTES_PATH_SUFFIX}")] == [
+    assert [strip_path_number_suffix(path) for path in ("map", "value-12", f"lock-3{OBSERVATIONS_PATH_SUFFIX}")] == [
         "map",
         "value",
-        f"lock{NOTES_PATH_SUFFIX}",
+        f"lock{OBSERVATIONS_PATH_SUFFIX}",
     ]
 
 

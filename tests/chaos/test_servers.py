@@ -41,23 +41,23 @@ def test_member_exit_during_a_disk_fault_is_expected(tmp_path: Path, status: int
     servers = Doomed(tmp_path, 1, 0, random=Random(1))
     servers.status = status
     servers.start()
-    servers.expect_disk_exit("a")
+    servers.allow_exit_from_disk_fault("a")
     servers.end()
 
     assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
 def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doomed) -> None:
-    servers.expect_disk_exit("a")
-    servers.expect_disk_exit("a", is_over=True)
+    servers.allow_exit_from_disk_fault("a")
+    servers.allow_exit_from_disk_fault("a", is_over=True)
     servers.end()
 
     assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
 def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Doomed) -> None:
-    servers.expect_disk_exit("a")
-    servers.expect_disk_exit("a", is_over=True)
+    servers.allow_exit_from_disk_fault("a")
+    servers.allow_exit_from_disk_fault("a", is_over=True)
     servers.take_down(["a"])
     servers.start()
     servers.end()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.backups import BackupNote
+from copycat.backups import BackupStatus
 from copycat.cli.backup import BackupSchedule
 from copycat.errors import ConnectError, StorageError
 from copycat.testing.loop import VirtualLoop
@@ -39,7 +39,7 @@ class Host:
     def __init__(self, directory: Path, *, keep: int = 3) -> None:
         self.directory = directory
         self.wall = Wall()
-        self.notes: list[BackupNote] = []
+        self.notes: list[BackupStatus] = []
         self.is_reachable = True
         self.schedule = BackupSchedule(
             directory, every_s=6 * HOUR, keep=keep, take_backup=self._take, publish_note=self._tell, clock=self.wall
@@ -51,7 +51,7 @@ class Host:
             raise ConnectError("no server answered")
         path.write_text("whole")
 
-    async def _tell(self, note: BackupNote) -> None:
+    async def _tell(self, note: BackupStatus) -> None:
         self.notes.append(note)
 
     @property
@@ -83,7 +83,7 @@ def test_backup_is_taken_at_startup_and_then_at_each_interval(tmp_path: Path) ->
     host.run((10, lambda: host.there == [FIRST] or pytest.fail(str(host.there))), (13 * HOUR, nothing))
 
     assert host.there == [FIRST, "copycat-20251220T120000Z.backup", "copycat-20251220T180000Z.backup"]
-    assert host.notes[0] == BackupNote(every_s=6 * HOUR, last="2025-12-20 06:00:00+00:00")
+    assert host.notes[0] == BackupStatus(every_s=6 * HOUR, last="2025-12-20 06:00:00+00:00")
 
 
 def test_restart_does_not_change_the_time_of_the_next_backup(tmp_path: Path) -> None:
@@ -160,7 +160,7 @@ def test_backups_continue_when_reporting_them_to_the_cluster_fails(
 ) -> None:
     host = Host(tmp_path)
 
-    async def refuse(_note: BackupNote) -> None:
+    async def refuse(_note: BackupStatus) -> None:
         raise StorageError("refused")
 
     host.schedule._publish_backup_status = refuse

@@ -9,9 +9,9 @@ from copycat.cli.bench import build_cases, format_results
 from copycat.cli.measuring import (
     combine_client_results,
     mean,
-    medians,
+    median_measurements,
     microseconds_per_operation,
-    server_cpu_costs,
+    server_cpu_per_operation,
     summarize_latencies,
 )
 from tests.cli.support import copycat
@@ -38,7 +38,10 @@ def test_client_count_and_pipeline_depth_are_configurable() -> None:
 
 
 def test_median_is_none_if_any_round_lacks_the_value() -> None:
-    assert medians([{"a": 1.0, "b": None}, {"a": 9.0, "b": 2.0}, {"a": 2.0, "b": 2.0}]) == {"a": 2.0, "b": None}
+    assert median_measurements([{"a": 1.0, "b": None}, {"a": 9.0, "b": 2.0}, {"a": 2.0, "b": 2.0}]) == {
+        "a": 2.0,
+        "b": None,
+    }
 
 
 def test_mean_and_per_operation_return_none_for_missing_values() -> None:
@@ -78,13 +81,13 @@ def test_combining_client_results_sums_throughput_and_takes_the_worst_tail_laten
 
 
 def test_cpu_cost_per_operation_is_reported_for_leader_follower_and_all_servers() -> None:
-    assert server_cpu_costs({"a": 3.0, "b": 1.0, "c": 2.0}, "a", 1_000_000) == {
+    assert server_cpu_per_operation({"a": 3.0, "b": 1.0, "c": 2.0}, "a", 1_000_000) == {
         "cpu_us_leader": pytest.approx(3.0),
         "cpu_us_follower": pytest.approx(1.5),
         "cpu_us_servers": pytest.approx(6.0),
     }
-    assert server_cpu_costs({}, "a", 5) == dict.fromkeys(("cpu_us_leader", "cpu_us_follower", "cpu_us_servers"))
-    assert server_cpu_costs({"a": 1.0, "b": None}, "a", 1) == {
+    assert server_cpu_per_operation({}, "a", 5) == dict.fromkeys(("cpu_us_leader", "cpu_us_follower", "cpu_us_servers"))
+    assert server_cpu_per_operation({"a": 1.0, "b": None}, "a", 1) == {
         "cpu_us_leader": 1e6,
         "cpu_us_follower": None,
         "cpu_us_servers": None,

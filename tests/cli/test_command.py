@@ -21,7 +21,7 @@ from copycat.cli.command import (
     positive_duration,
     positive_integer,
     positive_number,
-    replace_arguments_with_flags,
+    replace_python_names_with_flags,
     resolve_settings,
 )
 from copycat.cli.main import NAMES, load
@@ -96,7 +96,7 @@ def test_boolean_settings_are_parsed_from_flags_environment_and_file(config: Pat
     ],
 )
 def test_parameter_names_in_messages_are_rewritten_as_flags(to_programs: str, at_the_prompt: str) -> None:
-    assert replace_arguments_with_flags(to_programs, SETTINGS) == at_the_prompt
+    assert replace_python_names_with_flags(to_programs, SETTINGS) == at_the_prompt
 
 
 def test_toml_list_is_equivalent_to_a_comma_separated_string(tmp_path: Path) -> None:

@@ -131,7 +131,7 @@ def test_writing_to_a_fifo_without_a_reader_fails_and_keeps_the_fifo(
     os.mkfifo(tmp_path / "pipe")
     with (
         pytest.raises(copycat.errors.StorageError, match="no process reads it"),
-        files.output_path(str(tmp_path / "pipe")) as path,
+        files.writable_output_path(str(tmp_path / "pipe")) as path,
     ):
         Path(path).write_text("state")
     assert stat.S_ISFIFO((tmp_path / "pipe").stat().st_mode)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import choose_member_id, next_renewed_member_id, resume_renewed_id
+from copycat.cli.server import choose_member_id, next_replacement_member_id, use_stored_replacement_id
 from copycat.errors import ConfigurationError
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
@@ -66,7 +66,7 @@ def started(directory: Path, name: str, **more: Any) -> Namespace:
     keeper.save(Metadata(0, "", "b", b"?" * 16, cluster_id=b"c1"))
     keeper.save(Metadata(3, "", "b.2", b"?" * 16, **{"cluster_id": b"c1", **more}))
     options = Namespace(id=name, members=f"a=h1:1,{name}=h2:1", data=str(directory))
-    resume_renewed_id(options)
+    use_stored_replacement_id(options)
     return options
 
 
@@ -84,8 +84,8 @@ def test_member_id_is_unchanged_if_the_directory_is_not_from_its_renewal(
 
 
 def test_next_id_has_a_higher_suffix_than_all_used_ids() -> None:
-    assert next_renewed_member_id("b", ["b"]) == "b.2"
-    assert next_renewed_member_id("b", ["b.9", "b", "b.10", "c.11", "b.x"]) == "b.11"
+    assert next_replacement_member_id("b", ["b"]) == "b.2"
+    assert next_replacement_member_id("b", ["b.9", "b", "b.10", "c.11", "b.x"]) == "b.11"
 
 
 def test_removed_member_with_a_refused_certificate_is_advised_to_get_a_new_certificate() -> None:

@@ -10,11 +10,11 @@ import pytest
 from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
 from copycat.cli.status import (
-    certificate_lines,
     explain_not_ready,
-    feature_level_lines,
+    format_certificate_lines,
     format_cluster_status,
-    problem_lines,
+    format_feature_level_lines,
+    format_problem_lines,
     wait_until_ready,
 )
 from copycat.raft import inquiry
@@ -85,7 +85,7 @@ def test_problem_reported_by_several_members_is_printed_once_with_advice() -> No
         "c": {"unreachable": "connection refused"},
     }
 
-    assert problem_lines(members) == [
+    assert format_problem_lines(members) == [
         "a, b: no backup: the disk is full. See whether there is room.",
         "b: slow disk: a flush takes 240 ms. See what else uses it.",
     ]
@@ -97,7 +97,7 @@ def test_differing_reports_of_the_same_problem_are_merged_into_one_line() -> Non
         for name, size in (("a", 91), ("b", 92))
     }
 
-    assert problem_lines(members) == ["a, b: low memory: a takes 91; b takes 92. Give more."]
+    assert format_problem_lines(members) == ["a, b: low memory: a takes 91; b takes 92. Give more."]
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_status_names_the_members_that_hold_back_a_feature_level() -> None:
         "b": answer("b", term=2, leader="a"),
         "c": answer("c", term=2, leader="a") | new | {"level_max": 1},
     }
-    assert feature_level_lines(members) == [
+    assert format_feature_level_lines(members) == [
         "level 1 of acme.bank, and 3 is possible: b knows 1; c was started with level-max 1",
         "level 1 of copycat, and 2 is possible: b knows 1; c was started with level-max 1",
     ]
@@ -147,7 +147,7 @@ def test_status_names_the_members_that_hold_back_a_feature_level() -> None:
     for each in members.values():
         each |= new | {"levels": {"copycat": 2, "acme.bank": 1}}
     members["b"] = {"unreachable": "connection refused"}
-    assert feature_level_lines(members) == ["level 1 of acme.bank, and 3 is possible: b does not answer"]
+    assert format_feature_level_lines(members) == ["level 1 of acme.bank, and 3 is possible: b does not answer"]
 
 
 def test_feature_levels_are_shown_only_while_an_upgrade_is_possible() -> None:
@@ -164,16 +164,16 @@ def test_feature_levels_are_shown_only_while_an_upgrade_is_possible() -> None:
 
 def test_status_shows_certificate_expiry_and_connections_without_tls() -> None:
     members = {name: answer(name, term=2, leader="a") for name in "abc"}
-    assert certificate_lines(members) == []  # as from releases that know of none
+    assert format_certificate_lines(members) == []  # as from releases that know of none
 
     for each in members.values():
         each |= {"certificate_until": "2028-12-18", "certificate_problem": None, "connections_unnamed": 0}
     members["b"] = {"unreachable": "connection refused"}
-    assert certificate_lines(members) == ["certificates are good until 2028-12-18"]
+    assert format_certificate_lines(members) == ["certificates are good until 2028-12-18"]
 
     soon = {"certificate_until": "2027-01-02", "certificate_problem": "the certificate of member c ends on 2027-01-02"}
     members["c"] |= {"connections_unnamed": 2, **soon}
-    assert certificate_lines(members) == [
+    assert format_certificate_lines(members) == [
         "certificates are good until 2027-01-02 (c), 2028-12-18 (a)",
         "connections without TLS: a 0, c 2",
     ]

@@ -7,7 +7,7 @@ import pytest
 
 import copycat
 from copycat.cli.writers import (
-    CHAIN_KEY,
+    CHAINED_PUTS_KEY,
     AckTracker,
     CounterJob,
     LockJob,
@@ -15,10 +15,10 @@ from copycat.cli.writers import (
     TopicJob,
     Writer,
     WriteRate,
-    counter_result_row,
+    key_for_number,
     open_jobs,
     read_back,
-    unique_key,
+    verify_counter,
 )
 from copycat.client import CopycatClient
 from copycat.errors import ApplicationError, CommandTimeoutError, NoLeaderError
@@ -100,7 +100,7 @@ async def test_intact_writes_are_counted_as_found() -> None:
 async def test_missing_key_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    del map.values[unique_key(5)]
+    del map.values[key_for_number(5)]
 
     assert (await rows(writer))[0] == (12, 11, 1, 0)
 
@@ -108,7 +108,7 @@ async def test_missing_key_is_counted_as_lost() -> None:
 async def test_altered_value_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[unique_key(5)] = "altered"
+    map.values[key_for_number(5)] = "altered"
 
     assert (await rows(writer))[0] == (12, 11, 1, 0)
 
@@ -140,7 +140,7 @@ async def test_dropped_chained_write_is_counted_as_lost() -> None:
 async def test_truncated_write_chain_is_counted_as_lost() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[CHAIN_KEY] = "1"
+    map.values[CHAINED_PUTS_KEY] = "1"
 
     assert (await rows(writer))[1] == (4, 1, 3, 0)
 
@@ -148,7 +148,7 @@ async def test_truncated_write_chain_is_counted_as_lost() -> None:
 async def test_chain_value_that_was_never_written_is_counted_as_duplicated() -> None:
     map = FakeMap()
     writer, _ = await play(map)
-    map.values[CHAIN_KEY] = "9"
+    map.values[CHAINED_PUTS_KEY] = "9"
 
     assert (await rows(writer))[1][3] == 1
 
@@ -173,7 +173,7 @@ async def test_chained_write_is_retried_after_a_definite_failure() -> None:
     map.failing.clear()
     await writer.run(cast(WriteRate, Rounds(2)), AckTracker())
 
-    assert writer.chain_acknowledged == [1, 2, 3]
+    assert writer.acknowledged_chain_values == [1, 2, 3]
     assert (await rows(writer))[1] == (3, 3, 0, 0)
 
 
@@ -191,7 +191,7 @@ def test_tally_tracks_the_longest_gap_between_acknowledgements() -> None:
         tally.add(count, now)
 
     assert tally.acknowledged == 20
-    assert tally.longest_gap == pytest.approx(1.75)
+    assert tally.longest_gap_seconds == pytest.approx(1.75)
 
 
 # -- jobs --------------------------------------------------------------------------------------------------------------
@@ -200,10 +200,10 @@ def test_tally_tracks_the_longest_gap_between_acknowledgements() -> None:
 
 
 def test_compare_counts_a_shortfall_as_lost_and_an_excess_as_duplicated() -> None:
-    assert counter_result_row(5, 0, 5) == ResultRow(5, 5, 0, 0)
-    assert counter_result_row(5, 2, 7) == ResultRow(5, 5, 0, 0)
-    assert counter_result_row(5, 2, 8) == ResultRow(5, 5, 0, 1)
-    assert counter_result_row(5, 2, 3) == ResultRow(5, 3, 2, 0)
+    assert verify_counter(5, 0, 5) == ResultRow(5, 5, 0, 0)
+    assert verify_counter(5, 2, 7) == ResultRow(5, 5, 0, 0)
+    assert verify_counter(5, 2, 8) == ResultRow(5, 5, 0, 1)
+    assert verify_counter(5, 2, 3) == ResultRow(5, 3, 2, 0)
 
 
 async def test_concurrent_demo_jobs_lose_and_duplicate_nothing() -> None:
@@ -259,7 +259,7 @@ async def test_topic_job_counts_missing_duplicated_and_reordered_messages() -> N
     said = [first, second, third]
 
     async def judged(*heard: list[tuple[int, int]], unsure: tuple[tuple[int, int], ...] = ()) -> ResultRow:
-        publishing = TopicJob([], acknowledged=list(said), indeterminate=set(unsure), received=list(heard))
+        publishing = TopicJob([], acknowledged=list(said), indeterminate_count=set(unsure), received=list(heard))
         publishing.delivery_timeout = 0.0
         return await publishing.read_back(reader(None))
 

@@ -10,7 +10,7 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.collections import watched_machine as order
 from copycat.collections import watching as pages
 from copycat.collections.map_machine import PAGE, MapMachine
-from copycat.collections.watched_machine import KeyOrder
+from copycat.collections.watched_machine import SortedKeyIndex
 from copycat.errors import ApplicationError, ClosedError, DecodeError, Outcome, UnknownResourceError
 from copycat.handle import Copycat
 from copycat.io.serializer import Serializer, encode_key, encode_value
@@ -287,7 +287,7 @@ def test_sorted_key_index_is_not_part_of_replicated_state() -> None:
 
 def test_key_order_index_drops_removed_keys() -> None:
     keys: dict[bytes, Any] = {}
-    keys_in_order = KeyOrder(keys)
+    keys_in_order = SortedKeyIndex(keys)
     for number in range(100):
         keys[b"%02d" % number] = None
         keys_in_order.added_key_count += 1
@@ -347,7 +347,7 @@ def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pyte
     monkeypatch.setattr(order, "SORT_BATCH_KEYS", 100)
     chooser = Random(3)
     keys: dict[bytes, Any] = {}
-    in_order = KeyOrder(keys)
+    in_order = SortedKeyIndex(keys)
 
     def change(count: int) -> None:
         for _ in range(count):
@@ -375,7 +375,7 @@ def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pyte
 
 def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     keys: dict[bytes, Any] = dict.fromkeys([b"a", b"b", b"c"])
-    keys_in_order = KeyOrder(keys)
+    keys_in_order = SortedKeyIndex(keys)
     keys_in_order.added_key_count = 3
     assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     del keys[b"b"]

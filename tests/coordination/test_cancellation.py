@@ -365,7 +365,7 @@ def assert_nothing_is_left_behind(replicas: Replicas, handle: Any) -> None:
     members = handle._members if isinstance(handle, DistributedGroup) else handle
     assert (members._subscriptions, len(handle._callbacks)) == ({}, 0)
     if isinstance(handle, DistributedLeaderElection):
-        assert (len(handle._candidacy._listeners), handle._candidacy._request) == (0, None)
+        assert (len(handle._candidacy._election_listeners), handle._candidacy._request) == (0, None)
 
 
 def timers(replicas: Replicas) -> list[str]:

@@ -301,6 +301,6 @@ async def test_call_from_wrong_thread_raises_thread_error_and_leaks_nothing() ->
             {},
             0,
         )
-        assert len(election._candidacy._listeners) == 0
+        assert len(election._candidacy._election_listeners) == 0
         await lock.unlock(token)
         assert not await lock.is_locked()

@@ -143,7 +143,7 @@ async def test_run_calls_function_again_if_it_returned_after_leadership_loss(
                 await for_ever(term)
             except asyncio.CancelledError:
                 return "cut short"
-        client(election)._is_lost = True  # time is up, and nobody was told
+        client(election)._is_session_lost = True  # time is up, and nobody was told
         asyncio.get_running_loop().call_later(0.001, client(election).resume)
         if how == "checks":
             term.check()

@@ -360,7 +360,7 @@ async def test_listener_is_removed_if_campaign_fails(election: DistributedLeader
 
     with pytest.raises(UnknownResourceError):
         await election.on_election(print)
-    assert len(election._candidacy._listeners) == 0
+    assert len(election._candidacy._election_listeners) == 0
 
 
 async def test_closing_handle_resigns_and_cancels_listener_tasks(

@@ -51,7 +51,7 @@ async def taken_over(ours: Copycat, replicas: Replicas) -> None:
     What we call from now on is the next session's, as when a client goes on by itself.
     """
     replicas.end(local_client(ours).session, expired=True)
-    local_client(ours)._register()
+    local_client(ours)._register_session()
     others = await connect(replicas)
     await (await others.create("lock", DistributedLock)).lock()
     await (await others.create("election", DistributedLeaderElection)).on_election(lambda epoch: None)

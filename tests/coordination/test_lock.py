@@ -220,7 +220,7 @@ async def test_unlock_after_unnoticed_session_expiry_raises_lock_lost_error(
 ) -> None:
     await locks[0].lock()
     replicas.end(client(locks[0]).session, expired=True)
-    client(locks[0])._register()  # and nobody was told of the loss
+    client(locks[0])._register_session()  # and nobody was told of the loss
 
     with pytest.raises(LockLostError, match="no longer held when it was released"):
         await locks[0].unlock()

@@ -106,7 +106,7 @@ async def test_lock_is_released_if_unlock_detects_loss_before_client_timer(
     locks: list[DistributedLock], replicas: Replicas
 ) -> None:
     await locks[0].lock()
-    client(locks[0])._is_lost = True  # time is up, and the client's timer has not fired
+    client(locks[0])._is_session_lost = True  # time is up, and the client's timer has not fired
     with pytest.raises(LockLostError, match="may have ended"):
         locks[0].unlock()
     client(locks[0]).resume()  # and will not: the session proves alive
@@ -264,7 +264,7 @@ async def test_another_thread_can_check_whether_lock_is_still_held(
         with ThreadPoolExecutor(1) as thread:
             async with locks[0].hold() as held:
                 seen.append(thread.submit(lambda: held.lost).result())  # the loop stands still until it is answered
-                client(locks[0])._is_lost = True  # and the loop has not noticed
+                client(locks[0])._is_session_lost = True  # and the loop has not noticed
                 seen.append(thread.submit(lambda: held.lost).result())
                 await turns()  # the thread's question told it
                 seen.append("never here")

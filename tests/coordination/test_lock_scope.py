@@ -157,7 +157,7 @@ async def test_loss_detected_in_task_group_raises_plain_lock_lost_error(lock: Di
 
     task = asyncio.ensure_future(within(lock, body))
     await turns(10)
-    client(lock)._is_lost = True  # time is up, and nobody was told
+    client(lock)._is_session_lost = True  # time is up, and nobody was told
     with pytest.raises(LockLostError, match="the session may have ended"):
         await task
 
@@ -194,7 +194,7 @@ async def test_body_that_closes_its_handle_is_cancelled_at_next_await(lock: Dist
 
 async def test_loss_detected_by_check_leaves_no_pending_cancellation(lock: DistributedLock, replicas: Replicas) -> None:
     async def body(held: HeldLock) -> None:
-        client(lock)._is_lost = True  # time is up, and nobody has been told
+        client(lock)._is_session_lost = True  # time is up, and nobody has been told
         held.check()
 
     with pytest.raises(LockLostError):
@@ -242,7 +242,7 @@ async def test_session_expiry_during_release_does_not_fail_hold(
 async def test_hold_raises_on_exit_after_unnoticed_session_expiry(lock: DistributedLock, replicas: Replicas) -> None:
     async def body(held: HeldLock) -> None:
         replicas.end(client(lock).session, expired=True)
-        client(lock)._register()  # and nobody was told
+        client(lock)._register_session()  # and nobody was told
 
     with pytest.raises(LockLostError, match="no longer held when it was released"):
         await within(lock, body)

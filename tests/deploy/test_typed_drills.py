@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import BACKUP_STATUS_PATH, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, BackupStatus
 from copycat.cli.authority import CertificateAuthority
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
@@ -127,8 +127,8 @@ async def _(scene: Scene, runbook: Runbook) -> None:
 @drill("no_backup")
 async def _(scene: Scene, runbook: Runbook) -> None:
     async with client_of(scene) as client:
-        note = await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])
-        await note.set(BackupNote(every_s=3600, problem="the disk is full"))
+        note = await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])
+        await note.set(BackupStatus(every_s=3600, problem="the disk is full"))
         await scene.problem("no_backup")
         assert "the state of cluster" in await scene.type(runbook.command("backup"))
 

@@ -11,7 +11,7 @@ import pytest
 import copycat
 from copycat.errors import ConfigurationError, NotYetSupportedError
 from copycat.etcd import Etcd
-from copycat.etcd.session import HISTORY_RETRY_SECONDS
+from copycat.etcd.session import SET_HISTORY_LENGTH_RETRY_SECONDS
 from copycat.etcd.store import EtcdStore
 from copycat.raft.machine import executor
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -85,7 +85,7 @@ def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: py
         for _ in range(5):
             await etcd.post("kv/put", key=text("a"))
         assert (await etcd.post("kv/range", key=text("a"), revision=2))["count"] == "1"
-        await asyncio.sleep(HISTORY_RETRY_SECONDS + 1)
+        await asyncio.sleep(SET_HISTORY_LENGTH_RETRY_SECONDS + 1)
         statuses = [(await etcd.ask("/v3/kv/range", {"key": text("a"), "revision": each}))[0] for each in (3, 4)]
         assert statuses == [400, 200]
 

@@ -10,7 +10,7 @@ from h2.settings import SettingCodes
 from hpack import Decoder, Encoder
 
 from copycat.etcd.http2 import (
-    CLOSED_STREAM_CLEANUP_BATCH,
+    CLOSED_STREAMS_BEFORE_CLEANUP,
     STREAMS_MAX,
     CachingHeaderDecoder,
     Http2Connection,
@@ -82,9 +82,9 @@ def test_responses_stay_valid_after_client_changes_header_table_size() -> None:
 
 def test_closed_streams_are_pruned_and_flow_control_window_is_tracked() -> None:
     caller = Caller()
-    for _ in range(3 * CLOSED_STREAM_CLEANUP_BATCH):
+    for _ in range(3 * CLOSED_STREAMS_BEFORE_CLEANUP):
         caller.call()
-    assert len(caller.server.streams) <= CLOSED_STREAM_CLEANUP_BATCH + 1
+    assert len(caller.server.streams) <= CLOSED_STREAMS_BEFORE_CLEANUP + 1
 
     assert caller.server.local_settings.max_concurrent_streams == STREAMS_MAX
     window = caller.server.outbound_flow_control_window

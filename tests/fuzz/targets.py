@@ -218,7 +218,8 @@ WIRE: dict[str, Target] = {
         wire.encode_combined_frames(Tag.RELAY_MANY, [(1, b"for one"), (2**64 - 1, b"another")]),
     ),
     "caller": Target(
-        wire.split_caller, [wire.encode_caller(Caller("user/ü b", "4f2a")) + b"a frame", b"a frame of somebody unknown"]
+        wire.split_caller_prefix,
+        [wire.encode_caller_prefix(Caller("user/ü b", "4f2a")) + b"a frame", b"a frame of somebody unknown"],
     ),
     "access-request": Target(
         decode_access_request, [wire.encode_msgpack(AccessRequest(AdminCommand.GRANT, ["ann", "orders", 3]))]

@@ -16,7 +16,7 @@ from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.rights import AdminCommand
-from copycat.raft.protocol.wire import decode_results, encode_msgpack, join_array
+from copycat.raft.protocol.wire import decode_results, encode_msgpack, join_msgpack_array
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import ResourceManager
 from copycat.resource.operations import CATALOG, CREATE, EXISTS
@@ -61,7 +61,7 @@ class Stage:
 TARGETS = st.integers(FIRST_RESOURCE, FIRST_RESOURCE + len(MACHINES) - 1) | st.just(CATALOG)
 ARGUMENTS = DOCUMENTS | st.integers(0, 70).map(encode_msgpack) | st.binary(max_size=3).map(encode_msgpack)
 STRANGE_OPERATIONS = st.builds(
-    lambda target, instance, operation, arguments: join_array(
+    lambda target, instance, operation, arguments: join_msgpack_array(
         [*map(encode_msgpack, (target, instance, operation)), *arguments]
     ),
     TARGETS,
@@ -69,7 +69,7 @@ STRANGE_OPERATIONS = st.builds(
     st.sampled_from(OPERATIONS),
     st.lists(ARGUMENTS, max_size=5),
 )
-BATCHES = st.lists(STRANGE_OPERATIONS, min_size=1, max_size=6).map(lambda each: (join_array(each), len(each)))
+BATCHES = st.lists(STRANGE_OPERATIONS, min_size=1, max_size=6).map(lambda each: (join_msgpack_array(each), len(each)))
 STRANGE_BATCHES = BATCHES | st.tuples(damaged(BATCHES.map(lambda each: each[0])) | DOCUMENTS, st.integers(1, 3))
 
 

@@ -122,7 +122,7 @@ def test_leader_serves_no_reads_until_entry_of_its_term_is_committed() -> None:
 @pytest.mark.paper("6.4")
 def test_read_waits_for_heartbeat_round_started_after_its_arrival() -> None:
     member = ready()
-    before = member.leading.round
+    before = member.leading.heartbeat_round
     assert appends(member.step(ReadRequested("q"))) != []
     assert member.answer("b", round=before) == []
     assert ReadReady(["q"], 3) in member.answer("b")
@@ -141,9 +141,9 @@ def test_read_index_is_the_commit_index_when_the_read_arrived() -> None:
 @pytest.mark.paper("6.4")
 def test_single_heartbeat_round_confirms_many_reads() -> None:
     member = ready()
-    before = member.leading.round
+    before = member.leading.heartbeat_round
     member.step(*(ReadRequested(number) for number in range(100)))
-    assert member.leading.round == before + 1
+    assert member.leading.heartbeat_round == before + 1
     assert ReadReady(list(range(100)), 3) in member.answer("c")
 
 

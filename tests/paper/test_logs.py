@@ -159,10 +159,10 @@ def test_duplicate_append_request_is_idempotent() -> None:
     member = follower()
     request = append_to((), blocks_of(1, 9), term=9, commit=1)
     member.hear("b", request)
-    before = (member.raft.log.last_index, member.raft.log.last_chain, member.raft.commit_index)
+    before = (member.raft.log.last_index, member.raft.log.last_checksum, member.raft.commit_index)
     again = member.hear("b", request)
     assert not [effect for effect in again if isinstance(effect, AppendReceivedBlocks | Truncate | Committed)]
-    assert (member.raft.log.last_index, member.raft.log.last_chain, member.raft.commit_index) == before
+    assert (member.raft.log.last_index, member.raft.log.last_checksum, member.raft.commit_index) == before
 
 
 @pytest.mark.paper("3.7")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.writers import CHAIN_KEY, AckTracker, Writer, WriteRate, open_writers, unique_key
+from copycat.cli.writers import CHAINED_PUTS_KEY, AckTracker, Writer, WriteRate, key_for_number, open_writers
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from tests.cli.support import copycat
@@ -39,14 +39,16 @@ async def check(cluster: ProcessCluster, writer: Writer, before: list[int], link
     async with client_of(cluster) as client:
         values = await client.get(writer.map.path, DistributedMap[str, str])
         found = {key: value async for key, value in values.items()}
-        end = int(found.pop(CHAIN_KEY))
-        assert [number for number in before if unique_key(number) not in found] == []
+        end = int(found.pop(CHAINED_PUTS_KEY))
+        assert [number for number in before if key_for_number(number) not in found] == []
         assert link <= end < writer.next_chain_value
         assert (
             found.items()
-            <= {unique_key(number): writer.value_for_key_number(number) for number in range(writer.next_key)}.items()
+            <= {
+                key_for_number(number): writer.value_for_key_number(number) for number in range(writer.next_key_number)
+            }.items()
         )
-        assert await values.put(CHAIN_KEY, str(end + 1)) == str(end)
+        assert await values.put(CHAINED_PUTS_KEY, str(end + 1)) == str(end)
         assert await values.put("another", "1") is None
 
 
@@ -64,7 +66,7 @@ async def test_restored_backup_contains_each_acknowledged_write_exactly_once(tmp
                 for writer in writers:
                     tasks.create_task(writer.run(pace, tally))
                 await acknowledged(cluster, tally, 500)
-                before = [(list(writer.acknowledged), max(writer.chain_acknowledged)) for writer in writers]
+                before = [(list(writer.acknowledged), max(writer.acknowledged_chain_values)) for writer in writers]
                 await command("backup", cluster.addresses, str(path))
                 await acknowledged(cluster, tally, 300)
                 pace.is_over = True

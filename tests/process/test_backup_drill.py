@@ -30,7 +30,7 @@ async def test_scheduled_backup_restores_acknowledged_writes_after_loss_of_all_m
             for writer in writers:
                 tasks.create_task(writer.run(pace, tally))
             await acknowledged(cluster, tally, 500)
-            before = [(list(writer.acknowledged), max(writer.chain_acknowledged)) for writer in writers]
+            before = [(list(writer.acknowledged), max(writer.acknowledged_chain_values)) for writer in writers]
             schedule = start("backup", cluster.addresses, str(backups), "--every", "6h")
             try:
                 assert "the state of cluster" in await asyncio.to_thread(first_line, schedule)

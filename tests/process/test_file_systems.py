@@ -24,7 +24,7 @@ from copycat.io.storage.locks import find_lock_holder
 from copycat.io.storage.storage import Storage
 from copycat.io.transport import unix
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
-from copycat.shared.files import LAST_WILL_REMOVAL_GUARANTEE_LINE, HostEnvironment, LastWillFile, SessionLivenessCheck
+from copycat.shared.files import LAST_WILL_PROVES_LIVENESS_LINE, HostEnvironment, LastWillFile, SessionLivenessCheck
 from copycat.util.place import parse_location, warn_if_unexpanded
 
 
@@ -175,7 +175,7 @@ def test_probing_directory_lock_does_not_prevent_acquiring_it(tmp_path: Path, mo
 def test_session_liveness_is_trusted_only_if_serving_process_has_same_boot_id(
     holders_boot: str, is_certain: bool, tmp_path: Path
 ) -> None:
-    (tmp_path / "lock").write_text(f"pid 1\nshared on {holders_boot}\n{LAST_WILL_REMOVAL_GUARANTEE_LINE}\n")
+    (tmp_path / "lock").write_text(f"pid 1\nshared on {holders_boot}\n{LAST_WILL_PROVES_LIVENESS_LINE}\n")
     will = LastWillFile(HostEnvironment(kernel_boot_id="one").last_will_registry(str(tmp_path)), lambda: "will")
     will.write(HEADER_UNREGISTER.pack(Tag.UNREGISTER, 5, bytes(16)))
     until = SessionLivenessCheck(OsDisk(), f"{tmp_path}/lock", will).alive_until(100, 10)

@@ -12,7 +12,7 @@ import pytest
 
 from copycat import blocking
 from copycat.blocking import DistributedMap, DistributedQueue
-from copycat.blocking.function_threads import FunctionThreads
+from copycat.blocking.function_threads import UserFunctionPool
 from copycat.util.loop_thread import CANNOT_START_THREADS_AFTER_MAIN_EXIT, ManagedThread
 from tests import forked
 from tests.process.support import ProcessCluster
@@ -293,7 +293,7 @@ def test_queue_run_fails_before_taking_item_if_no_thread_can_start(monkeypatch: 
 
 async def test_thread_pool_queues_work_when_no_new_thread_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
     done: list[int] = []
-    with FunctionThreads(done.append) as threads:
+    with UserFunctionPool(done.append) as threads:
         monkeypatch.setattr(ManagedThread, "start", refuse)
         await asyncio.gather(*map(threads.call_in_thread, range(20)))
 

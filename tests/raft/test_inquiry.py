@@ -33,7 +33,7 @@ from copycat.raft.inquiry import (
     change_members,
     format_seconds,
     request_admin_command,
-    request_change,
+    request_membership_change,
     request_status,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME
@@ -113,7 +113,7 @@ async def test_status_request_failures_raise_specific_errors() -> None:
     "ask",
     [
         lambda transport, address: request_status(transport, address, 30),
-        lambda transport, address: request_change(transport, address, ChangeRequest(Change.REMOVE, "c"), 30),
+        lambda transport, address: request_membership_change(transport, address, ChangeRequest(Change.REMOVE, "c"), 30),
         lambda transport, address: request_admin_command(transport, address, AccessRequest(AdminCommand.SHOW, []), 30),
     ],
     ids=["status", "members", "administration"],

@@ -61,7 +61,7 @@ class MixedCluster(SimulatedCluster):
             on_disk=self._on_disk_job_done,
             on_fatal=self._on_fatal_error,
             storage=self._storage_options,
-            quiet_ms=self._level_raise_delay_ms,
+            quiet_ms=self._feature_level_delay_ms,
         )
         begin, own = node.start, module("raft.protocol.members").Member
         machines = module("builtin_resources" if self._release.has("shipped") else "replica").machine_factory(

@@ -26,7 +26,7 @@ from copycat.raft.protocol.rights import ETCD_PATH, AdminCommand, Caller
 from copycat.raft.protocol.wire import encode_msgpack, encode_operations
 from copycat.resource import EventStream, StateMachine, command, query
 from copycat.resource import operations as catalog
-from copycat.testing.replicas import ACK_EVERYTHING, Block
+from copycat.testing.replicas import ACK_ALL_EVENTS_INDEX, Block
 
 CATALOG: Final = "copycat.catalog"
 ADMIN: Final = Caller("user/admin", "1")
@@ -471,7 +471,14 @@ class Workload:
         choice = random.random()
         if choice < 0.07:
             self._draw.ended.append(session.id)
-            return ItemKind.EXPIRE if choice < 0.05 else ItemKind.UNREGISTER, session.id, 0, ACK_EVERYTHING, 1, b""
+            return (
+                ItemKind.EXPIRE if choice < 0.05 else ItemKind.UNREGISTER,
+                session.id,
+                0,
+                ACK_ALL_EVENTS_INDEX,
+                1,
+                b"",
+            )
         if choice < 0.25:
             event_ack = random.choice([session.event_index, max(0, session.event_index - 9)])
             return _item(ItemKind.KEEP_ALIVE, KEEP_ALIVE.pack(session.id, max(0, session.sequence - 2), event_ack))

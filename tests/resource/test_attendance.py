@@ -156,4 +156,4 @@ async def test_session_prunes_deleted_resources_from_its_used_set() -> None:
     session = replicas.replicas[0].session(local_client(cc).session)
 
     assert session is not None
-    assert len(session.used_targets) < 80
+    assert len(session.used_machine_ids) < 80

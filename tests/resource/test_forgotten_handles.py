@@ -68,7 +68,7 @@ async def test_unreferenced_handle_is_garbage_collected_and_unregistered(kind: t
     assert len(client.handlers) == known
     dropped, twin = ref(twin), None  # type: ignore[assignment]  # nothing may refer to it
     assert await is_forgotten(dropped)
-    assert (client.handlers, len(client._loss_listeners), len(client._recovery_listeners)) == ({}, 0, 0)
+    assert (client.handlers, len(client._session_loss_listeners), len(client._recovery_listeners)) == ({}, 0, 0)
 
 
 async def test_handle_is_collected_after_its_locks_and_listeners_are_released() -> None:

@@ -321,7 +321,7 @@ async def test_fatal_error_in_operation_halts_member(
     await cc.create("a", Counter)
     session = replicas.replicas[0].executor.sessions.get(2)
     assert session is not None
-    replicas.replicas[0].executor.context.applying = True  # as while a block is applied
+    replicas.replicas[0].executor.context.is_applying = True  # as while a block is applied
 
     for others in ([], [[3, 1, 1, 1]]):
         with pytest.raises(type(error), match="unwell"):

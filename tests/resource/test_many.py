@@ -313,7 +313,7 @@ def test_bulk_map_puts_and_gets_match_individual_operations(batches: list[list[l
         machines.append(replica.machine(log.target))
         if replica is not log.replica:
             host.table = host.table.copy()
-            host.table.many.clear()
+            host.table.batch_handlers.clear()
     for number, batch in enumerate(batches):
         rows = [[log.target, 1, *row] for row in batch]
         if batch[0][0] == GET:

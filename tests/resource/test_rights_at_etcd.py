@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from copycat.builtin_resources import machine_factory
-from copycat.cli.etcd import check_etcd_admits_everyone
+from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
@@ -96,14 +96,14 @@ def test_status_warns_if_revocation_left_etcd_unrestricted_on_older_release(way:
     driver: Any = SimpleNamespace(executor=users.executor)
     told = "etcd open: its clients need no right, since the last one at 'etcd' was revoked"
 
-    assert check_etcd_admits_everyone(health, driver) == told
+    assert check_etcd_left_unprotected(health, driver) == told
     assert users.turn("watch") is None
-    assert check_etcd_admits_everyone(health, driver) is None, "nothing is refused anywhere"
+    assert check_etcd_left_unprotected(health, driver) is None, "nothing is refused anywhere"
     assert users.turn("on") is None
     users.allow("ann", "orders", Right.READ)
-    assert check_etcd_admits_everyone(health, driver) == told
+    assert check_etcd_left_unprotected(health, driver) == told
     users.allow("ann", "etcd", Right.READ)
-    assert check_etcd_admits_everyone(health, driver) is None, "it is closed"
+    assert check_etcd_left_unprotected(health, driver) is None, "it is closed"
 
 
 def test_status_does_not_warn_if_etcd_was_never_restricted_or_opened_explicitly() -> None:
@@ -112,8 +112,8 @@ def test_status_does_not_warn_if_etcd_was_never_restricted_or_opened_explicitly(
     driver: Any = SimpleNamespace(executor=users.executor)
     users.allow("ann", "orders", Right.READ)
     assert users.turn("on") is None
-    assert check_etcd_admits_everyone(health, driver) is None
+    assert check_etcd_left_unprotected(health, driver) is None
     users.allow("ann", "etcd", Right.READ)
     for act, *arguments in ((AdminCommand.REVOKE, "ann", "etcd", 1), (AdminCommand.OPEN_ETCD,)):
         assert users.administer(act, *arguments).refusal is None
-        assert check_etcd_admits_everyone(health, driver) is None
+        assert check_etcd_left_unprotected(health, driver) is None

@@ -19,12 +19,12 @@ from copycat.io.transport import LocalRegistry, LocalTransport
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
 from copycat.raft.server.server import RaftServer
 from copycat.shared.files import (
-    LAST_WILL_REMOVAL_GUARANTEE_LINE,
+    LAST_WILL_PROVES_LIVENESS_LINE,
     LastWillFile,
     LastWillPublisher,
     LastWillRegistry,
     SessionLivenessCheck,
-    add_note,
+    append_line,
 )
 from tests.shared.test_takeovers import lock, put
 
@@ -170,7 +170,7 @@ class Client:
 
     def witness(self) -> LastWillPublisher:
         return LastWillPublisher(
-            self.registry, lambda there: self.storage.note(LAST_WILL_REMOVAL_GUARANTEE_LINE, there=there)
+            self.registry, lambda there: self.storage.note(LAST_WILL_PROVES_LIVENESS_LINE, there=there)
         )
 
 
@@ -183,17 +183,17 @@ def client(tmp_path: Path) -> Any:
 
 
 def test_last_will_file_confirms_a_session_only_after_the_serving_process_leads(client: Client) -> None:
-    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
+    client.storage.lock(inherited=[LAST_WILL_PROVES_LIVENESS_LINE])
     assert client.certain_until(1000) == -inf
     client.witness().publish_live_sessions([7, 8])
     assert client.certain_until(1000) == 1005
     client.storage.close()
-    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])  # while it reads, nobody ends a session
+    client.storage.lock(inherited=[LAST_WILL_PROVES_LIVENESS_LINE])  # while it reads, nobody ends a session
     assert client.certain_until(2000) == 2005
 
 
 def test_last_will_file_does_not_confirm_a_session_ended_under_an_older_release(client: Client) -> None:
-    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
+    client.storage.lock(inherited=[LAST_WILL_PROVES_LIVENESS_LINE])
     client.witness().publish_live_sessions([8])
     assert client.certain_until(1000) == -inf
 
@@ -204,11 +204,11 @@ def test_session_validity_falls_back_to_the_clock_while_an_older_release_serves(
     assert client.certain_until(1000) == 1005
     client.storage.close()
     earlier = OsDisk().lock(f"{tmp_path}/data/lock")
-    add_note(client.disk, f"{tmp_path}/data/lock", "shared on boot")
+    append_line(client.disk, f"{tmp_path}/data/lock", "shared on boot")
     for now in (1001, 1500):
         assert client.certain_until(now) == 1095  # it began to lead after 1000
     earlier.close()
-    client.storage.lock(inherited=[LAST_WILL_REMOVAL_GUARANTEE_LINE])
+    client.storage.lock(inherited=[LAST_WILL_PROVES_LIVENESS_LINE])
     assert client.certain_until(1500) == 1095  # it may have ended the session
 
 

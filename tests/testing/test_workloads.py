@@ -33,7 +33,7 @@ def test_history_read_from_a_file_gets_the_same_verdict(tmp_path: Path) -> None:
         judges = await cluster.client()
         await workload.send_final_messages(judges)
         await workload.read_final_state(judges)
-        await cluster.until(workload.is_settled, 60, "events to be heard")
+        await cluster.until(workload.have_all_events_arrived, 60, "events to be heard")
 
         found = workload.run_checks()
         site.recorder.history.write(tmp_path / "history.jsonl")

@@ -7,7 +7,13 @@ from pathlib import Path
 import pytest
 
 from copycat.util import large_pages
-from copycat.util.large_pages import MADVISE_RANGE_BYTES, PAGE_BYTES, SMAPS_PATH, eligible_ranges, request_huge_pages
+from copycat.util.large_pages import (
+    MADVISE_RANGE_BYTES,
+    PAGE_BYTES,
+    SMAPS_PATH,
+    ranges_suited_to_huge_pages,
+    request_huge_pages,
+)
 
 FACTS = "Size: {size} kB\nRss: {used} kB\nVmFlags: rd wr mr\n"
 
@@ -34,7 +40,7 @@ def region(start: int, pages: float, used: float = 1, rights: str = "rw-p", path
     ],
 )
 def test_only_fully_resident_data_regions_qualify_for_large_pages(said: str, pieces: list[tuple[int, int]]) -> None:
-    assert list(eligible_ranges(said.splitlines(keepends=True))) == pieces
+    assert list(ranges_suited_to_huge_pages(said.splitlines(keepends=True))) == pieces
 
 
 @pytest.mark.long
@@ -43,7 +49,7 @@ def test_requesting_large_pages_preserves_memory_contents() -> None:
     with mmap.mmap(-1, 4 * PAGE_BYTES, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS) as memory:
         memory.write(bytes(range(256)) * (len(memory) // 256))
         with SMAPS_PATH.open() as lines:
-            pieces = list(eligible_ranges(lines))
+            pieces = list(ranges_suited_to_huge_pages(lines))
         assert pieces
         for start, size in pieces:
             request_huge_pages(start, size)  # the answer depends on the system, and on what earlier tests have mapped

@@ -22,7 +22,7 @@ def test_boot_id_falls_back_to_the_host_name(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(boot, "_sysctl", refuse)
     monkeypatch.setattr(Path, "read_text", refuse)
-    assert boot_id() == boot.UNKNOWN_BOOT_PREFIX + os.uname().nodename
+    assert boot_id() == boot.FALLBACK_BOOT_ID_PREFIX + os.uname().nodename
 
 
 @pytest.mark.parametrize(

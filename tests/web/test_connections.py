@@ -18,8 +18,8 @@ import uvicorn.config
 
 from copycat.etcd.grpc import HTTP2_PREFACE, GrpcRefusal
 from copycat.io.http import (
+    BYTES_TO_RESET_REQUEST_TIMEOUT,
     HEADER_BYTES_MAX,
-    REQUEST_TIMEOUT_RESET_BYTES,
     HttpError,
     Receive,
     Scope,
@@ -199,7 +199,7 @@ async def test_only_sufficient_body_progress_extends_the_request_deadline(port: 
     await wait_until(lambda: connection._body_bytes == 1)
     assert connection.waiting_since() == since
     await asyncio.sleep(0.002)  # uvloop counts milliseconds
-    client.sendall(bytes(REQUEST_TIMEOUT_RESET_BYTES))
+    client.sendall(bytes(BYTES_TO_RESET_REQUEST_TIMEOUT))
     await wait_until(lambda: connection.waiting_since() > since)
 
 

@@ -12,7 +12,7 @@ import pytest
 import copycat
 from copycat import CopycatReplica, blocking
 from copycat.access import Right
-from copycat.adapters.base import PREVIEW_TEXT_LENGTH_MAX, PREVIEW_VALUE_BYTES_MAX, PageReader
+from copycat.adapters.base import PREVIEW_TEXT_LENGTH_MAX, PREVIEW_VALUE_BYTES_MAX, ConsolePageReader
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import (
@@ -334,15 +334,17 @@ async def test_resource_list_shows_the_type_and_summary_of_each_resource(console
 
 async def test_map_view_supports_pagination_and_prefix_search(console: Console, cluster: Cluster) -> None:
     users = await cluster[1].create("users", DistributedMap[Any, Any])
-    await asyncio.gather(*(users.put(f"user-{number:02}", number) for number in range(PageReader.rows_per_page + 2)))
+    await asyncio.gather(
+        *(users.put(f"user-{number:02}", number) for number in range(ConsolePageReader.rows_per_page + 2))
+    )
     await users.put("ann", {"city": "Ulm"})
     await users.put("carol", "<img src=x onerror=alert(1)>")
 
     first = await read(console, "resource", path="users")
     assert (first["type"], first["size"], len(first["entries"])) == (
         "map",
-        PageReader.rows_per_page + 4,
-        PageReader.rows_per_page,
+        ConsolePageReader.rows_per_page + 4,
+        ConsolePageReader.rows_per_page,
     )
     assert first["entries"][:2] == [
         {"key": "ann", "text": '{"city": "Ulm"}', "size": 10},
@@ -351,7 +353,7 @@ async def test_map_view_supports_pagination_and_prefix_search(console: Console, 
     second = await read(console, "resource", path="users", after=first["after"])
     keys = [entry["key"] for entry in (*first["entries"], *second["entries"])]
     assert keys == sorted(keys)
-    assert (len(keys), second["after"]) == (PageReader.rows_per_page + 4, None)
+    assert (len(keys), second["after"]) == (ConsolePageReader.rows_per_page + 4, None)
     some = await read(console, "resource", path="users", prefix="user-1")
     assert [entry["key"] for entry in some["entries"]] == [f"user-{number}" for number in range(10, 20)]
 
@@ -389,13 +391,13 @@ async def test_console_shows_contents_of_sets_values_counters_and_topics(console
 
 async def test_etcd_store_view_supports_pagination_and_prefix_search(console: Console, cluster: Cluster) -> None:
     etcd = await cluster[1].create("etcd", EtcdStore)
-    for number in range(PageReader.rows_per_page + 2):
+    for number in range(ConsolePageReader.rows_per_page + 2):
         await etcd.put(PutRequest(b"/service/pg/members/%02d" % number, b'{"state": "running"}'))
     await etcd.put(PutRequest(b"/a", b"\xff"))
 
     first = await read(console, "resource", path="etcd")
     second = await read(console, "resource", path="etcd", after=first["after"])
-    assert (first["type"], first["size"]) == ("etcd", PageReader.rows_per_page + 3)
+    assert (first["type"], first["size"]) == ("etcd", ConsolePageReader.rows_per_page + 3)
     assert first["entries"][:2] == [
         {"key": "/a", "text": "\\xff", "size": 1},
         {"key": "/service/pg/members/00", "text": '{"state": "running"}', "size": 20},

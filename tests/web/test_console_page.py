@@ -17,13 +17,13 @@ import pytest
 
 import copycat
 from copycat import CopycatReplica, open_all
-from copycat.adapters.base import PageReader
+from copycat.adapters.base import ConsolePageReader
 from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, PermissionDeniedError
 from copycat.raft.core.config import RaftConfig
-from copycat.raft.inquiry import StatusByMember, is_real_status
+from copycat.raft.inquiry import StatusByMember, is_status_of_reachable_member
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
 from copycat.resource.operations import LIST
@@ -142,7 +142,7 @@ def remember_an_hour(replica: CopycatReplica) -> None:
         flushes.record(1_100_000)
     history, now = replica.server.health.write_history, time.time_ns() // 1_000_000
     history.update = lambda driver: None  # type: ignore[method-assign]  # time is told here
-    replica.server.health._check_slow_loop = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
+    replica.server.health._check_event_loop_stalls = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
     for number in range(360):
         wave = 1 + 0.06 * math.sin(number / 28) + 0.05 * math.sin(number * 1.7) * math.cos(number * 0.9)
         history.samples.append(
@@ -311,7 +311,7 @@ def test_map_page_supports_search_and_pagination(site: Site, browser: Browser) -
 def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
     site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PageReader, "rows_per_page", 10)
+    monkeypatch.setattr(ConsolePageReader, "rows_per_page", 10)
     browser.look(width=1280)
     browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
@@ -349,7 +349,7 @@ def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
 
     async def public(details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         _, answers = await statuses(details)
-        seen = {name: answer for name, answer in answers.items() if is_real_status(answer)}
+        seen = {name: answer for name, answer in answers.items() if is_status_of_reachable_member(answer)}
         return "", {name: {field: answer[field] for field in PUBLIC_STATUS_FIELDS} for name, answer in seen.items()}
 
     async def refuse(questions: Sequence[QuerySpec]) -> list[Any]:

@@ -19,7 +19,7 @@ from copycat.io.transport.local import LocalTransport
 from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
 from copycat.web import Console
 from copycat.web import console as waits
-from copycat.web.console import LOCK_WAITS_SHOWN_MAX, LONG_WAIT_MS, list_long_waits
+from copycat.web.console import LOCK_WAITS_SHOWN_MAX, LONG_WAIT_MS, list_long_lock_waits
 from copycat.web.overview import MemberBackend, QuerySpec
 from tests.web.support import ask
 
@@ -51,7 +51,7 @@ class Held(MemberBackend):
 
 
 async def test_long_wait_notice_includes_holder_age_and_waiter_count() -> None:
-    found = await list_long_waits(Held(("invoices", LockMachine.type_name, 17 * 60_000, LONG_WAIT_MS)))
+    found = await list_long_lock_waits(Held(("invoices", LockMachine.type_name, 17 * 60_000, LONG_WAIT_MS)))
 
     assert found == {
         "waits": [
@@ -63,7 +63,7 @@ async def test_long_wait_notice_includes_holder_age_and_waiter_count() -> None:
 
 async def test_only_long_held_locks_with_long_waiting_requests_are_reported() -> None:
     lock = LockMachine.type_name
-    found = await list_long_waits(
+    found = await list_long_lock_waits(
         Held(
             ("busy", lock, 5, 10 * LONG_WAIT_MS),  # passed on all the time
             ("gone", lock, None, None),
@@ -85,7 +85,7 @@ async def test_long_waits_inspects_a_bounded_number_of_locks() -> None:
     source = Held(
         *[(f"lock-{number}", LockMachine.type_name, LONG_WAIT_MS + number, LONG_WAIT_MS) for number in range(5_000)]
     )
-    found = await list_long_waits(source)
+    found = await list_long_lock_waits(source)
 
     assert (len(found["waits"]), found["more"]) == (LOCK_WAITS_SHOWN_MAX, PAGE_ITEMS_MAX - LOCK_WAITS_SHOWN_MAX)
     assert len(source.asked) == PAGE_ITEMS_MAX + 2

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from copycat.errors import DirectoryInUseError, InvariantError
 from copycat.io.storage.disk import File
 from copycat.io.storage.locks import LOCK_FILE, directory_gone_error
-from copycat.shared.files import add_note, read_notes
+from copycat.shared.files import append_line, read_notes
 from copycat.shared.holder import SUCCESSOR_CLAIM_FILE
 from copycat.testing.simulator.disk import FaultyDisk
 
@@ -251,7 +251,7 @@ class ProcessDirectoryLock:
         lock = self._process.lock(self._path)
         try:
             for note in self._notes:
-                add_note(self._process, self._path, note)
+                append_line(self._process, self._path, note)
         except BaseException:
             lock.close()
             raise

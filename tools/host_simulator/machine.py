@@ -22,13 +22,13 @@ from copycat.raft.server.server import RaftServer
 from copycat.resource.loading import state_machine_classes
 from copycat.shared.copycat import SharedCopycat
 from copycat.shared.files import HostEnvironment, SameLoopRunner
-from copycat.shared.holder import MakeServer, ServerEndpoints
+from copycat.shared.holder import ServerEndpoints, ServerFactory
 from copycat.shared.keeping import Keeper, KeeperLauncher
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.disk import FaultyDisk, SimulatedWorker
 from copycat.testing.simulator.loop import Host, RandomStreams, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
-from copycat.testing.simulator.node import DISK_JOB_SECONDS, SmallSegmentStorage
+from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE, SmallSegmentStorage
 from copycat.util.address import Address
 from tools.host_simulator.disk import DIRECTORY, Locks, ProcessDisk, SharedPath
 
@@ -148,7 +148,7 @@ class SharedMachine:
         self.clients[name] = cc
         return cc
 
-    def _create_host(self, name: str, allowed: tuple[Any, ...]) -> tuple[Host, HostEnvironment, Storage, MakeServer]:
+    def _create_host(self, name: str, allowed: tuple[Any, ...]) -> tuple[Host, HostEnvironment, Storage, ServerFactory]:
         """Create a simulated process, and return its host, environment, storage and server factory."""
         host = self.hosts[name] = Host(self.loop, name)
         disk = self._disks[name] = ProcessDisk(self.disk, self.locks, name, self.problems, self.shared_path)
@@ -158,7 +158,9 @@ class SharedMachine:
         disk_rng = self.streams[f"disk {name}"]
 
         def create_worker(*_: Any) -> SimulatedWorker:
-            worker = SimulatedWorker(host, self.disk, lambda: disk_rng.uniform(*DISK_JOB_SECONDS), lambda: None)
+            worker = SimulatedWorker(
+                host, self.disk, lambda: disk_rng.uniform(*DEFAULT_DISK_LATENCY_RANGE), lambda: None
+            )
             self._workers.setdefault(name, []).append(worker)
             return worker
 

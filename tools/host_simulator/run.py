@@ -77,7 +77,7 @@ def run_shared_seed(seed: int, *, seconds: float = FAULT_PHASE_SECONDS) -> Share
             report.faults = machine.faults
             report.invoked = swarm.workload.counts.invoked
             report.ok = swarm.workload.counts.ok
-            report.checked = swarm.workload.items_checked_by_check
+            report.checked = swarm.workload.examined_counts_by_check_name
 
     try:
         simulate_machine(scenario, seed=seed, resources=MACHINES, keepers=seed % 3 != 2)
@@ -281,7 +281,7 @@ class ProcessPool:
             await machine.run_on("judge", self.workload.read_final_state(judge))
         except CopycatError as error:
             raise SimulationError(f"the final state cannot be read: {error!r}") from error
-        await self._wait_until(self.workload.is_settled, "all events to be delivered")
+        await self._wait_until(self.workload.have_all_events_arrived, "all events to be delivered")
         if machine.has_keepers and self._with_extra_machine.isdisjoint(machine.live_processes):
             await self._wait_until(
                 lambda: machine.serving_process() in machine.keepers, "a keeper to serve the directory"

@@ -255,7 +255,7 @@ class SteppedCores(CoreCluster):
         members = role.members.values() if isinstance(role, Leader) else ()
         return (
             (raft.term, raft.vote, raft.persisted_term, raft.persisted_vote, raft.commit_index, raft.leader),
-            (log.last_index, log.last_chain, node.durable_block_count),
+            (log.last_index, log.last_checksum, node.durable_block_count),
             (type(role), getattr(role, "is_pre_vote", None), len(getattr(role, "granted", ()))),
             ([progress.match_index for progress in members], len(getattr(role, "unconfirmed_reads", ()))),
         )
@@ -310,7 +310,7 @@ class SteppedCores(CoreCluster):
             self.polls_since_request % RESEND_AFTER_POLLS,
             self.idle_polls,
             last,
-            self.cluster_checker.committed.get(last),
+            self.cluster_checker.term_and_checksum_by_index.get(last),
         )
         return hash(repr((nodes, queue, sorted(self.cut_links), client)))
 

@@ -445,7 +445,12 @@ class CoreCluster:
         if isinstance(raft.role, Leader):
             for member, progress in raft.role.members.items():
                 known = progress.acknowledged_round
-                check(known <= raft.role.round, "11: a round was answered before it was sent", raft.member_id, member)
+                check(
+                    known <= raft.role.heartbeat_round,
+                    "11: a round was answered before it was sent",
+                    raft.member_id,
+                    member,
+                )
 
     def check_acknowledgement(self, node: CoreNode, leader: str, response: AppendResponse) -> None:
         """Check that the entries that a follower acknowledges are durable and match the leader's log (invariant 7)."""
@@ -457,7 +462,7 @@ class CoreCluster:
         durable = node.blocks[node.durable_block_count - 1].last_index if node.durable_block_count else node.base[0]
         check(index <= durable, "7: acknowledged before it was durable", node.name, index, durable)
         if others is not None and others.is_leader and others.term == response.term:
-            chains = [log.chain_at(index) for log in (raft.log, others.log)]
+            chains = [log.checksum_at(index) for log in (raft.log, others.log)]
             check(
                 None in chains or chains[0] == chains[1],
                 "7: acknowledged what the leader does not have",

@@ -27,8 +27,8 @@ from copycat.raft.protocol.members import Change
 from copycat.testing.simulator.cluster import (
     SimulatedCluster,
     SimulationError,
-    check_reported_session_expiry,
     engine_of,
+    monitor_session_expiry_reports,
     simulate,
 )
 from copycat.testing.simulator.loop import Trace
@@ -274,7 +274,7 @@ class WorkloadClients:
             self.cluster.crash(name)
             await asyncio.sleep(PEER_DISCOVERY_SECONDS)
             return await self.open(f"{name}-again")
-        check_reported_session_expiry(self.cluster, name)
+        monitor_session_expiry_reports(self.cluster, name)
         return client
 
     async def write(self, client: CopycatClient) -> None:
@@ -326,7 +326,7 @@ async def _replace_member(cluster: SimulatedCluster) -> None:
         lambda: _is_voter(cluster, "d") or cluster.nodes["d"].is_wiped, WORKLOAD_TIMEOUT_SECONDS, "the vote of d"
     )
     while not cluster.membership.has_left("c"):
-        cluster.membership.ask(Change.REMOVE, "c")
+        cluster.membership.request_change_if_safe(Change.REMOVE, "c")
         await asyncio.sleep(0.1)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from cryptography import x509
 
-from copycat.cli.authority import CertificateAuthority, write_secret
+from copycat.cli.authority import CertificateAuthority, write_private_file
 from copycat.client import CopycatClient
 from copycat.handle import Copycat
 from copycat.io.transport.transport import Role
@@ -50,7 +50,7 @@ class Certificates:
         """Return the path of a user's or member's PEM file, and issue the certificate if it does not exist yet."""
         file = self._directory / f"{name}.pem"
         if not file.exists():
-            write_secret(file, self._authority.issue(role, name, datetime.now(UTC), host=LOOPBACK))
+            write_private_file(file, self._authority.issue(role, name, datetime.now(UTC), host=LOOPBACK))
         return str(file)
 
     def serial(self, user: str) -> str:

@@ -12,14 +12,14 @@ from itertools import cycle
 from pathlib import Path
 from random import Random
 
-from copycat.raft.inquiry import change_members, use_transport
+from copycat.raft.inquiry import change_members, given_or_temporary_transport
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.util.clock import SystemClock
 from copycat_trials.chaos.clients import ChaosClientJob, ProcessEnvironment, create_workload_context
 from copycat_trials.chaos.judge import compare_members
-from copycat_trials.chaos.servers import RESOURCES_OPTION_VALUE
+from copycat_trials.chaos.servers import LEDGER_MACHINE_IMPORT_PATH
 from copycat_trials.workload.work import CheckResult
 from copycat_trials.workload.workload import WorkloadRunner, run_checkers
 from tools.soak.bank import Bank
@@ -254,7 +254,7 @@ class Soak:
         # retrying.
         async with self._cluster.client(APP_USER, timeout=None) as client:
             await workload.send_final_messages(client)
-            while not workload.is_settled():
+            while not workload.have_all_events_arrived():
                 await asyncio.sleep(POLL_SECONDS)
             await self._load.retry(partial(workload.read_final_state, client))
 
@@ -304,7 +304,7 @@ class Soak:
             cluster.crash([old])
             del cluster.members[old]
             addresses = [member.endpoint for member in cluster.members.values()]
-            async with use_transport(None, self._certificates.pem_file("admin")) as transport:
+            async with given_or_temporary_transport(None, self._certificates.pem_file("admin")) as transport:
                 await change_members(transport, addresses, ChangeRequest(Change.REMOVE, old), None)
             await cluster.wait_until_ready()
         _log.info("replaced member %s with %s", old, SPARE_MEMBER)
@@ -368,7 +368,7 @@ class Soak:
                 "restore",
                 backup,
                 "--resources",
-                RESOURCES_OPTION_VALUE,
+                LEDGER_MACHINE_IMPORT_PATH,
                 "--resources",
                 BANK_IMPORT_PATH,
             ),

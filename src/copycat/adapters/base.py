@@ -197,7 +197,7 @@ QueryRunner = Callable[[Sequence[QuerySpec]], Awaitable[QueryResults]]
 """A function that runs a batch of queries."""
 
 
-class PageReader:
+class ConsolePageReader:
     """Runs the queries that the web console needs to show one page of a resource.
 
     Attributes:
@@ -236,7 +236,7 @@ class PageReader:
             return keys[self.rows_per_page - 1].hex()
         return None if last is None else last.hex()
 
-    async def session_names(self, ids: Iterable[int]) -> dict[int, str]:
+    async def fetch_session_names(self, ids: Iterable[int]) -> dict[int, str]:
         """Return the names of the given sessions by id, or an empty dict if the user may not list sessions."""
         (rows,) = await self.run_queries([(CATALOG, SESSIONS_BY_ID, [*dict.fromkeys(ids)])])
         return {} if is_error(rows) else {id_: name for id_, _, name in rows}
@@ -288,10 +288,10 @@ def value_preview(data: bytes) -> dict[str, JsonValue]:
 
     Long text is truncated. For a very large value, `text` is None.
     """
-    return truncated_preview(data, lambda encoded: json.dumps(value_to_json(encoded), ensure_ascii=False))
+    return make_truncated_preview(data, lambda encoded: json.dumps(value_to_json(encoded), ensure_ascii=False))
 
 
-def truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, JsonValue]:
+def make_truncated_preview(data: bytes, show: Callable[[bytes], str]) -> dict[str, JsonValue]:
     """Return a preview of `data` for the console: a dict with the display `text`, and the `size` in bytes.
 
     The function `show` converts the data to text. Long text is truncated, and `text` is None for very large data.
@@ -311,7 +311,7 @@ SINGLE_ENTRY_KEY: Final = b""
 SnapshotEntry = tuple[bytes, bytes | None, int]
 """An entry in a snapshot: its key, its value, and the log time at which it becomes available (0 if it has no delay)."""
 
-ExistingEntry = bytes | bool | None
+KeyLookupResult = bytes | bool | None
 """The result of looking up a key: the encoded value, or None if the key is absent. For a set, the result is a bool."""
 
 
@@ -411,7 +411,7 @@ class ResourceAdapter(Generic[H]):
         """Start writing an imported entry to the resource, and return the command's future."""
         raise NotImplementedError
 
-    def query_existing_entry(self, handle: H, item: ImportEntry) -> Future[ExistingEntry] | None:
+    def query_existing_entry(self, handle: H, item: ImportEntry) -> Future[KeyLookupResult] | None:
         """Start a query for the resource's existing entry with the key of `item`.
 
         Returns:
@@ -441,7 +441,9 @@ class ResourceAdapter(Generic[H]):
     summary_query: ClassVar[tuple[int, *tuple[QueryArgument, ...]] | None] = None
     """The query that fetches a summary, such as the size, for the console's resource list: `(operation id, *args)`."""
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         """Query one page of the resource's contents for the console.
 
         Args:
@@ -479,7 +481,7 @@ class ResourceAdapter(Generic[H]):
         """Yield an output line for each change to the resource, for `copycat watch`."""
         raise ResourceTypeError(f"{arguments.path!r} is a {self.name}; a map or a topic can be watched")
 
-    def key_to_delete(self, arguments: CliArguments) -> str:
+    def require_key_to_delete(self, arguments: CliArguments) -> str:
         """Return the key that was given to `copycat remove`.
 
         Raises:
@@ -552,7 +554,7 @@ def _load_adapter(module: str, name: str) -> ResourceAdapter[Resource]:
     return adapter
 
 
-def exportable_adapter(type_name: str) -> ResourceAdapter[Resource] | None:
+def find_adapter_if_exportable(type_name: str) -> ResourceAdapter[Resource] | None:
     """Return the adapter for a built-in resource type, or None if the type is unknown or has only session state."""
     adapter = ADAPTERS.get(type_name)
     return None if adapter is None or adapter.has_only_session_state else adapter

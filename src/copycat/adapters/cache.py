@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
+    KeyLookupResult,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     encode_imported_value,
@@ -54,7 +54,7 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
     def import_entry(self, handle: JsonCache, item: ImportEntry) -> Future[bool]:
         return handle.command(cache_machine.PUT, item.key, item.value, item.ttl_ms, what="import")
 
-    def query_existing_entry(self, handle: JsonCache, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: JsonCache, item: ImportEntry) -> Future[KeyLookupResult]:
         return handle.query(cache_machine.GET, item.key, what="import")
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
@@ -63,7 +63,9 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
         )
         return {**shown, **shown["limit"][0]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         size, used, limit, dropped = await reader.run_query(target, cache_machine.FIGURES)
         return {"size": size, "used_bytes": used, "limit_bytes": limit, "dropped": dropped}
 
@@ -89,7 +91,7 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
         )
 
     async def delete(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
-        key = self.key_to_delete(arguments)
+        key = self.require_key_to_delete(arguments)
         if not await handle.remove(key, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
         return output_line(f"{format_inline_value(key)}: removed", key=key)

@@ -7,12 +7,12 @@ from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
     SINGLE_ENTRY_KEY,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
+    KeyLookupResult,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     output_line,
@@ -47,7 +47,7 @@ class CounterAdapter(ResourceAdapter[DistributedCounter]):
     def import_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[None]:
         return handle.set(decode_value(item.value or b""), ttl=item.ttl_ms / 1000 or None)
 
-    def query_existing_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: DistributedCounter, item: ImportEntry) -> Future[KeyLookupResult]:
         return handle.query(counter_machine.GET, decode=encode_value, what="import")
 
     async def size(self, handle: DistributedCounter) -> int:
@@ -63,7 +63,9 @@ class CounterAdapter(ResourceAdapter[DistributedCounter]):
             del lifetime["key"]  # a counter has no keys
         return {**shown, "number": shown["number"][0]["number"]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         return {"number": await reader.run_query(target, counter_machine.GET)}
 
     async def get(self, handle: DistributedCounter, arguments: CliArguments) -> AsyncIterator[OutputLine]:

@@ -7,16 +7,16 @@ from typing import Final
 
 from copycat.adapters.base import (
     LISTENER_SECTION_FIELDS,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
-    PageReader,
+    KeyLookupResult,
     ResourceAdapter,
     SnapshotEntry,
     decode_page_cursor,
+    make_truncated_preview,
     snapshot_to_tables,
-    truncated_preview,
     unwrap_result,
 )
 from copycat.adapters.json_form import bytes_from_json, bytes_to_json, to_readable_json
@@ -70,7 +70,7 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
     def import_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[PutResponse]:
         return handle.put(PutRequest(item.key or b"", item.value or b""))
 
-    def query_existing_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: EtcdStore, item: ImportEntry) -> Future[KeyLookupResult]:
         def decode_stored_value(answer: bytes) -> bytes | None:
             return next((each.value for each in _decode_range(answer).kvs), None)
 
@@ -101,7 +101,9 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
         kept = shown.pop("kept")
         return {**shown, "revision": shown["revision"][0]["revision"], **(kept[0] if kept else {})}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         begin = prefix.encode()
         behind = decode_page_cursor(after)
         end = begin[:-1] + bytes([begin[-1] + 1]) if begin else UNBOUNDED_RANGE_END  # UTF-8 never ends with 0xFF
@@ -114,7 +116,7 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
         return {
             "size": whole.count,
             "entries": [
-                {"key": _decode_for_display(each.key), **truncated_preview(each.value, _decode_for_display)}
+                {"key": _decode_for_display(each.key), **make_truncated_preview(each.value, _decode_for_display)}
                 for each in found.kvs
             ],
             "after": found.kvs[-1].key.hex() if found.more else None,

@@ -94,12 +94,12 @@ def value_to_json(data: bytes) -> JsonValue:
     """
     try:
         value = _decode(data)
-        shown = value if _needs_no_conversion(value) else _to_json(value)
+        shown = value if _is_already_json(value) else _to_json(value)
         if (_encode(value) if shown is value else value_from_json(shown)) == data:
             return shown
     except (*DECODE_ERRORS, ValueError, TypeError, OverflowError, struct.error, CopycatError):
         pass
-    return {"$raw": _base64(data)}
+    return {"$raw": _encode_base64(data)}
 
 
 def snapshot_part_to_json(data: bytes) -> JsonValue:
@@ -124,7 +124,7 @@ def value_from_json(json_value: JsonValue) -> bytes:
         DecodeError: If the JSON is not a valid value.
     """
     try:
-        return _encode(json_value if _needs_no_conversion(json_value) else _json_to_encodable(json_value))
+        return _encode(json_value if _is_already_json(json_value) else _json_to_encodable(json_value))
     except OverflowError:  # the value contains an integer over 64 bits
         return _encode(_json_to_encodable(json_value))
     except RecursionError:
@@ -133,7 +133,7 @@ def value_from_json(json_value: JsonValue) -> bytes:
         raise DecodeError(f"a string contains a lone surrogate: {error}") from None
 
 
-def _needs_no_conversion(value: Any) -> bool:
+def _is_already_json(value: Any) -> bool:
     """Check quickly whether a value is the same in JSON and in MessagePack, and so needs no conversion."""
     cls = value.__class__
     if cls is dict:
@@ -155,7 +155,7 @@ def _to_json(value: Any) -> JsonValue:
     if cls is list:
         return [_to_json(each) for each in value]
     if cls is bytes:
-        return {"$bytes": _base64(value)}
+        return {"$bytes": _encode_base64(value)}
     if cls is _Extension:
         return _extension_to_json(value)
     if cls is not dict:
@@ -306,7 +306,7 @@ def bytes_to_json(data: bytes) -> JsonValue:
     try:
         return data.decode()
     except UnicodeDecodeError:
-        return {"$bytes": _base64(data)}
+        return {"$bytes": _encode_base64(data)}
 
 
 def bytes_from_json(json_value: Any) -> bytes:
@@ -380,7 +380,7 @@ def key_to_json(data: bytes) -> JsonValue:
             return shown
     except (*DECODE_ERRORS, ValueError, CopycatError):
         pass
-    return {"$raw": _base64(data)}
+    return {"$raw": _encode_base64(data)}
 
 
 def key_from_json(json_value: JsonValue) -> bytes:
@@ -464,5 +464,5 @@ _KEY_ENCODER_BY_TAG: Final[dict[str, Callable[[JsonValue], bytes]]] = {
 }
 
 
-def _base64(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return b64encode(data).decode()

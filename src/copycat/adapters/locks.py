@@ -5,10 +5,10 @@ from typing import Final
 
 from copycat.adapters.base import (
     DEFAULT_FIELD_CONVERTERS,
+    ConsolePageReader,
     DecodedSnapshot,
     FieldConverter,
     FlatRows,
-    PageReader,
     ResourceAdapter,
     snapshot_to_tables,
 )
@@ -51,10 +51,10 @@ def lock_snapshot_to_tables(
     return {**shown, "token": shown["token"][0]["token"]}
 
 
-async def holders_and_waiters_page(reader: PageReader, target: int) -> dict[str, JsonValue]:
+async def holders_and_waiters_page(reader: ConsolePageReader, target: int) -> dict[str, JsonValue]:
     """Query a lock-like resource's holders and waiters, with their session names, for the console."""
     holding, waiting, holders, line = await reader.run_query(target, LIST_REQUESTS, LISTED_REQUESTS_MAX)
-    names = await reader.session_names(session for session, *_ in (*holders, *line))
+    names = await reader.fetch_session_names(session for session, *_ in (*holders, *line))
 
     def describe_request(claim: list[int]) -> dict[str, JsonValue]:
         session, _instance, age_ms, token = claim
@@ -79,7 +79,9 @@ class _LockLikeAdapter(ResourceAdapter[Resource]):
     summary_query = (LIST_REQUESTS, 0)
     has_only_session_state = has_wait_queue = True
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         return await holders_and_waiters_page(reader, target)
 
 

@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
+    KeyLookupResult,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     encode_imported_value,
@@ -56,7 +56,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
     def import_entry(self, handle: JsonMap, item: ImportEntry) -> Future[bytes | None]:
         return handle.command(map_machine.PUT, item.key, item.value, item.ttl_ms, 0, what="import")
 
-    def query_existing_entry(self, handle: JsonMap, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: JsonMap, item: ImportEntry) -> Future[KeyLookupResult]:
         return handle.query(map_machine.GET, item.key, what="import")
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
@@ -65,7 +65,9 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             parts, {"entries": ("key", "value", "version"), **EXPIRY_AND_LISTENER_SECTION_FIELDS, **changes}
         )
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         size = await reader.run_query(target, map_machine.SIZE)
         last, *items = await reader.query_key_page(
             target, map_machine.PAGE, *parse_page_request(prefix, after), map_machine.ITEMS
@@ -105,7 +107,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
         )
 
     async def delete(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
-        key = await parse_key_argument(self.key_to_delete(arguments), handle.keys())
+        key = await parse_key_argument(self.require_key_to_delete(arguments), handle.keys())
         previous = await handle.remove(key, guard=arguments.guard)
         if previous is None:
             raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")

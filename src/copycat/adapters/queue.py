@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator, Iterable
 
 from copycat.adapters.base import (
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
     FlatRows,
     ImportEntry,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     format_inline_value,
@@ -89,7 +89,9 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
         }
         return lock_snapshot_to_tables(parts, ("lease_ms", "attempts", "item"), sections)
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         queries = (queue_machine.SIZE,), (queue_machine.LIST_DEAD, 0), (queue_machine.LIST_DEAD_WITH_REASONS, 0)
         size, dead, explained = await reader.run_queries([(target, *each) for each in queries])
         # Members that run an earlier release do not report why an item was dead-lettered.
@@ -119,7 +121,7 @@ class QueueAdapter(ResourceAdapter[JsonQueue]):
         return output_line(f"{format_inline_value(arguments.value)}: put", item=arguments.value)
 
 
-async def _list_waiting_and_taken_items(reader: PageReader, target: int) -> dict[str, JsonValue]:
+async def _list_waiting_and_taken_items(reader: ConsolePageReader, target: int) -> dict[str, JsonValue]:
     """Query a queue's first waiting items and the items that workers have taken, for the console.
 
     Both lists are empty if the members run an earlier release.
@@ -128,7 +130,7 @@ async def _list_waiting_and_taken_items(reader: PageReader, target: int) -> dict
         [(target, each, reader.rows_per_page) for each in (queue_machine.LIST_WAITING, queue_machine.LIST_TAKEN)]
     )
     waiting, taken = ([] if is_error(page) else [*rows(page, 5)] for page in pages)
-    names = await reader.session_names(session for *_, session in taken) if taken else {}
+    names = await reader.fetch_session_names(session for *_, session in taken) if taken else {}
 
     def describe_item(id_: int, data: bytes, attempts: int, age_ms: int) -> dict[str, JsonValue]:
         return {

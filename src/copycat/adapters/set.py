@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Iterable
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
+    KeyLookupResult,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     format_inline_value,
@@ -52,14 +52,16 @@ class SetAdapter(ResourceAdapter[JsonSet]):
     def import_entry(self, handle: JsonSet, item: ImportEntry) -> Future[bool]:
         return handle.command(set_machine.ADD, item.key, item.ttl_ms, 0, what="import")
 
-    def query_existing_entry(self, handle: JsonSet, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: JsonSet, item: ImportEntry) -> Future[KeyLookupResult]:
         return handle.query(set_machine.CONTAINS, item.key, what="import")
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         shown = snapshot_to_tables(parts, {"members": ("key",), **EXPIRY_AND_LISTENER_SECTION_FIELDS})
         return {**shown, "members": [row["key"] for row in shown["members"]]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         size = await reader.run_query(target, set_machine.SIZE)
         last, *keys = await reader.query_key_page(target, set_machine.PAGE, *parse_page_request(prefix, after))
         return {
@@ -87,7 +89,7 @@ class SetAdapter(ResourceAdapter[JsonSet]):
         )
 
     async def delete(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        member = await parse_key_argument(self.key_to_delete(arguments), handle.members())
+        member = await parse_key_argument(self.require_key_to_delete(arguments), handle.members())
         if not await handle.remove(member, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has no member {format_inline_value(member)}")
         return output_line(f"{format_inline_value(member)}: removed", member=member)

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 from copycat.adapters.base import (
     LISTENER_SECTION_FIELDS,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     format_inline_value,
     output_line,
@@ -31,7 +31,9 @@ class TopicAdapter(ResourceAdapter[JsonTopic]):
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return snapshot_to_tables([("audience", part) for part in parts], LISTENER_SECTION_FIELDS)
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         return {"listeners": await reader.run_query(target, topic_machine.COUNT_LISTENERS)}
 
     async def put(self, handle: JsonTopic, arguments: CliArguments) -> OutputLine:

@@ -7,12 +7,12 @@ from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
     SINGLE_ENTRY_KEY,
     CliArguments,
+    ConsolePageReader,
     DecodedSnapshot,
-    ExistingEntry,
     FlatRows,
     ImportEntry,
+    KeyLookupResult,
     OutputLine,
-    PageReader,
     ResourceAdapter,
     SnapshotEntry,
     format_inline_value,
@@ -44,7 +44,7 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
     def import_entry(self, handle: JsonAtomicValue, item: ImportEntry) -> Future[None]:
         return handle.command(value_machine.SET, item.value, item.ttl_ms, 0, what="import")
 
-    def query_existing_entry(self, handle: JsonAtomicValue, item: ImportEntry) -> Future[ExistingEntry]:
+    def query_existing_entry(self, handle: JsonAtomicValue, item: ImportEntry) -> Future[KeyLookupResult]:
         return handle.query(value_machine.GET, what="import")
 
     async def size(self, handle: JsonAtomicValue) -> int:
@@ -60,7 +60,9 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
             del lifetime["key"]  # an atomic value has no keys
         return {**shown, **shown["value"][0]}
 
-    async def console_page(self, reader: PageReader, target: int, prefix: str, after: str) -> dict[str, JsonValue]:
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
         entry = await reader.run_query(target, value_machine.ENTRY)
         return {"value": None if entry is None else value_preview(entry[0])}
 

@@ -22,7 +22,7 @@ V = TypeVar("V")
 class Mirror(Generic[A]):
     """The base class of blocking live copies. Each wraps the corresponding asynchronous mirror."""
 
-    _is_inactive = True  # outside the `with` block, so there is nothing to close
+    _is_outside_with_block = True  # outside the `with` block, so there is nothing to close
 
     def __init__(self, bridge: Bridge, awaited: A) -> None:
         self._bridge = bridge
@@ -38,7 +38,7 @@ class Mirror(Generic[A]):
 
     def __enter__(self) -> Self:
         try:
-            self._is_inactive = False
+            self._is_outside_with_block = False
             self._bridge.wait(self._awaited.__aenter__)
         except BaseException:
             self.close()  # Ctrl-C may arrive after the mirror has started
@@ -50,11 +50,11 @@ class Mirror(Generic[A]):
     ) -> None:
         with suppress(ClosedError, ForkedError):
             self._bridge.wait(self._awaited.__aexit__, None, None, None)
-        self._is_inactive = True
+        self._is_outside_with_block = True
 
     def __del__(self) -> None:
         """Close the mirror if Ctrl-C, or another signal handler's exception, prevented `__exit__` from doing so."""
-        if not self._is_inactive:
+        if not self._is_outside_with_block:
             self.close()
 
     def close(self) -> None:

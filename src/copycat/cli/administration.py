@@ -19,22 +19,22 @@ from copycat.cli.command import (
     Argument,
     SettingError,
     Subcommand,
+    make_timeout_setting,
     parse_duration,
     print_result,
-    timeout_setting,
 )
-from copycat.cli.servers import open_command_target
+from copycat.cli.servers import open_cluster_location
 from copycat.cli.text import format_table
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Transport
 from copycat.raft.inquiry import administer
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.rights import (
-    PATH_QUOTA,
-    USER_QUOTA,
+    PATH_QUOTA_SCOPE,
+    USER_QUOTA_SCOPE,
     AdminCommand,
+    describe_path_scope,
     describe_quota_key,
-    describe_scope,
     format_admin_command,
     format_rights,
     qualified_user_name,
@@ -47,7 +47,7 @@ from copycat.util.typedefs import JsonValue
 
 T = TypeVar("T")
 
-SETTINGS = (*CLUSTER_SETTINGS, timeout_setting(30.0, "how long to keep trying (default: 30)"))
+SETTINGS = (*CLUSTER_SETTINGS, make_timeout_setting(30.0, "how long to keep trying (default: 30)"))
 RIGHTS_ARGUMENTS = (
     Argument("user", metavar="USER", help="the name in the user's certificate"),
     Argument(
@@ -86,7 +86,7 @@ def run_access_action(options: Namespace, action: Callable[[Access], Awaitable[T
     """
 
     async def connect_and_run() -> T:
-        async with open_command_target(options) as (members, client_options):
+        async with open_cluster_location(options) as (members, client_options):
             transport: Transport = (
                 client_options["transport"] if "transport" in client_options else TcpTransport(**client_options)
             )
@@ -180,7 +180,7 @@ def access(options: Namespace) -> int:
         matches = partial(_matches_log_filter, options)
         log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
         nothing = "nothing was administered yet" if log == full_log else "nothing of that user or time is in the log"
-        return print_result(options, describe_log(log) or nothing, _log_as_json(log))
+        return print_result(options, format_access_log(log) or nothing, _access_log_as_json(log))
     if options.action == "open-etcd":
         run_access_action(options, lambda access: access.open_etcd())
         return print_result(options, "clients of etcd need no right", {})
@@ -209,7 +209,7 @@ def _matches_log_filter(options: Namespace, entry: Record | Refusal) -> bool:
     return matches_user and (options.since or time).replace(microsecond=0) <= time <= (options.until or time)
 
 
-def describe_log(log: AccessLog) -> str:
+def format_access_log(log: AccessLog) -> str:
     """Format the admin commands and refused requests of the access log as text, in chronological order."""
     acts = [
         (each, f" ({each.serial or 'no certificate'}): {format_admin_command(each.act, each.arguments)}")
@@ -218,7 +218,7 @@ def describe_log(log: AccessLog) -> str:
     refusals = [
         (
             each,
-            f": no right to {format_rights(each.rights)} {describe_scope(each.path)}"
+            f": no right to {format_rights(each.rights)} {describe_path_scope(each.path)}"
             + (each.attempt and f": {each.attempt}"),
         )
         for each in log.refusals
@@ -249,7 +249,7 @@ def _grants_as_json(grants: Grants) -> dict[str, JsonValue]:
     }
 
 
-def _log_as_json(log: AccessLog) -> dict[str, JsonValue]:
+def _access_log_as_json(log: AccessLog) -> dict[str, JsonValue]:
     refusals = [{**asdict(each), "rights": format_rights(each.rights).split(",")} for each in log.refusals]
     entries = {"acts": [*map(asdict, log.acts)], "refusals": refusals}
     return {name: [each | {"time": each["time"].isoformat()} for each in some] for name, some in entries.items()}
@@ -420,7 +420,7 @@ def quota(options: Namespace) -> int:
         )
     run_access_action(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(
-        quota_key(USER_QUOTA, options.user) if options.path is None else quota_key(PATH_QUOTA, options.path)
+        quota_key(USER_QUOTA_SCOPE, options.user) if options.path is None else quota_key(PATH_QUOTA_SCOPE, options.path)
     )
     facts = {**team, **{name: number or 0 for name, number in numbers.items()}}
     return print_result(options, f"{format_inline_value(whose)}: {'limited' if is_limited else 'no quota'}", facts)
@@ -446,7 +446,11 @@ def _format_usage(used: int, limit: int) -> str:
 
 
 def _format_quota_owner(usage: Usage) -> str:
-    return quota_key(PATH_QUOTA, usage.path) if usage.path is not None else quota_key(USER_QUOTA, usage.user or "")
+    return (
+        quota_key(PATH_QUOTA_SCOPE, usage.path)
+        if usage.path is not None
+        else quota_key(USER_QUOTA_SCOPE, usage.user or "")
+    )
 
 
 def _quota_as_json(usage: Usage) -> dict[str, JsonValue]:

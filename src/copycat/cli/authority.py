@@ -82,8 +82,8 @@ class CertificateAuthority:
 
         The key is written last, because its presence means that the CA exists.
         """
-        write_secret(directory / CERTIFICATE_FILE, self.certificate.public_bytes(Encoding.PEM))
-        write_secret(directory / KEY_FILE, _private_key_pem(self.key))
+        write_private_file(directory / CERTIFICATE_FILE, self.certificate.public_bytes(Encoding.PEM))
+        write_private_file(directory / KEY_FILE, _private_key_pem(self.key))
 
     def issue(
         self, role: Role, name: str, now: datetime, days: float = CERTIFICATE_VALIDITY_DAYS, *, host: str = ""
@@ -138,7 +138,7 @@ def read_certificate_host(file: Path) -> str:
     return str(next(iter(hosts), ""))
 
 
-def write_secret(path: Path, content: bytes) -> None:
+def write_private_file(path: Path, content: bytes) -> None:
     """Atomically create or replace a file that only its owner can read.
 
     Raises:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NoReturn, TextIO
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.backups import BACKUP_STATUS_PATH, OVERDUE_AFTER_INTERVALS, BackupNote
+from copycat.backups import BACKUP_STATUS_PATH, OVERDUE_AFTER_INTERVALS, BackupStatus
 from copycat.cli.command import (
     ADDRESSES_ARGUMENT,
     CLUSTER_SETTINGS,
@@ -23,13 +23,13 @@ from copycat.cli.command import (
     Subcommand,
     TextFormatter,
     log_to_stderr,
+    make_timeout_setting,
     parse_duration,
     positive_integer,
     print_result,
-    timeout_setting,
 )
-from copycat.cli.files import is_stdout, message_stream, output_path
-from copycat.cli.servers import open_command_target, require_target
+from copycat.cli.files import is_stdout, stream_for_status_messages, writable_output_path
+from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.errors import ConfigurationError, CopycatError, StorageError
@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 SETTINGS = (
     *CLUSTER_SETTINGS,
-    timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
+    make_timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
     FORCE_SETTING,
     Setting(
         name="every",
@@ -99,15 +99,15 @@ cluster.
 )
 def backup(options: Namespace) -> int:
     """Take one backup and print a summary, or take backups on a schedule with --every."""
-    if options.addresses is None and _is_subset_of_members(options.file, require_target(options)):
+    if options.addresses is None and _is_subset_of_members(options.file, require_cluster_location(options)):
         raise SettingError(f"{options.file} is a list of members: also name the backup file to write")
     if options.every is not None:
         return _run_schedule(options)
     if options.keep is not None:
         raise SettingError("--keep requires --every")
-    with output_path(options.file) as path:
+    with writable_output_path(options.file) as path:
         taken = asyncio.run(_take_backup(options, path))
-    _print_backup_summary(replace(taken, path=options.file), options, message_stream(options.file))
+    _print_backup_summary(replace(taken, path=options.file), options, stream_for_status_messages(options.file))
     return 0
 
 
@@ -121,7 +121,7 @@ def _is_subset_of_members(candidate: str, members: str) -> bool:
 
 
 async def _take_backup(options: Namespace, path: str | Path) -> Backup:
-    async with open_command_target(options) as (members, client_options):
+    async with open_cluster_location(options) as (members, client_options):
         return await RaftClient(members, **client_options).backup(path, force=options.force, timeout=options.timeout)
 
 
@@ -155,12 +155,12 @@ def _run_schedule(options: Namespace) -> int:
     async def take_backup(path: Path) -> None:
         _print_backup_summary(await _take_backup(options, path), options)
 
-    async def publish_backup_status(note: BackupNote) -> None:
+    async def publish_backup_status(note: BackupStatus) -> None:
         async with (
-            open_command_target(options) as (members, way),
+            open_cluster_location(options) as (members, way),
             CopycatClient(members, timeout=options.timeout, **way) as client,
         ):
-            await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupNote])).set(note)
+            await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])).set(note)
 
     schedule = BackupSchedule(
         directory,
@@ -182,7 +182,7 @@ PARTIAL_FILE_PATTERN: Final = re.compile(rf"{COMPLETE_FILE_PATTERN.pattern}\.par
 
 WALL_CLOCK_POLL_SECONDS: Final = 60.0
 
-FAILURES_BEFORE_REPORT: Final = 2
+FAILURES_BEFORE_NOTIFYING_CLUSTER: Final = 2
 """The number of consecutive failed backups after which the problem is reported to the cluster, not only logged."""
 
 
@@ -201,7 +201,7 @@ class BackupSchedule:
         every_s: float,
         keep: int,
         take_backup: Callable[[Path], Awaitable[object]],
-        publish_note: Callable[[BackupNote], Awaitable[object]],
+        publish_note: Callable[[BackupStatus], Awaitable[object]],
         clock: Clock,
     ) -> None:
         self._directory = directory
@@ -266,7 +266,7 @@ class BackupSchedule:
             self._consecutive_failures += 1
             self._retry_at = self._now() + delay
             _log.error("no backup: %s. It is tried again in %.0f s", error, delay)
-            problem = str(error) if self._consecutive_failures >= FAILURES_BEFORE_REPORT else None
+            problem = str(error) if self._consecutive_failures >= FAILURES_BEFORE_NOTIFYING_CLUSTER else None
         else:
             self._consecutive_failures = 0
             self._retry_at = 0.0
@@ -274,7 +274,9 @@ class BackupSchedule:
             self._backoff.reset()
             self._remove_old_backups(name)
         newest = self._last_backup_time()
-        note = BackupNote(every_s=self._interval_seconds, last=None if newest is None else str(newest), problem=problem)
+        note = BackupStatus(
+            every_s=self._interval_seconds, last=None if newest is None else str(newest), problem=problem
+        )
         try:
             await self._publish_backup_status(note)
         except CopycatError as error:

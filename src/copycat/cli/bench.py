@@ -19,7 +19,7 @@ from copycat.cli.command import (
     positive_duration,
     positive_integer,
 )
-from copycat.cli.measuring import Measurements, describe_machine, measure, medians
+from copycat.cli.measuring import Measurements, describe_host, measure, median_measurements
 from copycat.cli.text import format_number, markdown_table
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, NoLeaderError
@@ -140,7 +140,7 @@ class Bench:
             for case in cases:
                 self._report_progress(f"round {number} of {rounds}: {case.name}")
                 results[case.name].append(await self._measure(case))
-        return [{"case": name, **medians(measured)} for name, measured in results.items()]
+        return [{"case": name, **median_measurements(measured)} for name, measured in results.items()]
 
     async def _measure(self, case: BenchCase) -> Measurements:
         leader = await self._find_leader()
@@ -207,7 +207,7 @@ def bench(options: Namespace) -> int:
         print(
             json.dumps(
                 {
-                    "machine": describe_machine(),
+                    "machine": describe_host(),
                     "rounds": options.rounds,
                     "seconds": options.seconds,
                     "results": results,

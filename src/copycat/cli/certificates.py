@@ -62,12 +62,16 @@ def certificates(options: Namespace) -> int:
     """Create the certificate files, and print where to copy each of them."""
     directory = Path(options.directory)
     made = issue_certificates(
-        directory, requested_roles(options), datetime.now(UTC), renew=options.renew, hosts=member_hosts(options)
+        directory,
+        requested_roles_by_name(options),
+        datetime.now(UTC),
+        renew=options.renew,
+        hosts=hosts_by_member(options),
     )
     if options.json:
         print(json.dumps({"files": {str(file): f"{role.value} {name}" for file, (role, name) in made.items()}}))
         return 0
-    rows = [[str(file), _describe_destination(role, name, directory)] for file, (role, name) in made.items()]
+    rows = [[str(file), _describe_where_to_install(role, name, directory)] for file, (role, name) in made.items()]
     print(format_table(["file", "goes to"], rows))
     if (Role.USER, ADMIN_USER) in made.values() and ADMIN_USER not in options.users:
         print(f"The CA in {directory} is new: members and users of another CA do not trust these files.")
@@ -75,7 +79,7 @@ def certificates(options: Namespace) -> int:
     return 0
 
 
-def requested_roles(options: Namespace) -> dict[str, Role]:
+def requested_roles_by_name(options: Namespace) -> dict[str, Role]:
     """Return the role (member or user) of each name that needs a certificate.
 
     Raises:
@@ -93,7 +97,7 @@ def requested_roles(options: Namespace) -> dict[str, Role]:
     return wanted
 
 
-def member_hosts(options: Namespace) -> dict[str, str]:
+def hosts_by_member(options: Namespace) -> dict[str, str]:
     """Return the host of each member that --members lists with an address."""
     addresses = {name: place for name, _, place in (text.partition("=") for text in options.members) if place}
     return {name: (place.rpartition(":")[0] or place).strip("[]") for name, place in addresses.items()}
@@ -116,7 +120,7 @@ def issue_certificates(
             CA is unusable, or the `cryptography` package is missing.
     """
     try:
-        from copycat.cli.authority import KEY_FILE, CertificateAuthority, read_certificate_host, write_secret
+        from copycat.cli.authority import KEY_FILE, CertificateAuthority, read_certificate_host, write_private_file
     except ModuleNotFoundError as error:
         raise ConfigurationError(
             f"making certificates needs the package {error.name}: pip install cryptography"
@@ -137,7 +141,7 @@ def issue_certificates(
         if renew and not file.exists():
             raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
     earlier = {
-        name: file if renew else _replaced_member_certificate_file(role, name, directory)
+        name: file if renew else _find_predecessor_certificate(role, name, directory)
         for file, (role, name) in files.items()
     }
     host_by_name = {
@@ -154,19 +158,19 @@ def issue_certificates(
             ) from error
         authority.write(directory)
     for file, content in issued.items():
-        write_secret(file, content)
+        write_private_file(file, content)
     return files
 
 
-def _replaced_member_certificate_file(role: Role, name: str, directory: Path) -> Path | None:
+def _find_predecessor_certificate(role: Role, name: str, directory: Path) -> Path | None:
     """Return the certificate file of the member that `name` replaces, such as b.pem for b.2, or None."""
     replaced, _, number = name.rpartition(".")
     file = directory / f"{replaced}.pem"
     return file if role is Role.MEMBER and number.isdigit() and file.exists() else None
 
 
-def _describe_destination(role: Role, name: str, directory: Path) -> str:
-    if (file := _replaced_member_certificate_file(role, name, directory)) is not None:
+def _describe_where_to_install(role: Role, name: str, directory: Path) -> str:
+    if (file := _find_predecessor_certificate(role, name, directory)) is not None:
         return f"the new host of member {file.stem}: copycat server --id {file.stem} --renew --tls {name}.pem ..."
     if role is Role.MEMBER:
         return f"the host of member {name}: copycat server --id {name} --tls {name}.pem ..."

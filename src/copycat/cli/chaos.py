@@ -16,7 +16,7 @@ from copycat.cli.command import (
     positive_integer,
     print_result,
 )
-from copycat.cli.demo import make_directory
+from copycat.cli.demo import make_empty_directory
 from copycat.cli.text import format_number, format_table
 from copycat.util.loop_thread import new_event_loop
 from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
@@ -115,7 +115,7 @@ def chaos(options: Namespace) -> int:
         clients=options.clients,
         seed=options.seed,
     )
-    directory = make_directory(options, "out")
+    directory = make_empty_directory(options, "out")
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             verdict = runner.run(_run_with_sigterm_handler(directory, settings))

@@ -174,18 +174,18 @@ def resolve_settings(
             print(f"copycat {command}: {variable} in the environment means --{setting.name}", file=sys.stderr)
 
 
-def replace_arguments_with_flags(text: str, settings: Sequence[Setting]) -> str:
+def replace_python_names_with_flags(text: str, settings: Sequence[Setting]) -> str:
     """Rewrite Python argument names in a library message as command-line flags: `join=True` becomes `--join`.
 
     Arguments inside a call, such as `copycat.open(directory, shared=True)`, are left unchanged. The exception is
     `transport=TcpTransport(...)`, because the command creates its transport from flags.
     """
     attributes = tuple(setting.attribute_name for setting in settings)
-    return _argument_pattern(attributes).sub(_format_match_as_flag, text) if attributes else text
+    return _compile_argument_name_pattern(attributes).sub(_format_match_as_flag, text) if attributes else text
 
 
 @functools.cache
-def _argument_pattern(attributes: tuple[str, ...]) -> re.Pattern[str]:
+def _compile_argument_name_pattern(attributes: tuple[str, ...]) -> re.Pattern[str]:
     """Return a pattern that matches the given Python argument names in a message.
 
     It matches `name=` with an optional value, and also a bare name that contains an underscore and so cannot be an
@@ -390,7 +390,7 @@ def import_resource_classes(names: Sequence[str]) -> list[Any]:
 FORCE_SETTING = make_boolean_setting("force", "overwrite an existing file", is_destructive=True)
 
 
-def timeout_setting(default: float, help: str) -> Setting:
+def make_timeout_setting(default: float, help: str) -> Setting:
     """Create a --timeout setting, in seconds."""
     return Setting(name="timeout", metavar="SECONDS", parse=positive_duration, default=default, help=help)
 
@@ -417,7 +417,7 @@ def _parse_boolean(text: str) -> bool:
 # -- logging -----------------------------------------------------------------------------------------------------------
 
 
-STANDARD_RECORD_ATTRIBUTES = frozenset(
+STANDARD_LOG_RECORD_ATTRIBUTES = frozenset(
     {*vars(logging.makeLogRecord({})), "message", "asctime", "taskName", "event", "color_message"}
 )
 """Attributes of a log record that are left out of the `extra` field of JSON log lines.
@@ -443,7 +443,7 @@ class TextFormatter(logging.Formatter):
         return super().format(record)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # overrides logging.Formatter
-        record.message = replace_arguments_with_flags(record.message, self._settings)
+        record.message = replace_python_names_with_flags(record.message, self._settings)
         return super().formatMessage(record)
 
 
@@ -464,7 +464,7 @@ class JsonFormatter(logging.Formatter):
         self._settings = settings
 
     def format(self, record: logging.LogRecord) -> str:
-        extra = {name: value for name, value in vars(record).items() if name not in STANDARD_RECORD_ATTRIBUTES}
+        extra = {name: value for name, value in vars(record).items() if name not in STANDARD_LOG_RECORD_ATTRIBUTES}
         if extra.get("member") == self._member:
             del extra["member"]
         extra["logger"] = record.name
@@ -475,7 +475,7 @@ class JsonFormatter(logging.Formatter):
             "level": record.levelname,
             "event": getattr(record, "event", None),
             "member": self._member,
-            "message": replace_arguments_with_flags(record.getMessage(), self._settings),
+            "message": replace_python_names_with_flags(record.getMessage(), self._settings),
             "extra": extra,
         }
         return json.dumps(line, ensure_ascii=False, default=str)
@@ -583,7 +583,7 @@ class Subcommand(Struct, frozen=True, kw_only=True):
 
     def print_error(self, error: CopycatError) -> None:
         """Print an error to stderr, with flags in place of Python argument names, and name the flag that caused it."""
-        text = replace_arguments_with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
+        text = replace_python_names_with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
         option = error.option if isinstance(error, ConfigurationError) else ""
         flag = next((f"--{each.name}" for each in self.settings if each.attribute_name == option), "")
         if flag not in text:

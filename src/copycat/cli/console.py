@@ -13,7 +13,7 @@ from copycat.cli.command import (
     log_to_stderr,
     print_result,
 )
-from copycat.cli.servers import open_command_target, require_target
+from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
 from copycat.util.address import Address
@@ -57,7 +57,7 @@ class ConsoleService(Service):
     async def start(self) -> None:
         options = self._options
         stack = self._exit_stack
-        members, client_options = await stack.enter_async_context(open_command_target(options))
+        members, client_options = await stack.enter_async_context(open_cluster_location(options))
         client = ClientWithoutOpenTimeout(members, **client_options)
         server = HttpServer(Console(client, acts=options.actions), Address(LISTEN_HOST, options.port))
         server.start()
@@ -95,7 +95,7 @@ def _parse_port(text: str) -> int:
 )
 def console(options: Namespace) -> int:
     """Serve the web console until the process receives a signal."""
-    require_target(options)
+    require_cluster_location(options)
     log_to_stderr("error", TextFormatter(CLUSTER_SETTINGS))
     asyncio.run(ConsoleService(options).run())
     return 0

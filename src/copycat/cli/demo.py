@@ -64,7 +64,7 @@ The writers can be slow then, because only the timing of acknowledgements matter
 """
 
 WRITE_AFTER_RECOVERY_SECONDS = 0.5
-REFRESH_SECONDS = 0.1
+REFRESH_INTERVAL_SECONDS = 0.1
 REFRESHES_PER_STATUS_QUERY = 3
 
 
@@ -260,7 +260,7 @@ class Demo:
                 writing += [tasks.create_task(job.run(self._write_rate)) for job in self._jobs]
                 await self._write_at_full_speed()
                 await self._kill_leader()
-                await self._kill_all()
+                await self._kill_and_restart_all_members()
                 await self._stop_writing(writing)
                 watch.cancel()
         except BaseExceptionGroup as group:
@@ -288,7 +288,7 @@ class Demo:
         self._full_speed_start_and_duration = start, self._full_speed_seconds
         # No event to wait for.
         while loop.time() < start + self._full_speed_seconds and self._ack_tracker.acknowledged < FULL_SPEED_KEYS_MAX:  # noqa: ASYNC110
-            await asyncio.sleep(REFRESH_SECONDS / 2)
+            await asyncio.sleep(REFRESH_INTERVAL_SECONDS / 2)
         # On a busy host, the first writes may take longer than the whole phase.
         if not self._ack_tracker.acknowledged:
             await self._wait_for_writes()
@@ -306,11 +306,11 @@ class Demo:
         survivors = [name for name in self._cluster.members if name != leader]
         self._view.show_step(3, f"kill -9 {leader} (the leader)")
         loop = asyncio.get_running_loop()
-        self._ack_tracker.longest_gap = 0.0
+        self._ack_tracker.longest_gap_seconds = 0.0
         self._cluster.kill([leader])
         cluster = await self._cluster.wait_for_leader(survivors)
         await self._wait_for_writes()
-        self._report.fail_over_seconds = gap = self._ack_tracker.longest_gap
+        self._report.fail_over_seconds = gap = self._ack_tracker.longest_gap_seconds
         self._view.show_note(f"writes stopped for {gap:.2f} s; {cluster['leader']} leads term {cluster['term']}")
         started = loop.time()
         self._cluster.start([leader])
@@ -327,7 +327,7 @@ class Demo:
         reached = behind.get("applied_index", -1) >= ahead.get("applied_index", float("inf"))
         return behind if reached else None
 
-    async def _kill_all(self) -> None:
+    async def _kill_and_restart_all_members(self) -> None:
         names = list(self._cluster.members)
         self._view.show_step(4, f"kill -9 {', '.join(names[:-1])} and {names[-1]}")
         self._cluster.kill()
@@ -380,7 +380,7 @@ class Demo:
     async def _refresh_status_line(self) -> None:
         """Keep updating the status line with the write rate and the current leader, until cancelled."""
         loop = asyncio.get_running_loop()
-        seen: deque[tuple[float, int]] = deque(maxlen=round(1 / REFRESH_SECONDS))
+        seen: deque[tuple[float, int]] = deque(maxlen=round(1 / REFRESH_INTERVAL_SECONDS))
         while True:
             for _ in range(REFRESHES_PER_STATUS_QUERY):
                 now = loop.time()
@@ -389,13 +389,13 @@ class Demo:
                 passed = now - seen[0][0]
                 rate = (count - seen[0][1]) / passed if passed else 0.0
                 self._view.set_status_line(
-                    f"{self._progress_prefix(now, count)}{format_number(count)} acknowledged   "
+                    f"{self._format_progress_bar(now, count)}{format_number(count)} acknowledged   "
                     f"{self._describe_rate_and_leader(rate)}"
                 )
-                await asyncio.sleep(REFRESH_SECONDS)
+                await asyncio.sleep(REFRESH_INTERVAL_SECONDS)
             self._cluster_status = summary(await self._cluster.query_statuses())
 
-    def _progress_prefix(self, now: float, count: int) -> str:
+    def _format_progress_bar(self, now: float, count: int) -> str:
         if self._full_speed_start_and_duration is None:
             return ""
         start, length = self._full_speed_start_and_duration
@@ -447,7 +447,7 @@ async def run_demo(directory: Path, view: View, *, seconds: float, sabotage: boo
         cluster.kill()
 
 
-def make_directory(options: Namespace, setting: str) -> Path:
+def make_empty_directory(options: Namespace, setting: str) -> Path:
     """Create the directory that the given setting names, or a temporary directory if the setting is not given.
 
     Raises:
@@ -480,7 +480,7 @@ def make_directory(options: Namespace, setting: str) -> Path:
 )
 def demo(options: Namespace) -> int:
     """Run the demo, show the result, and clean up."""
-    directory = make_directory(options, "data")
+    directory = make_empty_directory(options, "data")
     keep = True
     try:
         with make_view(silent=options.json) as view, asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -16,10 +16,10 @@ from copycat.cli.command import (
     Setting,
     SettingError,
     Subcommand,
-    timeout_setting,
+    make_timeout_setting,
 )
-from copycat.cli.files import input_path, is_stdout, output_path
-from copycat.cli.servers import open_command_target
+from copycat.cli.files import is_stdout, rereadable_input_path, writable_output_path
+from copycat.cli.servers import open_cluster_location
 from copycat.errors import StorageError
 from copycat.portable.exporting import BACKUP_FILE_NAME, AtomicFileWriter, Export, temporary_directory, write_export
 from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
@@ -43,7 +43,7 @@ SETTINGS = (
     ),
     Setting(name="output", metavar="FILE", help="write to this file instead of stdout; it appears once it is complete"),
     FORCE_SETTING,
-    timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
+    make_timeout_setting(BACKUP_SECONDS, "how long to wait for a leader, and for each of its responses (default: 30)"),
 )
 
 EPILOG = """\
@@ -83,7 +83,7 @@ def export(options: Namespace) -> int:
     named = options.addresses or options.members
     if not (named or options.backup) or (options.addresses and options.backup):
         raise SettingError("name either the members: copycat export host:port,...; or a backup: --backup FILE")
-    with nullcontext() if _writes_to_stdout(options) else output_path(options.output) as path:
+    with nullcontext() if _writes_to_stdout(options) else writable_output_path(options.output) as path:
         result = _export(options, None if path is None else AtomicFileWriter(path, force=options.force))
     print(format_summary(result, options), file=sys.stderr if _writes_to_stdout(options) else sys.stdout)
     return 0
@@ -96,7 +96,7 @@ def _writes_to_stdout(options: Namespace) -> bool:
 
 def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
     if options.backup:
-        with input_path(options.backup) as backup:
+        with rereadable_input_path(options.backup) as backup:
             return _export_backup(backup, target, options)
     with temporary_directory() as directory:
         backup = str(Path(directory) / BACKUP_FILE_NAME)
@@ -105,7 +105,7 @@ def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
 
 
 async def _fetch_backup(backup: str, options: Namespace) -> None:
-    async with open_command_target(options) as (members, way):
+    async with open_cluster_location(options) as (members, way):
         await RaftClient(members, **way).backup(backup, timeout=options.timeout)
 
 

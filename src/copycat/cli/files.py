@@ -25,7 +25,7 @@ PIPE_READER_TIMEOUT_SECONDS: Final = 10.0
 
 
 @contextmanager
-def input_path(name: str) -> Iterator[str]:
+def rereadable_input_path(name: str) -> Iterator[str]:
     """Yield a path from which the input `name` can be read repeatedly.
 
     A stream, such as stdin or a pipe, is first copied to a temporary file. Any other name is yielded unchanged, even if
@@ -52,7 +52,7 @@ def input_path(name: str) -> Iterator[str]:
 
 
 @contextmanager
-def output_path(name: str) -> Iterator[str]:
+def writable_output_path(name: str) -> Iterator[str]:
     """Yield the path to which the output for `name` should be written.
 
     A symbolic link is resolved. For a stream, such as stdout or a pipe, the path is a temporary file, which is copied
@@ -112,7 +112,7 @@ def is_stdout(name: str) -> bool:
         return False
 
 
-def message_stream(name: str | None) -> TextIO:
+def stream_for_status_messages(name: str | None) -> TextIO:
     """Return the stream for status messages: stderr if the output file `name` is stdout, and stdout otherwise."""
     return sys.stderr if name is not None and is_stdout(name) else sys.stdout
 

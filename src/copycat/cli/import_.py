@@ -17,12 +17,12 @@ from copycat.cli.command import (
     Subcommand,
     import_resource_classes,
     make_boolean_setting,
+    make_timeout_setting,
     print_result,
     suppress_logging,
-    timeout_setting,
 )
-from copycat.cli.files import input_path
-from copycat.cli.servers import open_command_target, require_target
+from copycat.cli.files import rereadable_input_path
+from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
 from copycat.portable.importing import Import, import_state
@@ -40,7 +40,7 @@ SETTINGS = (
         help="a custom resource class that implements import_state; may be repeated",
     ),
     make_boolean_setting("skip", "skip resources of types that cannot be imported"),
-    timeout_setting(30.0, "how long to wait for each response, once connected (default: 30)"),
+    make_timeout_setting(30.0, "how long to wait for each response, once connected (default: 30)"),
 )
 
 EPILOG = """\
@@ -87,12 +87,12 @@ class ImportProgress:
 )
 def import_(options: Namespace) -> int:
     """Verify the export file, import it into the cluster, and print a summary."""
-    require_target(options)
+    require_cluster_location(options)
     if options.merge and options.replace:
         raise SettingError("give either --merge or --replace, to keep or to remove the existing entries")
     progress = ImportProgress()
     try:
-        with suppress_logging(), input_path(options.file) as source:
+        with suppress_logging(), rereadable_input_path(options.file) as source:
             # Fail early, before connecting to a server.
             if not os.path.exists(source):
                 raise StorageError(f"{source} cannot be read: No such file or directory")
@@ -114,7 +114,7 @@ def import_(options: Namespace) -> int:
 
 async def _import(options: Namespace, source: str, progress: ImportProgress) -> Import:
     async with (
-        open_command_target(options) as (members, client_options),
+        open_cluster_location(options) as (members, client_options),
         CopycatClient(members, timeout=options.timeout, **client_options) as client,
     ):
         return await import_state(

@@ -16,7 +16,7 @@ from copycat.adapters.base import ADAPTERS
 from copycat.adapters.json_form import to_readable_json, value_to_json
 from copycat.builtin_resources import machine_factory
 from copycat.cli.command import Argument, Setting, SettingError, Subcommand, import_resource_classes
-from copycat.cli.files import input_path
+from copycat.cli.files import rereadable_input_path
 from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError, ProtocolError, UnknownResourceError
 from copycat.io.serializer import Serializer
@@ -37,10 +37,10 @@ from copycat.raft.protocol.entries import (
     BlockKind,
     Item,
     ItemKind,
-    client_name,
     is_argument_count_capability,
     is_command_capability,
     iterate_items,
+    read_session_name,
     unpack_types,
 )
 from copycat.raft.protocol.members import Configuration
@@ -113,7 +113,7 @@ def inspect(options: Namespace) -> int:
         raise SettingError("--resource requires --at INDEX")
     if options.records is not None and options.at is not None:
         raise SettingError("give either --records or --at: what the log holds, or the state at an index")
-    with input_path(options.path) as path:
+    with rereadable_input_path(options.path) as path:
         disk = ReadOnlyDisk()
         found = inspect_path(disk, path)
         if options.records is not None:
@@ -324,7 +324,7 @@ class BlockJson(TypedDict):
 def _print_records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) -> None:
     first, last = _parse_index_range(options.records, found)
     blocks = blocks_in_range(disk, found, first, last)
-    calls = _replay_calls(disk, found, options, first, last) if options.resources else {}
+    calls = _describe_replayed_commands(disk, found, options, first, last) if options.resources else {}
     for block in blocks:
         seen = block_as_dict(block)
         if options.resources:
@@ -333,7 +333,7 @@ def _print_records(disk: ReadOnlyDisk, found: Inspection, options: Namespace) ->
         print(json.dumps(seen) if options.json else describe_block(seen))
 
 
-def _replay_calls(
+def _describe_replayed_commands(
     disk: ReadOnlyDisk, found: Inspection, options: Namespace, first: int, last: int | None
 ) -> dict[int, str]:
     """Replay the log, and return the call and result of each command to a user-defined resource, by log index."""
@@ -369,26 +369,26 @@ def block_as_dict(block: Block) -> BlockJson:
         "wall_time": datetime.fromtimestamp(block.wall_ms / 1000, UTC).isoformat(timespec="milliseconds"),
         "kind": next((kind.name for kind in BlockKind if kind == block.kind), str(block.kind)),
         "size": block.size,
-        "items": _describe_items(block),
+        "items": _describe_block_items(block),
     }
 
 
-def _describe_items(block: Block) -> list[str]:
+def _describe_block_items(block: Block) -> list[str]:
     if block.kind != BlockKind.ITEMS:
         return []
     try:
-        return [_describe_item(item) for item in iterate_items(block.body)]
+        return [_describe_block_item(item) for item in iterate_items(block.body)]
     except (ProtocolError, StructError) as error:
         return [f"items that cannot be read: {error}"]
 
 
-def _describe_item(item: Item) -> str:
+def _describe_block_item(item: Item) -> str:
     """Return a one-line description of an item in a log block, such as a batch of commands or a keep-alive."""
     kind, session, sequence, ack, count, blob = item
     if kind == ItemKind.COMMANDS:
         return f"{count} commands of session {session}, {sequence} to {sequence + count - 1}, {len(blob)} bytes"
     if kind == ItemKind.REGISTER:
-        name = client_name(blob, REGISTER.size).decode("utf-8", "replace")
+        name = read_session_name(blob, REGISTER.size).decode("utf-8", "replace")
         return f"a session registers, timeout {REGISTER.unpack_from(blob)[2]} ms{f', as {name!r}' if name else ''}"
     if kind == ItemKind.KEEP_ALIVE:
         return f"keep-alives of sessions {', '.join(str(kept[0]) for kept in KEEP_ALIVE.iter_unpack(blob))}"

@@ -25,7 +25,7 @@ from copycat.cli.command import (
     suppress_logging,
 )
 from copycat.cli.output import write_in_background
-from copycat.cli.servers import open_command_target, require_target
+from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.cli.shell import GUARD_SETTING, ShellClient, get_catalog_entry, open_existing_resource
 from copycat.coordination import (
     DistributedLeaderElection,
@@ -84,7 +84,7 @@ EXIT_LOCK_TIMEOUT, EXIT_LOCK_FAILED, EXIT_NOT_RUNNABLE, EXIT_NOT_FOUND = 124, 12
 EXIT_SIGNAL_BASE: Final = 128
 """If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
 
-TIMEOUT_TO_KILL_AFTER_RATIO_MIN: Final = 3
+SESSION_TIMEOUT_TO_GRACE_RATIO_MIN: Final = 3
 """The minimum ratio of --session-timeout to --kill-after.
 
 The program must be stopped before the session, and with it the lock, can expire. A client sends three keep-alives per
@@ -117,12 +117,12 @@ program cannot be run; 127 the program was not found; 2 usage error.
 )
 def lock(options: Namespace) -> int:
     """Acquire the lock, run the program, and return its exit status."""
-    require_target(options)
-    if options.session_timeout < TIMEOUT_TO_KILL_AFTER_RATIO_MIN * options.kill_after:
+    require_cluster_location(options)
+    if options.session_timeout < SESSION_TIMEOUT_TO_GRACE_RATIO_MIN * options.kill_after:
         raise SettingError(
-            f"--session-timeout {options.session_timeout:g} is too short: {TIMEOUT_TO_KILL_AFTER_RATIO_MIN} times "
+            f"--session-timeout {options.session_timeout:g} is too short: {SESSION_TIMEOUT_TO_GRACE_RATIO_MIN} times "
             "--kill-after at least, so that the program has ended when another gets the lock: "
-            f"{TIMEOUT_TO_KILL_AFTER_RATIO_MIN * options.kill_after:g} s"
+            f"{SESSION_TIMEOUT_TO_GRACE_RATIO_MIN * options.kill_after:g} s"
         )
     if not options.program:
         raise SettingError(f"name the program to run after --: copycat lock {options.name} -- ./nightly.sh")
@@ -141,7 +141,7 @@ def lock(options: Namespace) -> int:
 TERMINATING_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 """The signals that terminate this process while it waits for the lock."""
 
-PROCESS_GROUP_SIGNALS: Final = (
+SIGNALS_FORWARDED_TO_GROUP: Final = (
     signal.SIGTERM,
     signal.SIGINT,
     signal.SIGHUP,
@@ -155,13 +155,13 @@ A terminal sends these to a whole group, too. SIGTERM is included because a shel
 forward it.
 """
 
-PROGRAM_ONLY_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+SIGNALS_FORWARDED_TO_CHILD_ONLY: Final = (signal.SIGUSR1, signal.SIGUSR2)
 """The signals that `copycat lock` forwards only to the program that it runs, not to the program's process group.
 
 These signals would kill any subprocess of the program that has no handler for them.
 """
 
-FORWARDED_SIGNALS: Final = (*PROCESS_GROUP_SIGNALS, *PROGRAM_ONLY_SIGNALS, signal.SIGCONT)
+FORWARDED_SIGNALS: Final = (*SIGNALS_FORWARDED_TO_GROUP, *SIGNALS_FORWARDED_TO_CHILD_ONLY, signal.SIGCONT)
 
 WAITING_NOTICE_DELAY_SECONDS: Final = 1.0
 
@@ -196,7 +196,7 @@ class _LockedProgramRunner:
         name = process_name(command)
         seconds = options.session_timeout
         async with (
-            open_command_target(options) as (members, client_options),
+            open_cluster_location(options) as (members, client_options),
             ShellClient(members, name=name, session_timeout=seconds, **client_options) as shell,
             AsyncExitStack() as stack,
         ):
@@ -245,7 +245,7 @@ class _LockedProgramRunner:
         loop = asyncio.get_running_loop()
         timeout = self._options.timeout
         deadline = None if timeout is None else loop.time() + timeout
-        scope = await self._get_acquire_method(shell)
+        scope = await self._open_resource_for_acquiring(shell)
         notice = loop.call_later(WAITING_NOTICE_DELAY_SECONDS, self._print_waiting_notice)
         try:
             while True:
@@ -258,7 +258,7 @@ class _LockedProgramRunner:
         finally:
             notice.cancel()
 
-    async def _get_acquire_method(self, shell: ShellClient) -> Callable[..., HeldScope[Any]]:
+    async def _open_resource_for_acquiring(self, shell: ShellClient) -> Callable[..., HeldScope[Any]]:
         """Return the method that acquires the resource, such as `lock.hold` or `election.lead`.
 
         If there is no resource at the path, create a lock, or a semaphore if --limit is given.
@@ -353,7 +353,7 @@ class ChildProgram:
         if number in (signal.SIGTSTP, signal.SIGCONT):
             self._is_suspended = number == signal.SIGTSTP
         try:
-            if number in PROGRAM_ONLY_SIGNALS:
+            if number in SIGNALS_FORWARDED_TO_CHILD_ONLY:
                 os.kill(self._pid, number)
             else:
                 os.killpg(self._pid, number)
@@ -392,7 +392,7 @@ class ChildProgram:
         is_killed = False
         cancelled = None
         backoff = Backoff(0.05)
-        while not (self._wait_status_future.done() and (is_killed or not self._group_exists())):
+        while not (self._wait_status_future.done() and (is_killed or not self._process_group_exists())):
             if self._loop.time() >= deadline:
                 self.send_signal(signal.SIGKILL)
                 is_killed = True
@@ -403,7 +403,7 @@ class ChildProgram:
         if cancelled is not None:
             raise cancelled
 
-    def _group_exists(self) -> bool:
+    def _process_group_exists(self) -> bool:
         """Return whether any process of the program's process group still exists."""
         try:
             os.killpg(self._pid, 0)
@@ -422,9 +422,9 @@ class ChildProgram:
             _, status = os.waitpid(self._pid, os.WUNTRACED)
             if not os.WIFSTOPPED(status):
                 return status
-            self._loop.call_soon_threadsafe(partial(self._on_stopped, os.WSTOPSIG(status)))
+            self._loop.call_soon_threadsafe(partial(self._on_suspended, os.WSTOPSIG(status)))
 
-    def _on_stopped(self, number: int) -> None:
+    def _on_suspended(self, number: int) -> None:
         """Handle job control after the signal `number` has stopped the program.
 
         If the program needs the terminal, give it the terminal and resume it. Otherwise stop this process's group, too.

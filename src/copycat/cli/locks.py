@@ -165,7 +165,7 @@ async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[Lock
         ]
     sessions = await shell.describe_sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
     names = {id_: name for id_, (_, name) in sessions.items() if name}
-    return found, names, "" if found else await shell.empty_listing_permission_note()
+    return found, names, "" if found else await shell.explain_empty_listing()
 
 
 async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
@@ -281,12 +281,12 @@ def queue(options: Namespace) -> int:
     if options.json:
         for state, (_, items) in lists.items():
             for item in items:
-                fields = ("id", "item", "attempts", *ITEM_STATE_FORMATS[state].fields)
+                fields = ("id", "item", "attempts", *QUEUE_TABLE_FORMATS[state].fields)
                 print_result(options, "", {"state": state, **{name: getattr(item, name) for name in fields}})
         return 0
     parts = []
     for state, (count, items) in lists.items():
-        shown = ITEM_STATE_FORMATS[state]
+        shown = QUEUE_TABLE_FORMATS[state]
         title = f"{shown.title}: {count:,}" + (f", of which the first {len(items):,}" if len(items) < count else "")
         rows = [
             [str(each.id), format_inline_value(each.item), str(each.attempts), *shown.format_cells(each)]
@@ -297,7 +297,7 @@ def queue(options: Namespace) -> int:
     return 0
 
 
-class ItemStateFormat(NamedTuple):
+class QueueTableFormat(NamedTuple):
     """Describes how `copycat queue` prints the items in one state: taken, waiting or dead-lettered.
 
     Attributes:
@@ -312,20 +312,20 @@ class ItemStateFormat(NamedTuple):
     format_cells: Callable[[Any], tuple[str, ...]]
 
 
-ITEM_STATE_FORMATS: Final = {
-    "taken": ItemStateFormat(
+QUEUE_TABLE_FORMATS: Final = {
+    "taken": QueueTableFormat(
         "taken",
         ("age", "session", "worker"),
         ("for", "by"),
         lambda item: (_format_duration(item.age), item.worker or f"session {item.session}"),
     ),
-    "waiting": ItemStateFormat(
+    "waiting": QueueTableFormat(
         "waiting",
         ("age", "delay"),
         ("for", "due"),
         lambda item: (_format_duration(item.age), f"in {_format_duration(item.delay)}" if item.delay else "now"),
     ),
-    "dead": ItemStateFormat("set aside", ("why",), ("last error",), lambda item: (item.why,)),
+    "dead": QueueTableFormat("set aside", ("why",), ("last error",), lambda item: (item.why,)),
 }
 
 

@@ -42,7 +42,7 @@ class LoadGenerator:
 
     def __init__(self, starts: Sequence[OperationStarter], in_flight: int) -> None:
         self._operation_starters = starts
-        self._in_flight_target = in_flight
+        self._concurrency = in_flight
         self._pending_count = 0
         self._deadline = 0.0
         self._finished: Future[None]
@@ -57,8 +57,8 @@ class LoadGenerator:
         self.latencies = []
         started = time.perf_counter()
         self._deadline = started + seconds
-        self._pending_count = self._in_flight_target
-        for number in range(self._in_flight_target):
+        self._pending_count = self._concurrency
+        for number in range(self._concurrency):
             self._start_operation(self._operation_starters[number % len(self._operation_starters)], started)
         await self._finished
         return time.perf_counter() - started
@@ -223,7 +223,10 @@ async def measure(
         leader: The leader's member id, which is a key of `servers`.
     """
     found, used = await measure_each_client(clients, servers)
-    return {**combine_client_results(found), **server_cpu_costs(used, leader, sum(each["count"] for each in found))}
+    return {
+        **combine_client_results(found),
+        **server_cpu_per_operation(used, leader, sum(each["count"] for each in found)),
+    }
 
 
 def combine_client_results(found: Sequence[Measurements]) -> Measurements:
@@ -238,7 +241,7 @@ def combine_client_results(found: Sequence[Measurements]) -> Measurements:
     }
 
 
-def server_cpu_costs(used: CpuSecondsByMember, leader: str | None, count: int) -> Measurements:
+def server_cpu_per_operation(used: CpuSecondsByMember, leader: str | None, count: int) -> Measurements:
     """Return the CPU microseconds per operation for the leader, an average follower, and all servers together."""
     followers = [seconds for name, seconds in used.items() if name != leader]
     average = mean(list(used.values()))
@@ -252,7 +255,7 @@ def server_cpu_costs(used: CpuSecondsByMember, leader: str | None, count: int) -
 # -- numbers -----------------------------------------------------------------------------------------------------------
 
 
-def medians(measured: Sequence[Measurements]) -> Measurements:
+def median_measurements(measured: Sequence[Measurements]) -> Measurements:
     """Return the median of each measurement across rounds, or None for a measurement that some round lacks."""
     figures = {}
     for name in measured[0]:
@@ -277,7 +280,7 @@ def microseconds_per_operation(seconds: float | None, count: int) -> float | Non
     return None if seconds is None or not count else seconds * 1e6 / count
 
 
-def describe_machine() -> Measurements:
+def describe_host() -> Measurements:
     """Return the Copycat and Python versions, the platform and the CPU count of this host."""
     return {
         "copycat": __version__,

@@ -11,13 +11,13 @@ from copycat.cli.command import (
     Argument,
     SettingError,
     Subcommand,
+    make_timeout_setting,
     print_result,
-    timeout_setting,
 )
-from copycat.cli.servers import parse_member_addresses, require_target
+from copycat.cli.servers import parse_member_addresses, require_cluster_location
 from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, AuthenticationError, NoLeaderError
 from copycat.io.transport.tcp import TcpTransport
-from copycat.raft.inquiry import change_members, fetch_cluster_status, is_real_status, summary
+from copycat.raft.inquiry import change_members, fetch_cluster_status, is_status_of_reachable_member, summary
 from copycat.raft.protocol.members import Change, ChangeOutcome, ChangeRequest, decode_configuration
 from copycat.raft.protocol.status import StatusView
 from copycat.util.typedefs import JsonObject
@@ -26,7 +26,7 @@ from copycat.util.waiting import Backoff
 SETTINGS = (
     MEMBERS_SETTING,
     TLS_SETTING,
-    timeout_setting(30.0, "how long to keep trying (default: 30)"),
+    make_timeout_setting(30.0, "how long to keep trying (default: 30)"),
 )
 
 EPILOG = """\
@@ -113,7 +113,7 @@ async def transfer_leadership(options: Namespace) -> tuple[ChangeOutcome, str]:
 
 def _raise_if_unauthenticated(members: Mapping[str, StatusView]) -> None:
     """Raise AuthenticationError if no member responded and at least one refused for lack of a certificate."""
-    reasons = ["" if is_real_status(answer) else answer["unreachable"] for answer in members.values()]
+    reasons = ["" if is_status_of_reachable_member(answer) else answer["unreachable"] for answer in members.values()]
     refusals = [
         NOT_ALLOWED_MESSAGE_PREFIX + reason.partition(NOT_ALLOWED_MESSAGE_PREFIX)[2]
         for reason in reasons
@@ -131,7 +131,7 @@ def _explain_failed_transfer(cluster: JsonObject, transferee: str) -> str:
     silent = [
         f"{name} does not answer: {answer['unreachable']}"
         for name, answer in others.items()
-        if name == (transferee or name) and not is_real_status(answer)
+        if name == (transferee or name) and not is_status_of_reachable_member(answer)
     ]
     reason = "; ".join(silent) or "no other member is both reachable and caught up"
     return f"{cluster['leader']} still leads: {reason}"
@@ -149,7 +149,7 @@ def _explain_failed_transfer(cluster: JsonObject, transferee: str) -> str:
 )
 def member(options: Namespace) -> int:
     """Request the membership change or leadership transfer, and print the result."""
-    require_target(options)
+    require_cluster_location(options)
     if not options.member and options.action != Change.TRANSFER:
         raise SettingError(f"name the member to {options.action}: copycat member {options.action} ID")
     if options.action == Change.TRANSFER:

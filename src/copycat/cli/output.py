@@ -96,7 +96,7 @@ class BackgroundWriter(io.RawIOBase):
 
     def __init__(self, descriptor: int, on_dropped: Callable[[int], bytes]) -> None:
         self._descriptor = descriptor
-        self._on_dropped = on_dropped
+        self._on_lines_dropped = on_dropped
         self._owner_pid = os.getpid()
         self._condition = threading.Condition()  # reentrant, because a finalizer may print at any moment
         self._buffer: deque[bytes] = deque()
@@ -162,7 +162,7 @@ class BackgroundWriter(io.RawIOBase):
                 dropped = self._dropped_lines
                 self._dropped_lines = 0
                 self._is_writing = True
-            if dropped and self._write_all(self._on_dropped(dropped)):
+            if dropped and self._write_all(self._on_lines_dropped(dropped)):
                 dropped = 0
             if not self._write_all(data):
                 dropped += data.count(b"\n")

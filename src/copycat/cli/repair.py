@@ -12,7 +12,7 @@ from copycat.cli.command import (
     make_boolean_setting,
     print_result,
 )
-from copycat.cli.files import message_stream, output_path
+from copycat.cli.files import stream_for_status_messages, writable_output_path
 from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, StorageError
 from copycat.io.serializer import Serializer
@@ -58,9 +58,9 @@ exit status: 0 the backup was written; 1 refused (see the message); 2 usage erro
 )
 def repair(options: Namespace) -> int:
     """Write a backup from the most complete data directory, and report any data loss."""
-    with output_path(options.to) as path:
+    with writable_output_path(options.to) as path:
         text, result = _repair(options, path)
-    return print_result(options, text, result, message_stream(options.to))
+    return print_result(options, text, result, stream_for_status_messages(options.to))
 
 
 def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
@@ -68,7 +68,7 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
     disk = ReadOnlyDisk()
     target = BackupFile(OsDisk(), path, force=options.force)
     salvage = plan_repair(disk, [_inspect_stopped_directory(disk, directory) for directory in options.directories])
-    lost = "\n".join(["lost:", *(f"- {loss}" for loss in salvage.losses)]) if salvage.losses else ""
+    lost = "\n".join(["lost:", *(f"- {loss}" for loss in salvage.possible_losses)]) if salvage.possible_losses else ""
     if lost and not options.accept_loss:
         raise StorageError(
             f"with the state at index {salvage.best_candidate.log_end.index}, the best there is here, something is "
@@ -81,7 +81,7 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
         "index": file.header.index,
         "size": file.size,
         "from": salvage.best_candidate.inspection.path,
-        "losses": salvage.losses,
+        "losses": salvage.possible_losses,
     }
     text = (
         f"{options.to}: the state at index {file.header.index}, {file.size} bytes, from "

@@ -20,7 +20,7 @@ from copycat.cli.command import (
     Subcommand,
     import_resource_classes,
 )
-from copycat.cli.files import input_path
+from copycat.cli.files import rereadable_input_path
 from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory, inspect_path
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.serializer import Serializer
@@ -65,7 +65,7 @@ def replay(options: Namespace) -> int:
     if not options.resources:
         raise SettingError("--resources is needed: name the classes to test with this data")
     options.machine = None
-    with input_path(options.path) as options.path:
+    with rereadable_input_path(options.path) as options.path:
         return _replay(options)
 
 

@@ -17,13 +17,13 @@ from copycat.cli.command import (
     make_boolean_setting,
     print_result,
 )
-from copycat.cli.files import input_path
+from copycat.cli.files import rereadable_input_path
 from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport
 from copycat.portable.exporting import temporary_directory, write_export
-from copycat.raft.offline.restore import read_backup, require_empty_directory, write_directory
+from copycat.raft.offline.restore import read_backup, require_empty_directory, write_restored_directory
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member, parse_members
 from copycat.raft.protocol.rights import Mode
 from copycat.raft.server.server import RaftServer
@@ -98,13 +98,13 @@ tokens issued since then may be repeated: set the clock and restore again."""
 )
 def restore(options: Namespace) -> int:
     """Restore a backup into new data directories, or only verify it with --check."""
-    with input_path(options.file) as path:
+    with rereadable_input_path(options.file) as path:
         return check_backup(options, path) if options.check else _restore(options, path)
 
 
 def _restore(options: Namespace, path: str) -> int:
     members = parse_members(options.members)
-    chosen = _select_members(options, members)
+    chosen = _select_members_to_restore(options, members)
     storages = {member: Storage(Path(options.data) / member.id if options.all else options.data) for member in chosen}
     restored = read_backup(
         ReadOnlyDisk(),
@@ -118,7 +118,7 @@ def _restore(options: Namespace, path: str) -> int:
         require_empty_directory(storage, restored)
     try:
         for member, storage in storages.items():
-            write_directory(storage, restored, member, members, random.SystemRandom())
+            write_restored_directory(storage, restored, member, members, random.SystemRandom())
     except KeyboardInterrupt:
         print("interrupted: not every member is restored; run the same command again", file=sys.stderr)
         raise
@@ -159,9 +159,9 @@ def check_backup(options: Namespace, path: str) -> int:
     restored = read_backup(ReadOnlyDisk(), path, make_machines, Serializer(), SystemClock().wall_ms())
     with temporary_directory() as directory:
         storage = Storage(directory, free_space_min=0)
-        write_directory(storage, restored, STANDALONE_MEMBER, [STANDALONE_MEMBER], random.SystemRandom())
+        write_restored_directory(storage, restored, STANDALONE_MEMBER, [STANDALONE_MEMBER], random.SystemRandom())
         asyncio.run(
-            _start_and_stop(
+            _start_and_stop_server(
                 RaftServer(
                     STANDALONE_MEMBER,
                     [STANDALONE_MEMBER],
@@ -194,13 +194,13 @@ def check_backup(options: Namespace, path: str) -> int:
     return print_result(options, text, facts)
 
 
-async def _start_and_stop(server: RaftServer) -> None:
+async def _start_and_stop_server(server: RaftServer) -> None:
     """Start the server, wait until it has loaded its directory and become leader, and stop it again."""
     async with server:
         pass
 
 
-def _select_members(options: Namespace, members: tuple[Member, ...]) -> list[Member]:
+def _select_members_to_restore(options: Namespace, members: tuple[Member, ...]) -> list[Member]:
     if options.all == (options.id is not None):
         raise SettingError("name the member to restore: either --id, or --all for one host")
     chosen = [member for member in members if options.all or member.id == options.id]

@@ -38,7 +38,7 @@ from copycat.cli.command import (
     make_number_parser,
     parse_duration,
 )
-from copycat.cli.etcd import ETCD_SETTINGS, MemberEtcdGateway, check_etcd_admits_everyone
+from copycat.cli.etcd import ETCD_SETTINGS, MemberEtcdGateway, check_etcd_left_unprotected
 from copycat.cli.service import Service
 from copycat.errors import (
     NOT_ALLOWED_MESSAGE_PREFIX,
@@ -63,11 +63,11 @@ from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.io.transport.transport import Transport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import Event
-from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_real_status
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_status_of_reachable_member
 from copycat.raft.protocol.members import NO_ADDRESS_MESSAGE, STANDALONE_MEMBER, Member, parse_members
 from copycat.raft.server.disk import HALTED_EXIT_STATUS, exit_on_disk_failure
 from copycat.raft.server.driver import Driver, Observer
-from copycat.raft.server.incoming import listen_and_refuse
+from copycat.raft.server.incoming import listen_and_reject_handshakes
 from copycat.raft.server.memory import default_memory_limit
 from copycat.raft.server.options import MemberOptions, listen_address
 from copycat.raft.server.server import RaftServer
@@ -90,7 +90,7 @@ _log = logging.getLogger(__name__)
 
 BUSY_POLL_MICROSECONDS_MAX = 10_000
 
-MEBIBYTES_MAX: Final = 64 << 20
+SIZE_SETTING_MEBIBYTES_MAX: Final = 64 << 20
 """The largest number that is accepted for a setting in MiB.
 
 No machine has this much memory. The limit catches a size that was mistakenly given in bytes, if that size is above 64
@@ -130,7 +130,7 @@ def setting_from_option(
         return make_boolean_setting(flag, text)
     if (bounds := OPTION_RANGES.get(name)) is not None:
         if bounds.unit == "bytes":
-            bounds = Range(bounds.minimum / MEBIBYTE, min(bounds.maximum / MEBIBYTE, MEBIBYTES_MAX), "MiB")
+            bounds = Range(bounds.minimum / MEBIBYTE, min(bounds.maximum / MEBIBYTE, SIZE_SETTING_MEBIBYTES_MAX), "MiB")
             default = default and default // MEBIBYTE
         if default is not None:
             default_text = f"{default:g} {bounds.unit.replace('seconds', 's')}"
@@ -285,9 +285,9 @@ def _serve(options: Namespace, report_error: Callable[[CopycatError], None]) -> 
     if options.metrics is not None and options.tls is None:
         raise SettingError("--metrics requires --tls FILE; without certificates, --http serves /metrics")
     if options.renew and not options.shared:
-        renew_member_id(options, create_storage(options))
+        assign_replacement_member_id(options, create_storage(options))
     elif not options.shared:
-        resume_renewed_id(options)
+        use_stored_replacement_id(options)
     service = SharedDirectoryService(options) if options.shared else MemberService(options)
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -310,9 +310,9 @@ class MemberService(Service):
         self._transport = create_transport(options)
         self._etcd = None if options.etcd is None else MemberEtcdGateway(options)
         endpoints = () if self._etcd is None else self._etcd.endpoints
-        self._server = create_server(options, transport=self._transport, doors=endpoints, on_fatal=self._on_fatal)
+        self._server = create_server(options, transport=self._transport, doors=endpoints, on_fatal=self._on_fatal_error)
         if self._etcd is not None:
-            self._server.health.checks["etcd_open"] = check_etcd_admits_everyone
+            self._server.health.checks["etcd_open"] = check_etcd_left_unprotected
         if self._etcd is not None and (certificate := self._etcd.certificate) is not None:
             self._server.health.certificate_expiry_getters["--etcd-tls"] = lambda: certificate.expires_at
         self._options = options
@@ -359,7 +359,7 @@ class MemberService(Service):
         """Whether the member stopped because of a fatal error, as opposed to failing to start."""
         return self._server.failure is not None
 
-    def _on_fatal(self, error: BaseException) -> None:
+    def _on_fatal_error(self, error: BaseException) -> None:
         exit_on_disk_failure(error)
         is_copycat_error = isinstance(error, CopycatError)
         self.fail(error if is_copycat_error else InvariantError(f"member {self._options.id} has halted: {error!r}"))
@@ -464,13 +464,13 @@ class HaltedMemberService(Service):
 
     async def start(self) -> None:
         if self._options.http is not None:
-            from copycat.web.application import HaltedApplication
+            from copycat.web.application import HaltedMemberApplication
             from copycat.web.serving import HttpServer
 
-            self._http = HttpServer(HaltedApplication(self._reason), self._options.http)
+            self._http = HttpServer(HaltedMemberApplication(self._reason), self._options.http)
             self._http.start()
         if self._address is not None:
-            await listen_and_refuse(self._transport, self._address, self._reason)
+            await listen_and_reject_handshakes(self._transport, self._address, self._reason)
         asyncio.get_running_loop().call_later(self._options.stay, self._request_stop)
 
     async def close(self) -> None:
@@ -584,7 +584,7 @@ def create_server(options: Namespace, storage: Storage | None = None, **server_o
 STATUS_TIMEOUT_SECONDS = 3.0
 
 
-def renew_member_id(options: Namespace, storage: Storage) -> None:
+def assign_replacement_member_id(options: Namespace, storage: Storage) -> None:
     """Implement --renew: choose the member's id for this start, and update `id`, `members` and `join` in `options`.
 
     A host or a pod keeps its name and address when it loses its disk. But a member id can never be reused, because a
@@ -604,7 +604,7 @@ def renew_member_id(options: Namespace, storage: Storage) -> None:
     try:
         store = storage.open_metadata()
         metadata = store.load()
-        if metadata is not None and not is_same_or_renewed_id(metadata.member_id, own.id):
+        if metadata is not None and not is_same_or_replacement_id(metadata.member_id, own.id):
             return  # the server reports this error, too
         chosen = own.id
         joins = False
@@ -625,7 +625,7 @@ def renew_member_id(options: Namespace, storage: Storage) -> None:
     options.members = [Member(chosen, own.host, own.port) if member == own else member for member in members]
 
 
-def resume_renewed_id(options: Namespace) -> None:
+def use_stored_replacement_id(options: Namespace) -> None:
     """Use the replacement id in the data directory, such as b.2 for b, even if the server starts without --renew.
 
     This neither locks nor writes the directory. It ignores errors, which the server reports when it starts.
@@ -637,7 +637,7 @@ def resume_renewed_id(options: Namespace) -> None:
     except (CopycatError, OSError):
         return
     newest = max((each for each in copies if each is not None), key=lambda each: each.sequence, default=None)
-    if newest is None or not newest.cluster_id or not is_same_or_renewed_id(newest.member_id, options.id):
+    if newest is None or not newest.cluster_id or not is_same_or_replacement_id(newest.member_id, options.id):
         return
     members = parse_members(options.members)
     if newest.member_id not in [member.id for member in members]:
@@ -647,7 +647,7 @@ def resume_renewed_id(options: Namespace) -> None:
         options.id = newest.member_id
 
 
-def is_same_or_renewed_id(member_id: str, base_id: str) -> bool:
+def is_same_or_replacement_id(member_id: str, base_id: str) -> bool:
     """Return whether `member_id` is `base_id`, or the id of a member that replaces it, such as b.2 for b."""
     return member_id == base_id or re.fullmatch(rf"{re.escape(base_id)}\.\d+", member_id) is not None
 
@@ -666,7 +666,9 @@ def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMemb
     Raises:
         ConfigurationError: If the other members refuse this server's certificate.
     """
-    formed = [answer for answer in statuses.values() if is_real_status(answer) and answer.get("cluster_id")]
+    formed = [
+        answer for answer in statuses.values() if is_status_of_reachable_member(answer) and answer.get("cluster_id")
+    ]
     if not formed:
         refusals = [
             answer["unreachable"]
@@ -676,24 +678,24 @@ def choose_member_id(base_id: str, stored_id: str | None, statuses: StatusByMemb
         if refusals:
             raise ConfigurationError(
                 f"{refusals[0]}. If {base_id} was removed, its certificate was, too: make one for the id that comes "
-                f"next, such as {next_renewed_member_id(base_id, [base_id])}"
+                f"next, such as {next_replacement_member_id(base_id, [base_id])}"
             )
         return stored_id or base_id, stored_id not in (None, base_id)
     newest = max(formed, key=lambda answer: (answer["term"], answer["commit_index"]))
     removed: Sequence[str] = newest.get("removed", ())
-    present = [name for name in newest["members"] if is_same_or_renewed_id(name, base_id)]
+    present = [name for name in newest["members"] if is_same_or_replacement_id(name, base_id)]
     if present:
         # Either this server is that member, or an operator must remove that member first.
         return present[0], False
     if stored_id is not None and stored_id not in removed:
         return stored_id, True
-    return (next_renewed_member_id(base_id, removed) if base_id in removed else base_id), True
+    return (next_replacement_member_id(base_id, removed) if base_id in removed else base_id), True
 
 
-def next_renewed_member_id(base_id: str, taken: Iterable[str]) -> str:
+def next_replacement_member_id(base_id: str, taken: Iterable[str]) -> str:
     """Return the next unused id for a member that replaces `base_id`: b.2 after b, and b.3 after b.2."""
     numbers = [
-        int(name.rpartition(".")[2]) for name in taken if name != base_id and is_same_or_renewed_id(name, base_id)
+        int(name.rpartition(".")[2]) for name in taken if name != base_id and is_same_or_replacement_id(name, base_id)
     ]
     return f"{base_id}.{max(numbers, default=1) + 1}"
 

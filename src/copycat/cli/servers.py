@@ -9,13 +9,13 @@ from copycat.cli.command import SettingError
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
-from copycat.util.place import SCHEME, DataDirectory, Servers, parse_directory, parse_location
+from copycat.util.place import URL_SCHEME, DataDirectory, Servers, parse_directory, parse_location
 
 ConnectionInfo = tuple[tuple[Member, ...], dict[str, Any]]
 """The members to connect to, and the client's keyword argument for reaching them (`tls` or `transport`)."""
 
 
-def require_target(options: Namespace) -> str:
+def require_cluster_location(options: Namespace) -> str:
     """Return the server addresses or the directory that the user gave to the command.
 
     Raises:
@@ -31,15 +31,15 @@ def require_target(options: Namespace) -> str:
     return given
 
 
-def open_command_target(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
+def open_cluster_location(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
     If the target is a shared directory, this process keeps the directory open within the context, and serves it if no
     other process does.
     """
-    location = parse_target(require_target(options))
+    location = parse_cluster_location(require_cluster_location(options))
     if isinstance(location, Servers):
-        return nullcontext(resolve_servers(require_target(options), options.tls))
+        return nullcontext(resolve_servers(require_cluster_location(options), options.tls))
     # Imported lazily, because it loads the whole server.
     from copycat.cli.shared_directory import open_shared_directory
     from copycat.io.transport.tcp import TcpTransport
@@ -57,7 +57,7 @@ def resolve_servers(target: str, tls: TlsSource | None) -> ConnectionInfo:
         SettingError: If `target` is invalid.
         ConnectError: If `target` is a directory that no process has open, or that its process does not share.
     """
-    location = parse_target(target)
+    location = parse_cluster_location(target)
     if isinstance(location, Servers):
         return parse_member_addresses(target, "and there is no such directory"), {"tls": location.tls or tls}
     from copycat.cli.shared_directory import find_serving_process  # imported lazily: it loads the whole server
@@ -75,12 +75,12 @@ def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member,
     Raises:
         SettingError: If `target` is malformed, is a directory, or includes a namespace.
     """
-    location = parse_target(target)
+    location = parse_cluster_location(target)
     if isinstance(location, DataDirectory):
         raise SettingError(f"{target!r} is a directory: name the servers as host:port,...")
     if location.namespace:
         raise SettingError(
-            f"{target!r} names a namespace, and commands see the whole cluster: write {SCHEME + location.members!r}, "
+            f"{target!r} names a namespace, and commands see the whole cluster: write {URL_SCHEME + location.members!r}, "
             f"and begin paths with {location.namespace + '/'!r}"
         )
     try:
@@ -89,7 +89,7 @@ def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member,
         raise SettingError(", ".join(filter(None, [str(error), error_suffix]))) from None
 
 
-def parse_target(target: str) -> DataDirectory | Servers:
+def parse_cluster_location(target: str) -> DataDirectory | Servers:
     """Parse a location as `copycat.open` does, but also accept server addresses without `copycat://`.
 
     Text without a scheme means a directory if that directory exists, and server addresses otherwise.

@@ -19,7 +19,7 @@ from copycat.shared.holder import SHARED_SERVER_ADDRESS
 from copycat.util.address import Address
 
 
-class ServingProcessTransport:
+class SharedDirectoryClientTransport:
     """A `Transport` that reaches the process serving a shared directory through its Unix socket.
 
     It never serves the directory itself.
@@ -119,5 +119,5 @@ def find_serving_process(directory: str, network: Transport) -> ConnectionInfo:
 
 def _connection_info(directory: str, network: Transport) -> ConnectionInfo:
     return (Member("shared", SHARED_SERVER_ADDRESS.host, SHARED_SERVER_ADDRESS.port),), {
-        "transport": ServingProcessTransport(directory, network)
+        "transport": SharedDirectoryClientTransport(directory, network)
     }

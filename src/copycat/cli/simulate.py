@@ -28,7 +28,7 @@ from copycat.cli.command import (
     positive_duration,
     positive_integer,
 )
-from copycat.cli.files import input_path, message_stream, output_path
+from copycat.cli.files import rereadable_input_path, stream_for_status_messages, writable_output_path
 from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
 from copycat.util.typedefs import JsonObject
@@ -36,7 +36,7 @@ from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTER_FIELDS, Report, run_seed
 from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
 from copycat_trials.seeds.script import Script, ScriptError, parse
-from copycat_trials.seeds.settings import SETTINGS_PREDICATES_BY_CONDITION
+from copycat_trials.seeds.settings import SPECIAL_CONDITION_PREDICATES
 from copycat_trials.seeds.shrink import SHRINK_RUNS_MAX, shrink
 
 SETTINGS = (
@@ -271,8 +271,7 @@ def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
     happened = Counter(name for report in reports for name in {action.fault for action in report.actions})
     reached = Counter(mark for report in reports for mark in report.marks)
     circumstance_counts = {
-        what: sum(holds(report.settings) for report in reports)
-        for what, holds in SETTINGS_PREDICATES_BY_CONDITION.items()
+        what: sum(holds(report.settings) for report in reports) for what, holds in SPECIAL_CONDITION_PREDICATES.items()
     }
     undecided = sum(report.checked["unknown verdicts"] for report in reports)
     invoked = sum(report.invoked for report in reports)
@@ -288,7 +287,7 @@ def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
         *((happened[name] >= 0.05 * len(reports), f"the fault {name!r} in {happened[name]} seeds") for name in FAULTS),
         *(
             (circumstance_counts[what] >= 0.05 * len(reports), f"{what}, in {circumstance_counts[what]} seeds")
-            for what in SETTINGS_PREDICATES_BY_CONDITION
+            for what in SPECIAL_CONDITION_PREDICATES
         ),
         *((reached[mark] > 0, f"never: {mark}") for mark in MARKS),
         (undecided == 0, f"{undecided} histories that the checker did not decide in time"),
@@ -313,13 +312,13 @@ def run_script(options: Namespace) -> int:
         raise SettingError("a script sets its own duration: leave out --seconds")
     logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     if options.script:
-        with input_path(options.script) as path:
+        with rereadable_input_path(options.script) as path:
             given = _read_script(Path(path))
         report = (given if options.seed is None else replace(given, seed=options.seed)).run()
     else:
         report = run_seed(options.seed or 0, seconds=options.seconds)
 
-    messages = message_stream(options.write)
+    messages = stream_for_status_messages(options.write)
 
     def print_message(text: str) -> None:
         if not options.json:
@@ -331,7 +330,7 @@ def run_script(options: Namespace) -> int:
         script = shrink(script, tries=options.tries, tell=print_message)
         print_message(f"\n{script}")
     if options.write:
-        with output_path(options.write) as path:
+        with writable_output_path(options.write) as path:
             _write_script(Path(path), script)
     if options.json:
         print(json.dumps({**report.as_dict(), "script": str(script)}), file=messages)

@@ -15,14 +15,20 @@ from copycat.cli.command import (
     TLS_SETTING,
     Setting,
     Subcommand,
+    make_timeout_setting,
     parse_duration,
     print_result,
-    replace_arguments_with_flags,
-    timeout_setting,
+    replace_python_names_with_flags,
 )
-from copycat.cli.servers import require_target, resolve_servers
+from copycat.cli.servers import require_cluster_location, resolve_servers
 from copycat.cli.text import format_table
-from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, is_real_status, summary, why_certificate_refused
+from copycat.raft.inquiry import (
+    StatusByMember,
+    fetch_cluster_status,
+    is_status_of_reachable_member,
+    summary,
+    why_certificate_refused,
+)
 from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.protocol.status import StatusView
@@ -32,7 +38,7 @@ from copycat.util.waiting import Backoff
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
     TLS_SETTING,
-    timeout_setting(3.0, "how long to wait for each member (default: 3)"),
+    make_timeout_setting(3.0, "how long to wait for each member (default: 3)"),
     Setting(
         name="wait",
         metavar="SECONDS",
@@ -82,7 +88,7 @@ def format_cluster_status(cluster: JsonObject) -> str:
     """Format a cluster's status as a table of members, followed by lines on the leader and on any problems."""
     rows = []
     for name, answer in cluster["members"].items():
-        if is_real_status(answer):
+        if is_status_of_reachable_member(answer):
             # Some fields are visible only to users with the administer right.
             rows.append([str(answer.get(field, "")) for field in COLUMNS.values()])
         else:
@@ -92,11 +98,13 @@ def format_cluster_status(cluster: JsonObject) -> str:
     elif refusal := why_certificate_refused(cluster["members"]):
         line = refusal
     else:
-        is_silent = not any(map(is_real_status, cluster["members"].values()))  # the table already shows why
+        is_silent = not any(
+            map(is_status_of_reachable_member, cluster["members"].values())
+        )  # the table already shows why
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     # Feature levels cannot rise without a leader.
-    levels = feature_level_lines(cluster["members"]) if cluster["leader"] else []
-    lines = [*levels, *certificate_lines(cluster["members"]), *problem_lines(cluster["members"])]
+    levels = format_feature_level_lines(cluster["members"]) if cluster["leader"] else []
+    lines = [*levels, *format_certificate_lines(cluster["members"]), *format_problem_lines(cluster["members"])]
     return "\n".join([format_table(list(COLUMNS), rows), *map(escape_unprintable, [line, *lines])])
 
 
@@ -107,7 +115,7 @@ def _explain_unreachable(answer: StatusView) -> str:
     return f"unreachable: {answer['unreachable']}"
 
 
-def problem_lines(members: Mapping[str, StatusView]) -> list[str]:
+def format_problem_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return one line for each reported problem, with the members that report it and the suggested action."""
     # Maps (problem, suggested action) to each reporting member's text.
     reported: dict[tuple[str, str], dict[str, str]] = {}
@@ -126,7 +134,7 @@ def problem_lines(members: Mapping[str, StatusView]) -> list[str]:
     return [f"{', '.join(texts)}: {merge_problem_texts(texts.values())}{todo}" for (_, todo), texts in reported.items()]
 
 
-def certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
+def format_certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return lines that show when the members' certificates expire, and how many connections still lack TLS."""
     days = {name: answer["certificate_until"] for name, answer in members.items() if answer.get("certificate_until")}
     plaintext_counts = {name: answer["connections_unnamed"] for name, answer in members.items() if name in days}
@@ -146,13 +154,13 @@ def certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
     return lines
 
 
-def feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
+def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return a line for each feature level that is below the highest level that some member supports.
 
     The line gives the active level and the members that hold it back. Members whose release does not report feature
     levels count as level 1.
     """
-    present = {name: answer for name, answer in members.items() if is_real_status(answer)}
+    present = {name: answer for name, answer in members.items() if is_status_of_reachable_member(answer)}
     supported = {name: answer.get("levels_known", {}) for name, answer in present.items()}
     lines = []
     for name in sorted({name for levels in supported.values() for name in levels}):
@@ -188,7 +196,7 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
     for name, answer in cluster["members"].items():
-        if not is_real_status(answer):
+        if not is_status_of_reachable_member(answer):
             if "reached_by" in answer:
                 return f"{name} cannot be asked from here, so name its address, too: {answer['unreachable']}"
             return f"{name} does not answer: {answer['unreachable']}"
@@ -247,17 +255,17 @@ async def wait_until_ready(
 )
 def status(options: Namespace) -> int:
     """Query all members, and print their status."""
-    members, client_options = resolve_servers(require_target(options), options.tls)
+    members, client_options = resolve_servers(require_cluster_location(options), options.tls)
     if options.wait is None:
         cluster = summary(asyncio.run(fetch_cluster_status(members, options.timeout, **client_options)))
         why = None
     else:
         query_statuses = partial(fetch_cluster_status, members, options.timeout, **client_options)
         cluster, why = asyncio.run(wait_until_ready(query_statuses, options.wait))
-    print_result(options, replace_arguments_with_flags(format_cluster_status(cluster), SETTINGS), cluster)
+    print_result(options, replace_python_names_with_flags(format_cluster_status(cluster), SETTINGS), cluster)
     if why is not None:
         message = f"not every member was ready within {options.wait:g} s: {escape_unprintable(why)}"
         print(f"copycat status: {message}", file=sys.stderr)
-    if not any(map(is_real_status, cluster["members"].values())):
+    if not any(map(is_status_of_reachable_member, cluster["members"].values())):
         return EXIT_UNAVAILABLE
     return 0 if cluster["leader"] and why is None else EXIT_FAILED

@@ -26,7 +26,7 @@ from copycat.collections.map import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic, Term
 from copycat.errors import CopycatError, IndeterminateError, Outcome, RetryableError, SessionError
 
-CHAIN_KEY = "chain"
+CHAINED_PUTS_KEY = "chain"
 SESSION_TIMEOUT_SECONDS = 15.0
 READ_BATCH_SIZE = 2_000
 
@@ -42,12 +42,12 @@ class AckTracker:
 
     acknowledged: int = 0
     last_ack_time: float = 0.0
-    longest_gap: float = 0.0
+    longest_gap_seconds: float = 0.0
 
     def add(self, count: int, now: float) -> None:
         """Record that `count` more writes were acknowledged at time `now`."""
         if self.acknowledged:
-            self.longest_gap = max(self.longest_gap, now - self.last_ack_time)
+            self.longest_gap_seconds = max(self.longest_gap_seconds, now - self.last_ack_time)
         self.last_ack_time = now
         self.acknowledged += count
 
@@ -92,29 +92,29 @@ class Writer:
     name: str
     client: CopycatClient
     map: Map
-    next_key: int = 0
+    next_key_number: int = 0
     acknowledged: list[int] = field(default_factory=list)
-    keys_duplicated: int = 0
+    duplicated_key_count: int = 0
     next_chain_value: int = 1
-    chain_acknowledged: list[int] = field(default_factory=list)
+    acknowledged_chain_values: list[int] = field(default_factory=list)
     indeterminate_chain_values: set[int] = field(default_factory=set)
-    chain_lost: int = 0
-    chain_duplicated: int = 0
+    lost_chained_put_count: int = 0
+    duplicated_chained_put_count: int = 0
 
     async def run(self, pace: WriteRate, tally: AckTracker) -> None:
         """Write batches of puts until `pace.is_over` is set. Raise any error that an outage does not explain."""
         loop = asyncio.get_running_loop()
         while not pace.is_over:
-            first = self.next_key
+            first = self.next_key_number
             link = self.next_chain_value
-            self.next_key += pace.batch
+            self.next_key_number += pace.batch
             puts = [
-                self.map.put(unique_key(number), self.value_for_key_number(number))
-                for number in range(first, self.next_key)
+                self.map.put(key_for_number(number), self.value_for_key_number(number))
+                for number in range(first, self.next_key_number)
             ]
-            chained = self.map.put(CHAIN_KEY, str(link))
+            chained = self.map.put(CHAINED_PUTS_KEY, str(link))
             *results, previous = await asyncio.gather(*puts, chained, return_exceptions=True)
-            outcomes = map(self._record_unique_put, range(first, self.next_key), results)
+            outcomes = map(self._record_unique_put, range(first, self.next_key_number), results)
             done = sum(outcomes, start=int(self._record_chain_put(link, previous)))
             if done:
                 tally.add(done, loop.time())
@@ -124,7 +124,13 @@ class Writer:
     @property
     def unacknowledged(self) -> int:
         """The number of puts that failed or whose outcome is unknown."""
-        return self.next_key - len(self.acknowledged) + self.next_chain_value - 1 - len(self.chain_acknowledged)
+        return (
+            self.next_key_number
+            - len(self.acknowledged)
+            + self.next_chain_value
+            - 1
+            - len(self.acknowledged_chain_values)
+        )
 
     def value_for_key_number(self, number: int) -> str:
         """Return the 100-character value for the key with this number. Every key has a different value."""
@@ -137,7 +143,7 @@ class Writer:
             return False
         self.acknowledged.append(number)
         if result is not None:
-            self.keys_duplicated += 1
+            self.duplicated_key_count += 1
         return True
 
     def _record_chain_put(self, link: int, previous: str | BaseException | None) -> bool:
@@ -149,19 +155,19 @@ class Writer:
             self.next_chain_value = link + 1
             return False
         self.next_chain_value = link + 1
-        self.chain_acknowledged.append(link)
+        self.acknowledged_chain_values.append(link)
         before = int(previous or 0)
         if before >= link:
-            self.chain_duplicated += 1
+            self.duplicated_chained_put_count += 1
         else:
             # Any value between the previous value and this one was lost, unless its put had an unknown outcome.
-            self.chain_lost += sum(
+            self.lost_chained_put_count += sum(
                 missing not in self.indeterminate_chain_values for missing in range(before + 1, link)
             )
         return True
 
 
-def unique_key(number: int) -> str:
+def key_for_number(number: int) -> str:
     """Return the map key with the given number."""
     return f"key-{number}"
 
@@ -173,26 +179,26 @@ async def read_back(client: CopycatClient, writer: Writer) -> tuple[ResultRow, R
         One result row for the unique keys, and one for the chained key.
     """
     values = await client.create(writer.map.path, DistributedMap[str, str])
-    keys = ResultRow(acknowledged=len(writer.acknowledged), duplicated=writer.keys_duplicated)
+    keys = ResultRow(acknowledged=len(writer.acknowledged), duplicated=writer.duplicated_key_count)
     for start in range(0, len(writer.acknowledged), READ_BATCH_SIZE):
         chunk = writer.acknowledged[start : start + READ_BATCH_SIZE]
-        found = await asyncio.gather(*(values.get(unique_key(number)) for number in chunk))
+        found = await asyncio.gather(*(values.get(key_for_number(number)) for number in chunk))
         keys.found += sum(
             value == writer.value_for_key_number(number) for number, value in zip(chunk, found, strict=True)
         )
     keys.lost = keys.acknowledged - keys.found
-    end = int(await values.get(CHAIN_KEY) or 0)
-    return keys, _chain_result_row(writer, end)
+    end = int(await values.get(CHAINED_PUTS_KEY) or 0)
+    return keys, _verify_chained_puts(writer, end)
 
 
-def _chain_result_row(writer: Writer, end: int) -> ResultRow:
-    links = len(writer.chain_acknowledged)
-    missing = sum(link > end for link in writer.chain_acknowledged)
+def _verify_chained_puts(writer: Writer, end: int) -> ResultRow:
+    links = len(writer.acknowledged_chain_values)
+    missing = sum(link > end for link in writer.acknowledged_chain_values)
     # The stored value must come from the last acknowledged put, or from a later put whose outcome is unknown.
-    last = max(writer.chain_acknowledged, default=0)
+    last = max(writer.acknowledged_chain_values, default=0)
     is_foreign = end > last and end not in writer.indeterminate_chain_values
-    lost = min(links, writer.chain_lost + missing)
-    return ResultRow(links, links - lost, lost, writer.chain_duplicated + is_foreign)
+    lost = min(links, writer.lost_chained_put_count + missing)
+    return ResultRow(links, links - lost, lost, writer.duplicated_chained_put_count + is_foreign)
 
 
 def _raise_unless_expected(error: BaseException) -> None:
@@ -238,7 +244,7 @@ class CounterJob:
     values: list[DistributedAtomicValue[int]]
     name: str = "counter"
     acknowledged: int = 0
-    indeterminate: int = 0
+    indeterminate_count: int = 0
 
     async def run(self, pace: WriteRate) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -253,14 +259,14 @@ class CounterJob:
                 # A separate statement, because other tasks change the count during the await.
                 self.acknowledged += done
             except IndeterminateError:
-                self.indeterminate += 1
+                self.indeterminate_count += 1
             except (RetryableError, SessionError):
                 pass
             await asyncio.sleep(JOB_DELAY_SECONDS)
 
     async def read_back(self, reader: CopycatClient) -> ResultRow:
         value = await reader.create(self.values[0].path, DistributedAtomicValue[int])
-        return counter_result_row(self.acknowledged, self.indeterminate, await value.get() or 0)
+        return verify_counter(self.acknowledged, self.indeterminate_count, await value.get() or 0)
 
 
 @dataclass(slots=True)
@@ -273,7 +279,7 @@ class LockJob:
     locks: list[tuple[DistributedLock, DistributedMap[str, list[int]]]]
     name: str = "lock"
     acknowledged: int = 0
-    indeterminate: int = 0
+    indeterminate_count: int = 0
     out_of_order_tokens: int = 0
 
     async def run(self, pace: WriteRate) -> None:
@@ -292,13 +298,13 @@ class LockJob:
                     await notes.put(LOCK_COUNTER_KEY, [held.token, turns + 1])
                 self.acknowledged += 1
             except (IndeterminateError, RetryableError, SessionError):
-                self.indeterminate += 1
+                self.indeterminate_count += 1
             await asyncio.sleep(JOB_DELAY_SECONDS)
 
     async def read_back(self, reader: CopycatClient) -> ResultRow:
         notes = await reader.create(self.locks[0][1].path, DistributedMap[str, list[int]])
         _, turns = await notes.get(LOCK_COUNTER_KEY) or [0, 0]
-        row = counter_result_row(self.acknowledged, self.indeterminate, turns)
+        row = verify_counter(self.acknowledged, self.indeterminate_count, turns)
         row.duplicated += self.out_of_order_tokens
         return row
 
@@ -313,7 +319,7 @@ class TopicJob:
     elections: list[tuple[DistributedLeaderElection, DistributedTopic[list[int]]]]
     name: str = "topic"
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
-    indeterminate: set[tuple[int, int]] = field(default_factory=set)
+    indeterminate_count: set[tuple[int, int]] = field(default_factory=set)
     received: list[list[tuple[int, int]]] = field(default_factory=list)  # one list per subscriber
     event_gap_count: int = 0
     delivery_timeout: float = DELIVERY_TIMEOUT_SECONDS
@@ -343,9 +349,9 @@ class TopicJob:
             while loop.time() < end and not pace.is_over:
                 number += 1
                 message = term.epoch, number
-                self.indeterminate.add(message)
+                self.indeterminate_count.add(message)
                 await topic.publish(list(message))
-                self.indeterminate.discard(message)
+                self.indeterminate_count.discard(message)
                 self.acknowledged.append(message)
                 await asyncio.sleep(JOB_DELAY_SECONDS)
 
@@ -366,7 +372,7 @@ class TopicJob:
             pass  # missing messages count as lost
         everywhere = expected.intersection(*map(set, self.received))
         repeated = sum(sum(Counter(heard).values()) - len(set(heard)) for heard in self.received)
-        unexpected = sum(len(set(heard) - expected - self.indeterminate) for heard in self.received)
+        unexpected = sum(len(set(heard) - expected - self.indeterminate_count) for heard in self.received)
         disordered = sum(heard != self.received[0] for heard in self.received) if not self.event_gap_count else 0
         lost = len(expected) - len(everywhere) + disordered
         return ResultRow(len(expected), len(everywhere), lost, repeated + unexpected)
@@ -377,7 +383,7 @@ def _record_message(received: list[tuple[int, int]], message: list[int]) -> None
     received.append((epoch, number))
 
 
-def counter_result_row(acknowledged: int, indeterminate: int, found: int) -> ResultRow:
+def verify_counter(acknowledged: int, indeterminate: int, found: int) -> ResultRow:
     """Return the result row for a counter whose final value is `found`.
 
     The value must be at least `acknowledged`, and may exceed it by the number of operations with an unknown outcome.

@@ -154,7 +154,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
     if len(set(places)) < len(places):
         raise ConfigurationError("hold_all was given the same lock twice: it would wait for itself")
 
-    async def enter(entered: EnteredScopes) -> tuple[Grant, ...]:
+    async def acquire_in_order(entered: EnteredScopes) -> tuple[Grant, ...]:
         held: dict[HeldScope[Grant], Grant] = {}
         requests: list[tuple[LockRequester, LockRequestFuture]] = []
         allowed = scopes[0]._requester._response_timeout_seconds if seconds == 0 else seconds
@@ -171,12 +171,12 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
             if not time_limit.expired():
                 raise
             for claimant, claim in requests[-1:]:
-                if not claimant._is_confirmed_waiting(claim):
+                if not claimant._is_request_confirmed_queued(claim):
                     raise NoAnswerError(f"{claim.what}: no answer in time; nothing is held") from error
             raise LockTimeoutError(f"not all of {len(scopes)} locks were granted within {seconds:g} s") from error
         return tuple(held[scope] for scope in scopes)
 
-    return HeldTogether(enter)
+    return HeldTogether(acquire_in_order)
 
 
 def _acquire_and_record_request(

@@ -101,7 +101,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     # -- for subclasses ------------------------------------------------------------------------------------------------
 
-    def _validate_terms(self, *terms: int) -> None:
+    def _validate_request_parameters(self, *terms: int) -> None:
         """Raise an exception if a request's parameters are invalid, or can never be satisfied."""
         raise NotImplementedError
 
@@ -147,7 +147,7 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
     def _acquire(self, commit: Commit, request: int, wait_ms: int, *terms: int) -> AcquireResult:
         if type(request) is not int or type(wait_ms) is not int:
             raise TypeError("a claim has a number, and waits for a number of milliseconds")
-        self._validate_terms(*terms)
+        self._validate_request_parameters(*terms)
         claim = PoolRequest(commit.session, commit.instance, request, terms)
         if claim.key in self._wait_queue or claim.key in self._grants_by_session.get(commit.session.id, ()):
             raise ValueError(f"there is a claim with the number {request} already")

@@ -190,13 +190,15 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """Return the pool's snapshot parts, followed by the items and their metadata."""
         copy, ages = self._executor.copy, array("q")  # an array is freed in one step, however large it is
 
-        def rows_collecting_ages(entries: Iterator[tuple[int, QueueItem]]) -> Iterator[tuple[int, bytes, int, int]]:
+        def item_rows_recording_times(
+            entries: Iterator[tuple[int, QueueItem]],
+        ) -> Iterator[tuple[int, bytes, int, int]]:
             for id_, item in entries:
                 if item.state_changed_at != UNKNOWN_AGE:
                     ages.extend((id_, item.state_changed_at))
                 yield id_, item.value, item.attempts, item.ready_at
 
-        items = rows_collecting_ages(copy(self._items))
+        items = item_rows_recording_times(copy(self._items))
         numbers = iter(ages)
         dead = ((id_, item.value, item.attempts, item.ready_at) for id_, item in copy(self._dead_items))
         times = zip(numbers, numbers, strict=True)
@@ -270,7 +272,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             return
         items = self._items
         ready = self._ready_ids
-        since = self._item_timestamp()
+        since = self._state_change_time()
         for index, (_, _, _, value, delay_ms, limit) in enumerate(operations, commit.index):
             if value.__class__ is not bytes or not delay_ms.__class__ is limit.__class__ is int or delay_ms or limit:
                 break
@@ -281,7 +283,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _put_with_options(self, commit: Commit, limit: int, *item: Any) -> bool | int:
         _check_item_with_options(*item)
-        self._free_key_if_expired(item[3])
+        self._free_dedup_key_if_expired(item[3])
         if type(limit) is not int or limit < 0:
             raise ValueError("the limit is how many may wait")
         if self._is_duplicate(item[3]):
@@ -292,7 +294,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._grant_waiting_requests()
         return True
 
-    def _free_key_if_expired(self, key: bytes | None) -> None:
+    def _free_dedup_key_if_expired(self, key: bytes | None) -> None:
         """Free a deduplication key if it is no longer in use. Call this before putting an item with that key.
 
         The key is freed if its item has expired, or if the item is done and the time to keep the key has elapsed.
@@ -301,7 +303,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
             self._item_metadata.free_key_if_reservation_ended(self._executor, key)
             holder = self._item_metadata.item_id_for_key(key)
             if holder is not None and self._item_metadata.is_expired(self._executor, holder):
-                self._remove_expired(holder)
+                self._remove_expired_item(holder)
 
     def _is_duplicate(self, key: bytes | None) -> bool:
         """Return whether a new item must be skipped because its deduplication key is in use.
@@ -321,7 +323,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _expire(self, id_: int) -> None:
         """Remove a waiting item whose time to live has elapsed. A timer calls this."""
-        self._remove_expired(id_)
+        self._remove_expired_item(id_)
         ready = self._ready_ids
         items = self._items
         for _ in range(2):  # pop up to two, so that ids that were removed out of order do not accumulate
@@ -339,7 +341,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         """
         self._item_metadata.free_key(key)
 
-    def _remove_expired(self, id_: int) -> None:
+    def _remove_expired_item(self, id_: int) -> None:
         self._expiring_ids.remove_expiring_at(self._executor, self._item_metadata.expires_at(id_))
         self._remove_item(id_)
 
@@ -348,7 +350,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         self._item_metadata.remove(self._executor, id_, is_done=is_done)
         self._notify_if_empty()
 
-    def _item_timestamp(self) -> int:
+    def _state_change_time(self) -> int:
         """Return the value for `QueueItem.state_changed_at`: the log time, or UNKNOWN_AGE before version 4."""
         return self._executor.time if self._executor.version >= 4 else UNKNOWN_AGE
 
@@ -357,9 +359,9 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         id_ = self._last_item_id = max(self._executor.index, self._last_item_id + 1)
         if delay_ms:
             self._executor.schedule(delay_ms, self._ripen, id_)
-            self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._item_timestamp())
+            self._items[id_] = QueueItem(value, 0, self._executor.time + delay_ms, self._state_change_time())
         else:
-            self._items[id_] = QueueItem(value, 0, 0, self._item_timestamp())
+            self._items[id_] = QueueItem(value, 0, 0, self._state_change_time())
             self._make_ready(id_, expires_at)
 
     def _make_ready(self, id_: int, expires_at: int) -> None:
@@ -413,7 +415,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
 
     def _add_items(self, items: FlatRows) -> None:
         for item in rows(items, ITEM_WIDTH):
-            self._free_key_if_expired(item[3])
+            self._free_dedup_key_if_expired(item[3])
             if not self._is_duplicate(item[3]):
                 self._add_with_options(*item)
         self._grant_waiting_requests()
@@ -503,7 +505,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     def _revive(self, commit: Commit, id_: int) -> int:
         dead = self._pop_dead_items(id_)
         for each, item in dead.items():
-            self._items[each] = QueueItem(item.value, state_changed_at=self._item_timestamp())
+            self._items[each] = QueueItem(item.value, state_changed_at=self._state_change_time())
             heappush(self._ready_ids, each)
         self._grant_waiting_requests()
         return len(dead)
@@ -627,7 +629,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
     # -- PoolMachine hooks ---------------------------------------------------------------------------------------------
 
     # Takes this machine's request parameters.
-    def _validate_terms(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]
+    def _validate_request_parameters(self, lease_ms: int, attempts: int) -> None:  # type: ignore[override]
         if type(lease_ms) is not int or type(attempts) is not int:
             raise TypeError("a lease and the number of attempts are whole numbers")
         if lease_ms < 0 or attempts < 1:
@@ -657,7 +659,7 @@ class QueueMachine(PoolMachine, name="copycat.queue", version=5, upgrades=1):
         claim.terms = (*claim.terms, id_)
         self._item_metadata.cancel_expiry_timer(self._executor, id_)
         was = self._items[id_]
-        item = self._items[id_] = QueueItem(was.value, was.attempts + 1, was.ready_at, self._item_timestamp())
+        item = self._items[id_] = QueueItem(was.value, was.attempts + 1, was.ready_at, self._state_change_time())
         return [item.attempts, lease_ms, item.value]
 
     def _withdraw(self, commit: Commit, request: int) -> None:

@@ -224,16 +224,16 @@ class DistributedTopic(Resource, Generic[M], machine=TopicMachine, instead=_USAG
         ends: list[CopycatError] = []
         arrived = asyncio.Event()
 
-        def take(message: M) -> None:
+        def on_message(message: M) -> None:
             if len(waiting) <= UNREAD_MESSAGES_MAX:
                 waiting.append(message)
             arrived.set()
 
-        def end(why: CopycatError) -> None:
+        def on_subscription_end(why: CopycatError) -> None:
             ends.append(why)
             arrived.set()
 
-        listener = await self._listen(key, take, on_end=end)
+        listener = await self._listen(key, on_message, on_end=on_subscription_end)
         try:
             while True:
                 await arrived.wait()

@@ -151,7 +151,7 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         """
         now, since, limit = self._executor.time, self._request_times, min(limit, LISTED_REQUESTS_MAX)
 
-        def row(claim: C, token: int) -> list[int]:
+        def request_row(claim: C, token: int) -> list[int]:
             began = since.get(claim.key)
             return [claim.session.id, claim.instance, UNKNOWN_AGE if began is None else now - began, token]
 
@@ -159,8 +159,8 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         return [
             len(holders),
             len(self._wait_queue),
-            [row(claim, token) for token, claim in islice(holders.items(), limit)],
-            [row(claim, 0) for claim in islice(self._wait_queue.values(), limit)],
+            [request_row(claim, token) for token, claim in islice(holders.items(), limit)],
+            [request_row(claim, 0) for claim in islice(self._wait_queue.values(), limit)],
         ]
 
     def _notify_deleted(self, holders: Iterable[C]) -> None:

@@ -39,8 +39,8 @@ from hyperframe.frame import Frame, GoAwayFrame
 from copycat.etcd.calls import CallError, to_grpc_status
 from copycat.etcd.messages import GrpcStatusCode
 from copycat.io.http import (
+    BYTES_TO_RESET_REQUEST_TIMEOUT,
     HEADER_BYTES_MAX,
-    REQUEST_TIMEOUT_RESET_BYTES,
     REQUEST_TIMEOUT_SECONDS,
     SEND_TIMEOUT_SECONDS,
     Scope,
@@ -153,7 +153,7 @@ class GrpcStream:
         part = self._partial_message
         part += data
         self._received_bytes += len(data)
-        self._wake()
+        self._wake_reader()
         while len(part) >= MESSAGE_PREFIX_BYTES:
             size = int.from_bytes(part[1:MESSAGE_PREFIX_BYTES], "big")
             if part[0]:
@@ -170,9 +170,9 @@ class GrpcStream:
     def feed_eof(self) -> None:
         """Record that the client has finished sending its request."""
         self.is_request_complete = True
-        self._wake()
+        self._wake_reader()
 
-    def _wake(self) -> None:
+    def _wake_reader(self) -> None:
         if self._data_waiter is not None and not self._data_waiter.done():
             self._data_waiter.set_result(None)
 
@@ -216,7 +216,7 @@ class GrpcStream:
         """
         try:
             while not has_arrived():
-                enough = self._received_bytes + REQUEST_TIMEOUT_RESET_BYTES
+                enough = self._received_bytes + BYTES_TO_RESET_REQUEST_TIMEOUT
                 async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
                     while not has_arrived() and self._received_bytes < enough:
                         await self._wait_for_data()
@@ -227,7 +227,7 @@ class GrpcStream:
 
     def _pop_message(self) -> bytes:
         message = self._complete_messages.popleft()
-        self._connection.acknowledge_consumed(self, MESSAGE_PREFIX_BYTES + len(message))
+        self._connection.acknowledge_consumed_bytes(self, MESSAGE_PREFIX_BYTES + len(message))
         return message
 
     async def _wait_for_data(self) -> None:
@@ -300,7 +300,7 @@ class GrpcConnection(asyncio.Protocol):
         self._bytes_since_window_update = 0
         self._buffered_request_bytes = 0  # summed over all streams
         self._stream_reset_count = 0
-        self._idle_keep_alive_checks = 0  # keep-alive checks since the client last sent data
+        self._checks_since_last_data = 0  # keep-alive checks since the client last sent data
         self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._partial_frame_bytes = 0  # received since the last complete frame
         self._partial_frame_timer: asyncio.TimerHandle | None = None  # set while a frame is incomplete
@@ -348,14 +348,14 @@ class GrpcConnection(asyncio.Protocol):
 
     def _check_keep_alive(self) -> None:
         """Ping an idle client, and disconnect it if it stays silent, so that its watches do not last forever."""
-        if self._idle_keep_alive_checks == 2:
+        if self._checks_since_last_data == 2:
             _log.info("disconnecting an etcd client that does not respond to pings: %s", self._scope["client"])
             self.transport.abort()
             return
-        if self._idle_keep_alive_checks == 1:
+        if self._checks_since_last_data == 1:
             self._h2.ping(b"copycat?")
             self._write_soon()
-        self._idle_keep_alive_checks += 1
+        self._checks_since_last_data += 1
         self._keep_alive_timer = self._loop.call_later(KEEP_ALIVE_INTERVAL_SECONDS, self._check_keep_alive)
 
     def shutdown(self) -> None:
@@ -381,7 +381,7 @@ class GrpcConnection(asyncio.Protocol):
     # -- receiving -----------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._idle_keep_alive_checks = 0
+        self._checks_since_last_data = 0
         frames = self._h2.frames_received
         try:
             for event in self._h2.receive_data(data):
@@ -394,13 +394,13 @@ class GrpcConnection(asyncio.Protocol):
         else:
             self._write_soon()
             if self._h2.frames_received == frames:
-                self._limit_partial_frame(len(data))
+                self._enforce_partial_frame_limits(len(data))
             elif self._partial_frame_timer is not None:
                 self._partial_frame_timer.cancel()
                 self._partial_frame_timer = None
                 self._partial_frame_bytes = 0
 
-    def _limit_partial_frame(self, size: int) -> None:
+    def _enforce_partial_frame_limits(self, size: int) -> None:
         """Count `size` more bytes of an incomplete frame, and abort the connection if it is too large or too slow.
 
         A header block counts as one frame.
@@ -472,7 +472,7 @@ class GrpcConnection(asyncio.Protocol):
                 stream.task.cancel()
             self._finish_with_error(stream, error)
 
-    def acknowledge_consumed(self, stream: GrpcStream, size: int) -> None:
+    def acknowledge_consumed_bytes(self, stream: GrpcStream, size: int) -> None:
         """Record that a handler has consumed `size` bytes of a stream, and extend the stream's flow-control window."""
         if stream.id in self._streams:
             stream.buffered_bytes -= size
@@ -638,7 +638,7 @@ Oversized headers must still be decoded completely. Otherwise the HPACK state wo
 calls on the connection could not be decoded.
 """
 
-CLOSED_STREAM_CLEANUP_BATCH: Final = 100
+CLOSED_STREAMS_BEFORE_CLEANUP: Final = 100
 """The minimum number of closed streams that accumulate before h2 removes them, because removal scans all streams."""
 
 _H2_CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, and never forwarded
@@ -650,7 +650,7 @@ _H2_CONFIGURATION: Final = H2Configuration(  # headers are only inspected here, 
     normalize_outbound_headers=False,
 )
 
-_DATA, _HEADERS, _HEADERS_WITH_END_STREAM = b"\0\0", b"\1\4", b"\1\5"
+_DATA_TYPE_AND_FLAGS, _HEADERS_TYPE_AND_FLAGS, _FINAL_HEADERS_TYPE_AND_FLAGS = b"\0\0", b"\1\4", b"\1\5"
 """The type and flags bytes of the HTTP/2 frames that this module encodes itself."""
 
 
@@ -673,7 +673,7 @@ class Http2Connection(H2Connection):
         self.local_settings = Settings(client=False, initial_values=settings)
         self.decoder = CachingHeaderDecoder(DECODED_HEADER_BYTES_MAX)
         self.frames_received = 0  # headers count once, with their continuations
-        self._stream_cleanup_threshold = CLOSED_STREAM_CLEANUP_BATCH
+        self._stream_cleanup_threshold = CLOSED_STREAMS_BEFORE_CLEANUP
         self._outgoing_chunks: list[bytes] = []
 
     @property
@@ -684,7 +684,7 @@ class Http2Connection(H2Connection):
         """
         if len(self.streams) >= self._stream_cleanup_threshold:
             self._stream_cleanup_threshold = min(
-                2 * super().open_inbound_streams + CLOSED_STREAM_CLEANUP_BATCH, STREAMS_MAX
+                2 * super().open_inbound_streams + CLOSED_STREAMS_BEFORE_CLEANUP, STREAMS_MAX
             )
         return len(self.streams)
 
@@ -704,7 +704,7 @@ class Http2Connection(H2Connection):
             block = self.encoder.encode(headers.headers)
         else:
             block = headers.block
-        self._queue_frame(_HEADERS_WITH_END_STREAM if end_stream else _HEADERS, stream_id, block)
+        self._queue_frame(_FINAL_HEADERS_TYPE_AND_FLAGS if end_stream else _HEADERS_TYPE_AND_FLAGS, stream_id, block)
         if end_stream:
             self.streams[stream_id].state_machine.process_input(StreamInputs.SEND_END_STREAM)
 
@@ -712,7 +712,7 @@ class Http2Connection(H2Connection):
         """Queue a DATA frame for a stream. The caller must have checked that it fits the flow-control window."""
         self.outbound_flow_control_window -= len(data)
         self.streams[stream_id].outbound_flow_control_window -= len(data)
-        self._queue_frame(_DATA, stream_id, data)
+        self._queue_frame(_DATA_TYPE_AND_FLAGS, stream_id, data)
 
     def _queue_frame(self, type_and_flags: bytes, stream_id: int, data: bytes) -> None:
         self._outgoing_chunks += (

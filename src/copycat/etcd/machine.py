@@ -38,11 +38,11 @@ from copycat.etcd.messages import (
     TxnRequest,
     TxnResponse,
     UrlsResponse,
+    copy_without_value,
     encode_message,
     filter_and_sort,
     message_decoder,
     to_key_order_request,
-    without_value,
 )
 from copycat.etcd.responses import ResponseBudget, encode_response
 from copycat.raft.protocol.state_machine import SnapshotParts
@@ -159,7 +159,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
-        executor.register_command(WRITE, self._write, needs=Right.READ | Right.WRITE, frees=_only_deletes)
+        executor.register_command(WRITE, self._write, needs=Right.READ | Right.WRITE, frees=_is_delete_only_request)
         executor.register_command(COMPACT, self._compact, frees=True)
         executor.register_command(GRANT, self._grant)
         executor.register_command(REVOKE, self._revoke, frees=True)
@@ -294,13 +294,13 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             response = self._put(step)
             if response.prev_kv is None:
                 return response
-            return PutResponse(keys.revision, budget.admit_record(response.prev_kv))
+            return PutResponse(keys.revision, budget.keep_record_if_fits(response.prev_kv))
         if isinstance(step, DeleteRangeRequest):
             deleted = tuple(keys.find(step.key, step.range_end)[1])
             for each in deleted:
                 keys.delete(each.key)
             return DeleteRangeResponse(
-                keys.revision, len(deleted), budget.admit_records(deleted) if step.prev_kv else ()
+                keys.revision, len(deleted), budget.keep_records_if_fit(deleted) if step.prev_kv else ()
             )
         if isinstance(step, RangeRequest):
             return budget.read(step, self._range)
@@ -324,7 +324,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         more = 0 < asked.limit < count
         if more:
             found = islice(found, asked.limit)
-        kvs = tuple(map(without_value, found) if asked.keys_only else found)
+        kvs = tuple(map(copy_without_value, found) if asked.keys_only else found)
         return RangeResponse(self._keys.revision, *filter_and_sort(request, kvs, more), count)
 
     def _read_page(self, request: RangeRequest) -> RangeResponse:
@@ -337,7 +337,7 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
             if size >= PAGE_BYTES or len(kvs) == request.limit > 0:
                 more = True
                 break
-            record = without_value(each) if request.keys_only else each
+            record = copy_without_value(each) if request.keys_only else each
             kvs.append(record)
             size += RECORD_OVERHEAD_BYTES + len(record.key) + len(record.value)
         return RangeResponse(self._keys.revision, tuple(kvs), more, count)
@@ -436,15 +436,15 @@ class EtcdMachine(StateMachine, name="copycat.etcd", version=2, upgrades=1):
         return encode_message(SizeResponse(self._keys.revision, self._keys.size_bytes))
 
 
-def _only_deletes(data: bytes) -> bool:
+def _is_delete_only_request(data: bytes) -> bool:
     """Whether an encoded write request contains no put, so that it can only free space."""
-    return _puts_nothing(_decode_request(data))
+    return _contains_no_put(_decode_request(data))
 
 
-def _puts_nothing(request: RequestOp) -> bool:
+def _contains_no_put(request: RequestOp) -> bool:
     """Whether a request contains no put in any of its branches."""
     if isinstance(request, TxnRequest):
-        return all(map(_puts_nothing, (*request.success, *request.failure)))
+        return all(map(_contains_no_put, (*request.success, *request.failure)))
     return not isinstance(request, PutRequest)
 
 

@@ -668,11 +668,11 @@ def filter_and_sort(request: RangeRequest, kvs: Sequence[KeyValue], more: bool) 
         kvs = kvs[: request.limit]
         more = True
     if request.keys_only and request.sort_target == SortTarget.VALUE:
-        kvs = [without_value(each) for each in kvs]
+        kvs = [copy_without_value(each) for each in kvs]
     return tuple(kvs), more
 
 
-def without_value(kv: KeyValue) -> KeyValue:
+def copy_without_value(kv: KeyValue) -> KeyValue:
     """Return a copy of a record with an empty value."""
     return KeyValue(kv.key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 

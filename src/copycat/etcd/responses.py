@@ -20,9 +20,9 @@ from copycat.etcd.messages import (
     RangeResponse,
     SortOrder,
     SortTarget,
+    copy_without_value,
     encode_message,
     filter_and_sort,
-    without_value,
 )
 from copycat.io.msgpack import READABLE_DEPTH_MAX, array_header, bytes_header
 from copycat.io.sizes import MessagePackSizeCalculator, encode_if_fits
@@ -215,7 +215,7 @@ class _RangeSizeCalculator:
             records = found[start:end]
             start = end
             matches = filter_and_sort(view, records, False)[0]
-            sizes = map(_record_size, map(without_value, matches) if view.keys_only else matches)
+            sizes = map(_record_size, map(copy_without_value, matches) if view.keys_only else matches)
             yield number, _KeyBlock(list(map(_get_key, records)), list(map(_get_key, matches)), [0, *accumulate(sizes)])
 
 
@@ -246,7 +246,7 @@ class ResponseBudget:
         self._included_bytes_lower_bound = 0
         self._omitted_bytes = 0
 
-    def admit_records(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
+    def keep_records_if_fit(self, records: tuple[KeyValue, ...]) -> tuple[KeyValue, ...]:
         """Return `records` if they fit into the response. Otherwise count their size as omitted, and return `()`."""
         if not self._omitted_bytes:
             size = self._included_bytes_lower_bound
@@ -258,9 +258,9 @@ class ResponseBudget:
         self._omitted_bytes += _records_size_bytes(records)
         return ()
 
-    def admit_record(self, record: KeyValue) -> KeyValue | None:
+    def keep_record_if_fits(self, record: KeyValue) -> KeyValue | None:
         """Return `record` if it fits into the response. Otherwise count its size as omitted bytes, and return None."""
-        if self.admit_records((record,)):
+        if self.keep_records_if_fit((record,)):
             return record
         self._omitted_bytes -= 1  # the None that replaces the record takes one byte
         return None
@@ -275,7 +275,7 @@ class ResponseBudget:
         """
         if not self._omitted_bytes:
             response = read(request)
-            return response if self.admit_records(response.kvs) is response.kvs else replace(response, kvs=())
+            return response if self.keep_records_if_fit(response.kvs) is response.kvs else replace(response, kvs=())
         if self._size_calculator is None:
             self._size_calculator = _RangeSizeCalculator(self._keys)
         response, size = self._size_calculator.measure(request, read)

@@ -77,7 +77,7 @@ class EtcdService:
         self._allowed_hosts = {urlsplit(url).hostname for url in urls}
         self._random = random
         self._history_revisions = history
-        self._cc = cc
+        self._copycat = cc
         self._rpc_handlers: EtcdRpcHandlers | None = None  # None while the service is closed
         # The last revision at which each caller was confirmed to have the right to read.
         self._checked_revision_by_caller: dict[Principal | None, int] = {}
@@ -89,7 +89,7 @@ class EtcdService:
         service closed.
         """
         if self._rpc_handlers is None:
-            calls = EtcdRpcHandlers(self._cc, self._random, history=self._history_revisions)
+            calls = EtcdRpcHandlers(self._copycat, self._random, history=self._history_revisions)
             try:
                 await calls.open(self._urls)
             except BaseException:
@@ -103,7 +103,7 @@ class EtcdService:
         if calls is not None:
             await calls.close()
 
-    async def admit(self, scope: Scope, call: str | None, *, check_host: bool = True) -> EtcdRpcHandlers:
+    async def authorize_rpc(self, scope: Scope, call: str | None, *, check_host: bool = True) -> EtcdRpcHandlers:
         """Check that a caller may make an RPC, and return the handlers that run on its behalf.
 
         Errors from the `check` callback propagate.
@@ -116,9 +116,9 @@ class EtcdService:
         Raises:
             CallError: If the caller is refused, or the service is not open.
         """
-        self._check_caller(scope, check_host)
+        self._reject_browser_or_insecure_caller(scope, check_host)
         needed = REQUIRED_RIGHTS.get(call, NO_RIGHT)
-        calls = await self._handlers_for(scope, needed)
+        calls = await self._get_handlers_for_caller(scope, needed)
         is_stream = call in STREAMING_RPCS
         # The cluster authorizes each operation in a caller's own session, but not the operations that the gateway makes
         # in its own session on a caller's behalf.
@@ -131,7 +131,7 @@ class EtcdService:
         async def find_session() -> StoreSession:
             nonlocal calls, valid_until
             if is_stream or loop.time() > valid_until:
-                calls = await self._handlers_for(scope, needed)
+                calls = await self._get_handlers_for_caller(scope, needed)
             valid_until = inf  # a unary call finishes in the session in which it started
             return calls._session
 
@@ -140,13 +140,13 @@ class EtcdService:
         rechecked._build_rpc_tables()
         return rechecked
 
-    async def _handlers_for(self, scope: Scope, needed: Right) -> EtcdRpcHandlers:
+    async def _get_handlers_for_caller(self, scope: Scope, needed: Right) -> EtcdRpcHandlers:
         cc = None if self._permission_check is None else await self._permission_check(scope, needed)
         if self._rpc_handlers is None:
             raise CallError(GrpcStatusCode.UNAVAILABLE, "etcdserver: no leader")
         return self._rpc_handlers if cc is None else self._rpc_handlers.for_caller(cc)
 
-    def _check_caller(self, scope: Scope, check_host: bool) -> None:
+    def _reject_browser_or_insecure_caller(self, scope: Scope, check_host: bool) -> None:
         """Raise CallError for a request from a web page, or from another host without TLS.
 
         Any page in a browser can send requests to programs on the same host. Such a request either has an `Origin`
@@ -180,7 +180,7 @@ class EtcdService:
         caller = scope.get(PRINCIPAL_SCOPE_KEY)
         while self._checked_revision_by_caller.get(caller) != revision:
             try:
-                await (await self._handlers_for(scope, REQUIRED_RIGHTS[call])).check_read_permission()
+                await (await self._get_handlers_for_caller(scope, REQUIRED_RIGHTS[call])).check_read_permission()
             except UndecidedError:
                 await asyncio.sleep(RECHECK_RETRY_SECONDS)
             else:
@@ -191,7 +191,7 @@ class EtcdService:
         while self._permission_check is not None:
             await asyncio.sleep(RECHECK_INTERVAL_SECONDS)
             with suppress(UndecidedError):  # the request survives an outage, in which it cannot read or write
-                await (await self._handlers_for(scope, REQUIRED_RIGHTS[call])).check_read_permission()
+                await (await self._get_handlers_for_caller(scope, REQUIRED_RIGHTS[call])).check_read_permission()
 
 
 @lru_cache(maxsize=1024)
@@ -277,6 +277,6 @@ def unknown_method_message(method: str) -> str:
     )
 
 
-def grpc_method_of(call: str) -> str | None:
+def grpc_method_for_rpc(call: str) -> str | None:
     """Return the gRPC method name for an RPC name such as "kv/put", or None if the RPC is unknown."""
     return _GRPC_METHOD_BY_RPC.get(call)

@@ -31,7 +31,7 @@ from copycat.errors import (
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
-from copycat.raft.protocol.rights import ETCD_PATH, describe_scope
+from copycat.raft.protocol.rights import ETCD_PATH, describe_path_scope
 from copycat.raft.protocol.wire import LeaderNotice
 from copycat.resource import ConsistencyLevel
 from copycat.util.tasks import TaskOwner
@@ -48,7 +48,7 @@ REQUEST_TIMEOUT_SECONDS: Final = 5.0
 LEADER_SECONDS: Final = 1.0
 """How long a request waits for a leader before it fails without being sent. Most elections take less time."""
 
-HISTORY_RETRY_SECONDS: Final = 30.0
+SET_HISTORY_LENGTH_RETRY_SECONDS: Final = 30.0
 """The interval between attempts to set the history length while some members are too old to support it."""
 
 
@@ -86,7 +86,7 @@ class StoreSession:
     """
 
     def __init__(self, cc: Copycat, tasks: TaskOwner, *, history: int | None = None) -> None:
-        self._cc = cc
+        self._parent_copycat = cc
         self._history_revisions = history
         self._tasks = tasks
         self._client, self._copycat = create_separate_session(cc, REQUEST_TIMEOUT_SECONDS)
@@ -118,7 +118,7 @@ class StoreSession:
                 _log.warning("cannot set the history length yet: %s", error)
             except (RetryableError, IndeterminateError, TimeoutError):
                 pass
-            await asyncio.sleep(HISTORY_RETRY_SECONDS)
+            await asyncio.sleep(SET_HISTORY_LENGTH_RETRY_SECONDS)
 
     async def close(self) -> None:
         """Close the session. It is safe to call this twice."""
@@ -194,7 +194,7 @@ class StoreSession:
         await self._copycat.close()
         backoff = Backoff(1.0)
         while self._store is None:
-            self._client, self._copycat = create_separate_session(self._cc, REQUEST_TIMEOUT_SECONDS)
+            self._client, self._copycat = create_separate_session(self._parent_copycat, REQUEST_TIMEOUT_SECONDS)
             try:
                 await self.open(self._urls)
             except AuthenticationError:  # the caller's next request is refused before it reaches this session
@@ -227,14 +227,14 @@ class CallerSession(StoreSession):
         await self._gateway_session.wait_for_store()  # without a leader, fail after a second as any other request does
         await self._client.open(REQUEST_TIMEOUT_SECONDS)
         self._gateway_store = await self._gateway_session.wait_for_store()
-        self._store = self._gateway_store.as_client(self._client)
+        self._store = self._gateway_store.with_client(self._client)
         return self._store
 
     async def close(self) -> None:
         """Close the session. The next call opens a new one."""
         await super().close()
         self._gateway_store = None
-        self._client, self._copycat = create_separate_session(self._cc, REQUEST_TIMEOUT_SECONDS)
+        self._client, self._copycat = create_separate_session(self._parent_copycat, REQUEST_TIMEOUT_SECONDS)
 
     async def wait_for_store(self) -> EtcdStore:
         self.last_used_at = asyncio.get_running_loop().time()
@@ -257,7 +257,7 @@ class CallerSession(StoreSession):
         """
         await self._gateway_session.call(EtcdStore.size)
         if self._gateway_session._store is self._gateway_store:
-            raise PermissionDeniedError(f"no right {describe_scope(STORE_PATH)}")
+            raise PermissionDeniedError(f"no right {describe_path_scope(STORE_PATH)}")
         self._abandon_session(store, f"{STORE_PATH!r} was deleted and created again")
 
     async def check_read_permission(self) -> None:

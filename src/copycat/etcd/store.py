@@ -91,7 +91,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         self.on_event(machine.NEWS, self._on_new_revision, keeps_handle=False)
         self.on_event(machine.DELETED, self._on_deleted, keeps_handle=False)
 
-    def as_client(self, client: SessionClient) -> "EtcdStore":
+    def with_client(self, client: SessionClient) -> "EtcdStore":
         """Return a handle for the same store that sends its calls through another client of the same cluster."""
         return EtcdStore(replace(self._context, client=client))
 
@@ -106,9 +106,9 @@ class EtcdStore(Resource, machine=EtcdMachine):
             OverloadedError: If the store changes so fast that the revision is always compacted before the last page is
                 read.
         """
-        return await self._read_range_into_records(RangeRecords(), request, consistency, timeout)
+        return await self._collect_range_pages(RangeRecords(), request, consistency, timeout)
 
-    async def _read_range_into_records(
+    async def _collect_range_pages(
         self, kvs: RangeRecords, request: RangeRequest, consistency: ConsistencyLevel | None, timeout: Timeout = ...
     ) -> RangeResponse:
         """Read a range like `range`, and collect the pages in `kvs`."""

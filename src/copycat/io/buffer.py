@@ -159,7 +159,7 @@ class _BufferBase:
     def _readable_end(self) -> int:
         return self.capacity if self._limit is None else min(self._limit, self.capacity)
 
-    def _begin_access(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
+    def _check_bounds_and_advance(self, size: int, offset: int | None, end: int, error: type[CopycatError]) -> int:
         """Check the bounds of a `size`-byte access, and return its start index in the underlying bytes.
 
         If `offset` is None, the access is relative and advances the position.
@@ -185,7 +185,7 @@ def _make_read_method(struct_format: str) -> Any:
     packed = struct.Struct(struct_format)
 
     def read(self: "BufferReader", offset: int | None = None) -> Any:
-        start = self._begin_access(packed.size, offset, self._readable_end(), BufferUnderflow)
+        start = self._check_bounds_and_advance(packed.size, offset, self._readable_end(), BufferUnderflow)
         return packed.unpack_from(self._shared_bytes.data, start)[0]
 
     return read
@@ -229,7 +229,7 @@ class BufferReader(_BufferBase):
         """Return a copy of the next `count` bytes, or of all bytes up to the limit if `count` is None."""
         if count is None:
             count = max(0, self._readable_end() - (self._position if offset is None else offset))
-        start = self._begin_access(count, offset, self._readable_end(), BufferUnderflow)
+        start = self._check_bounds_and_advance(count, offset, self._readable_end(), BufferUnderflow)
         return bytes(self._shared_bytes.data[start : start + count])
 
     def read_string(self, offset: int | None = None) -> str:
@@ -276,7 +276,7 @@ class BufferWriter(_BufferBase):
         """Write `data` without a length prefix."""
         if self._is_read_only:
             raise TypeError("the buffer is read-only")
-        start = self._begin_access(len(data), offset, self._effective_limit(), BufferOverflow)
+        start = self._check_bounds_and_advance(len(data), offset, self._effective_limit(), BufferOverflow)
         end = start + len(data)
         old = self._shared_bytes.data
         if end > len(old):

@@ -31,7 +31,7 @@ The limit is generous because browsers send the cookies of every application on 
 """
 
 REQUEST_TIMEOUT_SECONDS = 30.0
-REQUEST_TIMEOUT_RESET_BYTES = 16 << 10
+BYTES_TO_RESET_REQUEST_TIMEOUT = 16 << 10
 """The timeout for receiving a request restarts each time this many bytes of the body have arrived.
 
 A large body can therefore arrive over a slow link, but a client that stalls or sends only a trickle cannot hold its

@@ -67,7 +67,7 @@ VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
 VALUE_DEPTH_MAX: Final = 64
 STRING_HEADER_BYTES_MAX: Final = 5  # the longest MessagePack header of a string or byte string
 
-_CLASS_PRESERVING_TYPES: Final = (
+_TYPES_DECODED_AS_SAME_CLASS: Final = (
     str, int, bytes, float, bool, dict, list, tuple, set, frozenset, datetime, date, time, timedelta, Decimal, UUID,
 )  # fmt: skip
 """The built-in classes whose instances are always decoded as the same class. Instances of their subclasses are not."""
@@ -364,7 +364,7 @@ class Serializer:
         decode = self.decode_value
         if type is Any:
             return encode
-        same = _scalar_classes_in(type) or tuple(each for each in _CLASS_PRESERVING_TYPES if type is each)
+        same = _scalar_classes_in(type) or tuple(each for each in _TYPES_DECODED_AS_SAME_CLASS if type is each)
 
         def encode_checked(value: Any) -> bytes:
             cls = value.__class__
@@ -612,7 +612,7 @@ class Serializer:
         """
         if len(data) > CHUNK_TARGET_BYTES and get_origin(type) in (dict, list):
             return self._value_encoding.decode_in_chunks(data, type, SNAPSHOT_CHUNK_ITEMS_MAX)
-        value = self._value_encoding.decode_trusted(data)
+        value = self._value_encoding.decode_without_depth_check(data)
         return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
     @overload

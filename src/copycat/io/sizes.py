@@ -34,7 +34,7 @@ Each entry keeps its object alive, so that no other object can get the same id.
 _encode_into: Final = msgspec.msgpack.Encoder().encode_into
 
 _NIL: Final = msgspec.Raw(b"\xc0")
-_EMPTY_PLACEHOLDER: Final = msgspec.Raw(b"")
+_ZERO_LENGTH_RAW_VALUE: Final = msgspec.Raw(b"")
 
 
 def encode_if_fits(value: Any, size_max: int) -> bytes | None:
@@ -203,7 +203,7 @@ class ValueSizeCalculator:
     def _count_bytes(self, value: Any, depth: int, use_fast_path: bool) -> msgspec.Raw:
         if (known := self._size_cache.get((id(value), depth))) is not None:
             self.size += known[0]
-            return _EMPTY_PLACEHOLDER
+            return _ZERO_LENGTH_RAW_VALUE
         before = self.size
         # With `use_fast_path` set to False, the encoding passes every item of a container to this method.
         plain = ValueEncoding._to_encodable(self._encoding, value, depth, False)
@@ -214,7 +214,7 @@ class ValueSizeCalculator:
             self.size += len(encode_plain(plain))
         if self.size - before > SIZE_CACHE_THRESHOLD_BYTES:
             self._size_cache[id(value), depth] = self.size - before, value
-        return _EMPTY_PLACEHOLDER
+        return _ZERO_LENGTH_RAW_VALUE
 
 
 def _extension_header_bytes(size: int) -> int:

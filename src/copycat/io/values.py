@@ -78,7 +78,7 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _NAN: Final = float("nan")
-_CONVERT_PASSTHROUGH_TYPES: Final = (bytes, bytearray, *EXTENSION_ENCODERS)
+_TYPES_LEFT_UNCONVERTED: Final = (bytes, bytearray, *EXTENSION_ENCODERS)
 _ALLOWED_VALUE_TYPES_TEXT: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
     "dataclasses, msgspec Structs and registered types"
@@ -148,7 +148,7 @@ class ValueEncoding:
         enums_by_value: bool = False,
     ) -> None:
         self._includes_default_fields = with_defaults
-        self._enums_by_value = enums_by_value
+        self._encodes_enums_by_value = enums_by_value
         self._serializer = serializer
         self._registry = registry
         self._layout_by_class: dict[type, _RecordLayout] = {}
@@ -300,7 +300,7 @@ class ValueEncoding:
         if registration is None:
             if is_struct_or_dataclass(cls):
                 return self._record_to_encodable(value, depth, use_fast_path)
-            if self._enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
+            if self._encodes_enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
                 enum_member_name(value)  # refuses a combination of flags, which could not be read
                 return value.value
             if (leaf := EXTENSION_ENCODERS.get(unwrap_freezegun_class(cls))) is not None:
@@ -333,7 +333,9 @@ class ValueEncoding:
         plain: dict[str, Any] = dict(shape.tag)
         for attribute, name in shape.fields:
             member = getattr(value, attribute)
-            if member is msgspec.UNSET or (not self._includes_default_fields and _is_default(shape, attribute, member)):
+            if member is msgspec.UNSET or (
+                not self._includes_default_fields and _field_has_default_value(shape, attribute, member)
+            ):
                 continue
             plain[name] = self._to_encodable(member, depth - 1, use_fast_path)
         return list(plain.values()) if shape.is_array and self._includes_default_fields else plain
@@ -538,9 +540,9 @@ class ValueEncoding:
             data = _as_bytes(data)
         if data and data[0] in CONTAINER_FORMAT_CODES and exceeds_nesting_depth(data, self._serializer.max_depth):
             raise DecodeError(f"a value nested deeper than {self._serializer.max_depth}")
-        return self.decode_trusted(data)
+        return self.decode_without_depth_check(data)
 
-    def decode_trusted(self, data: bytes) -> Any:
+    def decode_without_depth_check(self, data: bytes) -> Any:
         """Like `decode`, but skip the check of nesting depth."""
         try:
             return self._decode_any(data)
@@ -554,7 +556,7 @@ class ValueEncoding:
     def decode_in_chunks(self, data: bytes, target_type: TypeHint, count: int) -> Any:
         """Decode a large dict or list as `target_type`, `count` items at a time, so that other threads can run.
 
-        The result is the same as that of `decode_trusted` followed by `convert`. A dict is first split into a flat list
+        The result is the same as that of `decode_without_depth_check` followed by `convert`. A dict is first split into a flat list
         of encoded keys and values. No other thread runs during the split, which would take three times as long if it
         built a dict.
         """
@@ -562,7 +564,7 @@ class ValueEncoding:
         try:
             left = iter(self._decode_raw_list(_map_to_flat_array(data) if is_dict else data))
         except Exception:  # not a map or array, but it may still convert to the type
-            return self.convert(self.decode_trusted(data), target_type)
+            return self.convert(self.decode_without_depth_check(data), target_type)
         list_types = [list[each] for each in get_args(target_type)]  # type: ignore[valid-type]  # keys, then values
         found = dict[Any, Any]()
         values = list[Any]()
@@ -575,7 +577,9 @@ class ValueEncoding:
         return found if is_dict else values
 
     def _decode_chunk(self, members: list[msgspec.Raw], target_type: TypeHint) -> Any:
-        return self.convert(self.decode_trusted(array_header(len(members)) + b"".join(members)), target_type)
+        return self.convert(
+            self.decode_without_depth_check(array_header(len(members)) + b"".join(members)), target_type
+        )
 
     def convert(self, value: Any, target_type: TypeHint) -> Any:
         """Convert a decoded value to `target_type`.
@@ -587,7 +591,7 @@ class ValueEncoding:
             if isinstance(target_type, type) and isinstance(value, target_type) and not isinstance(value, int):
                 return value
             return msgspec.convert(
-                value, target_type, builtin_types=_CONVERT_PASSTHROUGH_TYPES, dec_hook=_require_instance
+                value, target_type, builtin_types=_TYPES_LEFT_UNCONVERTED, dec_hook=_require_instance
             )
         except Exception as error:
             if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
@@ -596,7 +600,7 @@ class ValueEncoding:
             try:
                 lowered = _enums_to_values(value)
                 return msgspec.convert(
-                    lowered, target_type, builtin_types=_CONVERT_PASSTHROUGH_TYPES, dec_hook=_require_instance
+                    lowered, target_type, builtin_types=_TYPES_LEFT_UNCONVERTED, dec_hook=_require_instance
                 )
             except Exception as again:
                 if is_from_signal_handler(again):
@@ -795,7 +799,7 @@ def _enum_has_str_or_int_values(cls: type[enum.Enum]) -> bool:
     )
 
 
-def _is_default(shape: _RecordLayout, attribute: str, member: Any) -> bool:
+def _field_has_default_value(shape: _RecordLayout, attribute: str, member: Any) -> bool:
     default = shape.defaults.get(attribute, shape)
     return default.__class__ is member.__class__ and bool(default == member)
 

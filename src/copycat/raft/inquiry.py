@@ -48,7 +48,7 @@ from copycat.raft.protocol.status import (
     StatusView,
     decode_access_outcome,
 )
-from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_CHANGE, HEADER_STATUS, Tag, encode_msgpack
+from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_CHANGE_MEMBERS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
 from copycat.util.typedefs import JsonObject
 
@@ -57,7 +57,9 @@ CLIENT_HELLO = encode_hello(Hello(role="client"))
 
 
 @asynccontextmanager
-async def use_transport(transport: Transport | None, tls: TlsSource | None = None) -> AsyncIterator[Transport]:
+async def given_or_temporary_transport(
+    transport: Transport | None, tls: TlsSource | None = None
+) -> AsyncIterator[Transport]:
     """Provide `transport`, or a temporary TCP transport with `tls` if it is None, for an `async with` block.
 
     Raises:
@@ -100,7 +102,7 @@ async def request_status(
     return status
 
 
-async def request_change(
+async def request_membership_change(
     transport: Transport, address: Address, change: ChangeRequest, timeout: float
 ) -> ChangeOutcome:
     """Send a membership change to the server at `address`, which forwards it to the leader.
@@ -108,7 +110,7 @@ async def request_change(
     This raises the same errors as `request_status`. After any error other than `DialError` and `HandshakeError`, the
     change may or may not have been made.
     """
-    question = HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
+    question = HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
     return decode_change_outcome(await _send_request(transport, address, question, Tag.MEMBERS_CHANGED, timeout))
 
 
@@ -192,8 +194,12 @@ async def change_members(
             includes the leader's last objection, if any.
     """
     what = f"{change.change} {change.member}" if change.member else str(change.change)
-    return await _retry_until_decided(
-        lambda address, seconds: request_change(transport, address, change, seconds), addresses, what, timeout, on_delay
+    return await _retry_until_final_outcome(
+        lambda address, seconds: request_membership_change(transport, address, change, seconds),
+        addresses,
+        what,
+        timeout,
+        on_delay,
     )
 
 
@@ -215,7 +221,7 @@ async def administer(
     began = loop.time()
     if asked.act in FEATURE_LEVEL_BY_ADMIN_COMMAND:
         await _require_feature_level(transport, addresses, FEATURE_LEVEL_BY_ADMIN_COMMAND[asked.act], what, timeout)
-    return await _retry_until_decided(
+    return await _retry_until_final_outcome(
         lambda address, seconds: request_admin_command(transport, address, asked, seconds),
         addresses,
         what,
@@ -251,7 +257,7 @@ async def _require_feature_level(
         RESPONSE_TIMEOUT_SECONDS if timeout is None else min(RESPONSE_TIMEOUT_SECONDS, timeout / 2)
     )  # leave time for the command
     last_at = inf if timeout is None else loop.time() + timeout - seconds
-    while short := await _servers_below_level(transport, addresses, level, seconds):
+    while short := await _servers_below_feature_level(transport, addresses, level, seconds):
         if None in short.values():
             raise NotYetSupportedError(
                 f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
@@ -262,7 +268,7 @@ async def _require_feature_level(
             raise NoLeaderError(f"{what}: not done within {format_seconds(timeout or 0)} s: {why}")
 
 
-async def _servers_below_level(
+async def _servers_below_feature_level(
     transport: Transport, addresses: Sequence[Address], level: Level, seconds: float
 ) -> dict[Address, str | None]:
     """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
@@ -311,7 +317,7 @@ class RequestOutcome(Protocol):
 R = TypeVar("R", bound=RequestOutcome)
 
 
-async def _retry_until_decided(
+async def _retry_until_final_outcome(
     send: Callable[[Address, float], Awaitable[R]],
     addresses: Sequence[Address],
     what: str,
@@ -384,11 +390,11 @@ the caller cannot reach.
 """
 
 
-HIDDEN_STATUS_NOTE = "only users who may administer the cluster see it"
+WITHHELD_FIELD_TEXT = "only users who may administer the cluster see it"
 """The text that is shown in place of a status field that the server has withheld from this caller."""
 
 
-REMOVED_MEMBER_NOTE = "it was removed: drop it from the member list, or start a replacement"
+REMOVED_MEMBER_ADVICE = "it was removed: drop it from the member list, or start a replacement"
 """The advice for a listed member that does not respond because it was removed and may need a replacement."""
 
 
@@ -427,26 +433,26 @@ async def fetch_cluster_status(
     answers = await fetch_statuses(members)
     clusters = Counter(answer["cluster_id"] for answer in answers.values() if answer.get("cluster_id"))
     cluster = max(clusters, key=clusters.__getitem__, default="")
-    answers = _mask_other_clusters(answers, cluster)
-    present = {answer["id"] for answer in answers.values() if is_real_status(answer)}
+    answers = _mark_other_clusters_unreachable(answers, cluster)
+    present = {answer["id"] for answer in answers.values() if is_status_of_reachable_member(answer)}
     known = {
         address: Member.parse(f"{name}={address}")
         for answer in answers.values()
         for name, address in answer.get("members", {}).items()
     }
     others = [each for each in known.values() if each.id not in present and each.address not in answers]
-    answers |= _mask_other_clusters(await fetch_statuses(others), cluster)
+    answers |= _mark_other_clusters_unreachable(await fetch_statuses(others), cluster)
     names = {member.address: member.id for member in (*members, *known.values())}
     removed = {name for answer in answers.values() for name in answer.get("removed", ())}
     found: StatusByMember = {}
     for address, answer in answers.items():
         name = str(answer.get("id", names[address]))
-        if is_real_status(answer):
+        if is_status_of_reachable_member(answer):
             found[name] = answer
         elif name not in found:
             reason = answer["unreachable"].removeprefix(f"{name}: ")
-            found[name] = {"unreachable": f"{reason}; {REMOVED_MEMBER_NOTE}" if name in removed else reason}
-    for name in [name for name, answer in found.items() if not is_real_status(answer)]:
+            found[name] = {"unreachable": f"{reason}; {REMOVED_MEMBER_ADVICE}" if name in removed else reason}
+    for name in [name for name, answer in found.items() if not is_status_of_reachable_member(answer)]:
         if reached_by := [other for other, answer in sorted(found.items()) if _reports_contact_with(answer, name)]:
             found[name]["reached_by"] = reached_by
     return dict(sorted(found.items()))
@@ -463,7 +469,7 @@ def _reports_contact_with(answer: StatusView, name: str) -> bool:
     return hears and name in answer.get("members", ()) and name not in answer.get("unreachable", ())
 
 
-def _mask_other_clusters(answers: StatusByMember, cluster: str) -> StatusByMember:
+def _mark_other_clusters_unreachable(answers: StatusByMember, cluster: str) -> StatusByMember:
     """Return the statuses in `answers`, but report servers that do not belong to `cluster` as unreachable.
 
     Otherwise such a server could be mistaken for the member of `cluster` that has the same id.
@@ -490,7 +496,7 @@ async def fetch_member_status(
         ConfigurationError: When `tls` cannot be used.
     """
     try:
-        async with asyncio.timeout(timeout), use_transport(transport, tls) as used:
+        async with asyncio.timeout(timeout), given_or_temporary_transport(transport, tls) as used:
             return await request_status(used, member.endpoint, timeout, details)
     except TimeoutError:
         return {"unreachable": f"{member.address}: no answer within {format_seconds(timeout)} s"}
@@ -500,7 +506,7 @@ async def fetch_member_status(
         return {"unreachable": f"{member.address}: {connection_error_reason(error, member.address)}"}
 
 
-def is_real_status(answer: StatusView) -> bool:
+def is_status_of_reachable_member(answer: StatusView) -> bool:
     """Return whether `answer` is a real status, as opposed to the placeholder for an unreachable member.
 
     Both have an "unreachable" key. In a real status, it lists the peers that the member cannot reach.
@@ -522,7 +528,7 @@ def summary(answers: Mapping[str, StatusView]) -> JsonObject:
         last is the name of the problem that makes the leader refuse writes other than removals, or None if it accepts
         all writes.
     """
-    present = [answer for answer in answers.values() if is_real_status(answer)]
+    present = [answer for answer in answers.values() if is_status_of_reachable_member(answer)]
     term = max((answer["term"] for answer in present), default=0)
     newest = [answer for answer in present if answer["term"] == term]
     leader = next((answer["leader"] for answer in newest if answer["leader"]), None)
@@ -549,6 +555,6 @@ def why_certificate_refused(answers: Mapping[str, StatusView]) -> str | None:
 
 def _explain_no_leader(answers: Mapping[str, StatusView], newest: Sequence[StatusView]) -> str:
     if newest:
-        return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", HIDDEN_STATUS_NOTE)) for answer in newest))
+        return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", WITHHELD_FIELD_TEXT)) for answer in newest))
     missing = "; ".join(f"{name}: {answer['unreachable']}" for name, answer in answers.items())
     return f"no member answered: {missing}"

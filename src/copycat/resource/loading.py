@@ -8,12 +8,12 @@ from typing import Any, get_origin
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.resource import Resource
-from copycat.util.options import blame_errors_on_option
+from copycat.util.options import tag_errors_with_option
 
 RESOURCE_LIST_ATTRIBUTE = "COPYCAT_RESOURCES"
 
 
-@blame_errors_on_option("resources")
+@tag_errors_with_option("resources")
 def state_machine_classes(resources: Iterable[Any]) -> list[type[StateMachine]]:
     """Return the state machine classes of `resources`, in order and without duplicates.
 
@@ -36,7 +36,7 @@ def state_machine_classes(resources: Iterable[Any]) -> list[type[StateMachine]]:
     return list(machines.values())
 
 
-@blame_errors_on_option("resources")
+@tag_errors_with_option("resources")
 def load_resources(where: str) -> list[Any]:
     """Import and return the resource classes that `where` names.
 

@@ -44,7 +44,7 @@ class _Message:
     invoked_at: int
     acknowledged_at: int | None = None
     is_refused: bool = False
-    is_known_published: bool = False
+    is_certainly_published: bool = False
 
 
 @dataclass(slots=True)
@@ -117,14 +117,14 @@ class _TopicChecker:
         message.is_refused = event.type == FAIL
         if event.type == OK:
             message.acknowledged_at = place
-            message.is_known_published = True
+            message.is_certainly_published = True
 
     def violations(self, settled: bool) -> Iterator[str]:
         """Yield a description of each delivery violation on this topic."""
         for listener in self._listeners.values():
             for value, _, _ in listener.received:
                 if value in self._messages:
-                    self._messages[value].is_known_published = True
+                    self._messages[value].is_certainly_published = True
         predecessors = self._build_happens_before_graph()
         for process, listener in self._listeners.items():
             for violation in (
@@ -168,7 +168,7 @@ class _TopicChecker:
         received = {value for value, _, _ in listener.received}
         before = _ancestors(predecessors, [(value,) for value in received if value in self._messages])
         for value, message in self._messages.items():
-            if value in received or not message.is_known_published or message.invoked_at < listener.opened_at:
+            if value in received or not message.is_certainly_published or message.invoked_at < listener.opened_at:
                 continue
             if (value,) in before:
                 yield f"never received {value!r}, but received a later message"
@@ -219,7 +219,7 @@ def _ancestors(predecessors: dict[Node, set[Node]], nodes: list[Node]) -> set[No
     return found
 
 
-RETRY_SECONDS = 0.2
+LISTEN_RETRY_SECONDS = 0.2
 
 
 class ListenerRecorder:
@@ -246,7 +246,7 @@ class ListenerRecorder:
             try:
                 return await self.try_open(listen, result=result)
             except CopycatError:
-                await asyncio.sleep(RETRY_SECONDS)
+                await asyncio.sleep(LISTEN_RETRY_SECONDS)
 
     async def try_open(
         self, listen: Callable[[], Awaitable[R]], *, result: "Callable[[R], JsonValue] | None" = None

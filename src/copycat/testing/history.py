@@ -49,14 +49,14 @@ INFO: Final = "info"
 EVENT_TYPES: Final = (INVOKE, OK, FAIL, INFO)
 
 
-class _Unstated:
+class _UnknownResultType:
     """The type of UNSTATED."""
 
     def __repr__(self) -> str:
         return "?"
 
 
-UNSTATED: Final[Any] = _Unstated()
+UNSTATED: Final[Any] = _UnknownResultType()
 """The placeholder for an operation's result when that result is unknown."""
 
 

@@ -49,8 +49,8 @@ IMPOSSIBLE: Final = _StepResult.IMPOSSIBLE
 
 Impossible: TypeAlias = Literal[_StepResult.IMPOSSIBLE]
 
-PartialOrderChain: TypeAlias = (
-    "tuple[int, PartialOrderChain] | None"  # a linked list of the ordered operations, last first
+OrderedOperationsLinkedList: TypeAlias = (
+    "tuple[int, OrderedOperationsLinkedList] | None"  # a linked list of the ordered operations, last first
 )
 
 
@@ -219,7 +219,7 @@ def check(history: History | Iterable[Operation], model: Model[S], *, steps_max:
     steps = 0
     parts = _partition_operations(wanted, model)
     for part, members in parts.items():
-        search = _Search(members, model, steps_max)
+        search = _LinearizationSearch(members, model, steps_max)
         found = search.run()
         steps += search.steps
         if found is Conclusion.NOT_LINEARIZABLE:
@@ -250,7 +250,7 @@ def _partition_operations(operations: list[Operation], model: Model[S]) -> dict[
     return parts
 
 
-class _Search(Generic[S]):
+class _LinearizationSearch(Generic[S]):
     """A depth-first search for a valid sequential order of `operations`, which must be sorted by invocation.
 
     Each operation is identified by a number. Completed operations are numbered from 0 in order of invocation, and
@@ -263,18 +263,21 @@ class _Search(Generic[S]):
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
         self.steps = 0
         self._model = model
-        self._no_backtrack_operations = model.reads | model.early
+        self._greedily_ordered_names = model.reads | model.early
         self._steps_max = steps_max
         self._completed_operations = [each for each in operations if each.ended is not None]
         self._completion_positions = [each.ended for each in operations if each.ended is not None]
-        self._indeterminate_operations = [each for each in operations if each.ended is None]
-        self._previous_identical_indices = _find_previous_identical(self._indeterminate_operations)
+        self._unknown_outcome_operations = [each for each in operations if each.ended is None]
+        self._earlier_duplicate_indices = _find_earlier_duplicates(self._unknown_outcome_operations)
         count = len(self._completed_operations)
         # The circular linked list of unordered operations. Its sentinel node has the number `count`.
-        self._next_links = [*range(1, count + 1), 0]
-        self._previous_links = [count, *range(count)]
-        self._best_dead_end_rank = (-1, -1)  # the completion that blocked the best order, and that order's length
-        self._best_dead_end: tuple[S, PartialOrderChain, list[int]]
+        self._next_unordered_index = [*range(1, count + 1), 0]
+        self._previous_unordered_index = [count, *range(count)]
+        self._furthest_dead_end_progress = (
+            -1,
+            -1,
+        )  # the completion that blocked the best order, and that order's length
+        self._furthest_dead_end: tuple[S, OrderedOperationsLinkedList, list[int]]
 
     def run(self) -> Conclusion:
         """Run the search, and count its steps in `steps`.
@@ -287,16 +290,18 @@ class _Search(Generic[S]):
         """
         step = self._model.step
         known = self._completed_operations
-        unknown = self._indeterminate_operations
+        unknown = self._unknown_outcome_operations
         count = left = len(known)
         state = self._model.initial()
-        low = 0
-        mask = 0
-        extra = 0
-        seen: dict[tuple[int, int, S], list[int]] = {(low, mask, state): [extra]}
-        line: PartialOrderChain = None
-        back: list[tuple[int, S, int, int, int, PartialOrderChain, Iterator[int]]] = []  # the backtracking stack
-        moves = iter(self._next_candidates(extra))
+        ordered_prefix_length = 0
+        ordered_mask = 0
+        unknown_mask = 0
+        seen: dict[tuple[int, int, S], list[int]] = {(ordered_prefix_length, ordered_mask, state): [unknown_mask]}
+        line: OrderedOperationsLinkedList = None
+        back: list[
+            tuple[int, S, int, int, int, OrderedOperationsLinkedList, Iterator[int]]
+        ] = []  # the backtracking stack
+        moves = iter(self._next_candidates(unknown_mask))
         while left:
             for move in moves:
                 self.steps += 1
@@ -306,37 +311,37 @@ class _Search(Generic[S]):
                 if after is IMPOSSIBLE:
                     continue
                 if move < count:
-                    bits = mask | 1 << (move - low)
+                    bits = ordered_mask | 1 << (move - ordered_prefix_length)
                     done = (~bits & (bits + 1)).bit_length() - 1  # the number of trailing one bits
-                    place = (low + done, bits >> done, after)
-                    used = extra
+                    place = (ordered_prefix_length + done, bits >> done, after)
+                    used = unknown_mask
                 else:
-                    place = (low, mask, after)
-                    used = extra | 1 << (move - count)
+                    place = (ordered_prefix_length, ordered_mask, after)
+                    used = unknown_mask | 1 << (move - count)
                 before = seen.setdefault(place, [])
                 if any(each & used == each for each in before):
                     continue
                 before.append(used)
-                if self._operation_by_number(move).f in self._no_backtrack_operations:
+                if self._operation_by_number(move).f in self._greedily_ordered_names:
                     moves = iter(())  # if any valid order exists, one continues with this move
-                back.append((move, state, low, mask, extra, line, moves))
-                (low, mask, state), extra, line = place, used, (move, line)
+                back.append((move, state, ordered_prefix_length, ordered_mask, unknown_mask, line, moves))
+                (ordered_prefix_length, ordered_mask, state), unknown_mask, line = place, used, (move, line)
                 if move < count:
-                    self._unlink(move)
+                    self._remove_from_unordered(move)
                     left -= 1
-                moves = iter(self._next_candidates(extra))
+                moves = iter(self._next_candidates(unknown_mask))
                 break
             else:
-                self._record_dead_end(state, extra, line, len(back))
+                self._record_dead_end(state, unknown_mask, line, len(back))
                 if not back:
                     return Conclusion.NOT_LINEARIZABLE
-                move, state, low, mask, extra, line, moves = back.pop()
+                move, state, ordered_prefix_length, ordered_mask, unknown_mask, line, moves = back.pop()
                 if move < count:
-                    self._relink(move)
+                    self._restore_to_unordered(move)
                     left += 1
         return Conclusion.LINEARIZABLE
 
-    def _next_candidates(self, extra: int) -> list[int]:
+    def _next_candidates(self, unknown_mask: int) -> list[int]:
         """Return the numbers of the operations that may come next in the order.
 
         An operation may come next only if it was invoked before any remaining operation completed. Operations with an
@@ -346,48 +351,50 @@ class _Search(Generic[S]):
         moves = []
         end = None
         count = len(known)
-        move = self._next_links[count]
+        move = self._next_unordered_index[count]
         while move != count and (end is None or known[move].begun < end):
             moves.append(move)
             end = self._completion_positions[move] if end is None else min(end, self._completion_positions[move])
-            move = self._next_links[move]
+            move = self._next_unordered_index[move]
         if late := self._model.late:
             moves = [each for each in moves if self._completion_positions[each] == end or known[each].f not in late]
-        for number, operation in enumerate(self._indeterminate_operations):
+        for number, operation in enumerate(self._unknown_outcome_operations):
             if end is None or operation.begun > end:
                 break
-            twin = self._previous_identical_indices[number]
-            if not extra >> number & 1 and (twin is None or extra >> twin & 1):
+            twin = self._earlier_duplicate_indices[number]
+            if not unknown_mask >> number & 1 and (twin is None or unknown_mask >> twin & 1):
                 moves.append(count + number)
         return moves
 
-    def _unlink(self, move: int) -> None:
-        before = self._previous_links[move]
-        after = self._next_links[move]
-        self._next_links[before], self._previous_links[after] = after, before
+    def _remove_from_unordered(self, move: int) -> None:
+        before = self._previous_unordered_index[move]
+        after = self._next_unordered_index[move]
+        self._next_unordered_index[before], self._previous_unordered_index[after] = after, before
 
-    def _relink(self, move: int) -> None:
-        self._next_links[self._previous_links[move]] = self._previous_links[self._next_links[move]] = move
+    def _restore_to_unordered(self, move: int) -> None:
+        self._next_unordered_index[self._previous_unordered_index[move]] = self._previous_unordered_index[
+            self._next_unordered_index[move]
+        ] = move
 
-    def _record_dead_end(self, state: S, extra: int, line: PartialOrderChain, length: int) -> None:
+    def _record_dead_end(self, state: S, unknown_mask: int, line: OrderedOperationsLinkedList, length: int) -> None:
         """Save the current dead end for the failure report, if the search has not come this far before.
 
         Progress is measured by the earliest completion among the remaining operations: later is better. Ties go to the
         dead end with more ordered operations.
         """
-        moves = self._next_candidates(extra)
+        moves = self._next_candidates(unknown_mask)
         end = min(self._completion_positions[move] for move in moves if move < len(self._completed_operations))
-        if (end, length) > self._best_dead_end_rank:
-            self._best_dead_end_rank = (end, length)
-            self._best_dead_end = (state, line, moves)
+        if (end, length) > self._furthest_dead_end_progress:
+            self._furthest_dead_end_progress = (end, length)
+            self._furthest_dead_end = (state, line, moves)
 
     def _operation_by_number(self, move: int) -> Operation:
         count = len(self._completed_operations)
-        return self._completed_operations[move] if move < count else self._indeterminate_operations[move - count]
+        return self._completed_operations[move] if move < count else self._unknown_outcome_operations[move - count]
 
     def build_failure(self, part: tuple[str, Hashable]) -> Failure[S]:
         """Build the counterexample after `run` has found no valid order."""
-        state, line, moves = self._best_dead_end
+        state, line, moves = self._furthest_dead_end
         order = []
         while line is not None:
             move, line = line
@@ -400,13 +407,13 @@ class _Search(Generic[S]):
             order=tuple(reversed(order)),
             state=state,
             stuck=tuple(stuck),
-            total=len(self._completed_operations) + len(self._indeterminate_operations),
+            total=len(self._completed_operations) + len(self._unknown_outcome_operations),
             reasons=tuple(self._model.expected(state, each) for each in stuck),
             described=self._model.describe(state),
         )
 
 
-def _find_previous_identical(operations: list[Operation]) -> list[int | None]:
+def _find_earlier_duplicates(operations: list[Operation]) -> list[int | None]:
     """Return, for each operation, the index of its nearest earlier duplicate, or None if it has none.
 
     Duplicates have the same name, key and argument. All `operations` have an unknown outcome, so duplicates are

@@ -181,10 +181,10 @@ class SetModel(Model[frozenset[Hashable]]):
         raise self.stranger(operation)
 
 
-FREE: Final = 0
-MAYBE_HELD: Final = -1
+LOCK_FREE: Final = 0
+LOCK_MAYBE_HELD: Final = -1
 
-LockState = tuple[int, int]  # the holder's fencing token, FREE or MAYBE_HELD, and the last known token
+LockState = tuple[int, int]  # the holder's fencing token, FREE or LOCK_MAYBE_HELD, and the last known token
 
 
 class LockModel(Model[LockState]):
@@ -206,11 +206,11 @@ class LockModel(Model[LockState]):
     reads = frozenset({"is_locked"})
 
     def initial(self) -> LockState:
-        return FREE, 0
+        return LOCK_FREE, 0
 
     def describe(self, state: LockState) -> str:
         holder, last = state
-        words = {FREE: "a free lock", MAYBE_HELD: "a lock that may be held"}
+        words = {LOCK_FREE: "a free lock", LOCK_MAYBE_HELD: "a lock that may be held"}
         return f"{words.get(holder, f'a lock held by token {holder}')}, after token {last}"
 
     def step(self, state: LockState, operation: Operation) -> LockState | Impossible:
@@ -218,42 +218,42 @@ class LockModel(Model[LockState]):
         result = operation.result
         match operation.f:
             case "try_lock" if result is None:
-                return IMPOSSIBLE if holder == FREE else state
+                return IMPOSSIBLE if holder == LOCK_FREE else state
             case "lock" | "try_lock":
-                if holder > FREE:
+                if holder > LOCK_FREE:
                     # A `try_lock` with an unknown result may simply have been refused.
                     return state if operation.f == "try_lock" and result is UNSTATED else IMPOSSIBLE
                 if result is UNSTATED:
-                    return MAYBE_HELD, last
+                    return LOCK_MAYBE_HELD, last
                 if not isinstance(result, int):
                     raise HistoryError(f"{operation}: the result of a grant must be its token")
                 return (result, result) if result > last else IMPOSSIBLE
             case "unlock":
                 token = operation.argument
-                held = token == holder or (holder == MAYBE_HELD and token > last)
+                held = token == holder or (holder == LOCK_MAYBE_HELD and token > last)
                 if result is False:
                     return IMPOSSIBLE if token == holder else state
                 if held:
-                    return FREE, token
+                    return LOCK_FREE, token
                 return state if result is UNSTATED else IMPOSSIBLE
             case "lost":
                 token = operation.argument
-                if token == holder or (holder == MAYBE_HELD and token > last):
-                    return FREE, token
+                if token == holder or (holder == LOCK_MAYBE_HELD and token > last):
+                    return LOCK_FREE, token
                 return IMPOSSIBLE
             case "is_locked":
-                if result is UNSTATED or holder == MAYBE_HELD:
+                if result is UNSTATED or holder == LOCK_MAYBE_HELD:
                     return state
-                return state if result == (holder != FREE) else IMPOSSIBLE
+                return state if result == (holder != LOCK_FREE) else IMPOSSIBLE
         raise self.stranger(operation)
 
     def expected(self, state: LockState, operation: Operation) -> str:
         holder, last = state
         if operation.f in ("lock", "try_lock") and operation.result is not None:
-            return f"the lock is held by token {holder}" if holder > FREE else f"its token must be above {last}"
+            return f"the lock is held by token {holder}" if holder > LOCK_FREE else f"its token must be above {last}"
         if operation.f in ("unlock", "lost"):
             return "that token holds it" if operation.result is False else "that token does not hold it"
-        return "the lock is free" if holder == FREE else f"the lock is held by token {holder}"
+        return "the lock is free" if holder == LOCK_FREE else f"the lock is held by token {holder}"
 
 
 SemaphoreState = tuple[frozenset[tuple[int, int]], int]  # each holder's token and permits, and the last known token

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOPBACK = "127.0.0.1"
-ENVIRONMENT_PREFIX = "COPYCAT_"
+ENV_VARIABLE_PREFIX = "COPYCAT_"
 PORTS = range(20_000, 32_000)
 """The ports that test servers may use.
 
@@ -38,10 +38,10 @@ port of a server that is down.
 PORTS_PER_PROCESS = 200
 """The number of ports that each process reserves, and hands out round-robin."""
 
-POLL_S = 0.05
+POLL_INTERVAL_SECONDS = 0.05
 WAIT_TIMEOUT_S = 30.0
 STATUS_TIMEOUT_S = 1.0  # a server that takes longer to report its status counts as unreachable
-LOG_BYTES_SHOWN = 2000
+LOG_TAIL_BYTES = 2000
 
 
 class ClusterError(CopycatError):
@@ -147,15 +147,15 @@ class LocalCluster:
         try:
             async with asyncio.timeout(self._wait_timeout_s):
                 while (found := await probe()) is None:
-                    self._check_alive()
-                    await asyncio.sleep(POLL_S)
+                    self._raise_if_server_exited()
+                    await asyncio.sleep(POLL_INTERVAL_SECONDS)
                 return found
         except TimeoutError as error:
             raise ClusterError(
                 f"timed out after {self._wait_timeout_s:g} s of waiting for {what}{self._log_tails(self._processes)}"
             ) from error
 
-    def _check_alive(self) -> None:
+    def _raise_if_server_exited(self) -> None:
         ended = {name: process.returncode for name, process in self._processes.items() if process.poll() is not None}
         if ended:
             statuses = ", ".join(f"{name} with exit status {status}" for name, status in ended.items())
@@ -165,14 +165,14 @@ class LocalCluster:
         """Return the last lines of the named servers' logs, for an error message."""
         logs = ""
         for name in names:
-            text = self.log_file(name).read_bytes()[-LOG_BYTES_SHOWN:].decode(errors="replace").strip()
+            text = self.log_file(name).read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
             logs += f"\n--- {self.log_file(name)}\n{text or '(empty)'}"
         return logs
 
 
 def clean_environment() -> dict[str, str]:
     """Return this process's environment without the `COPYCAT_` variables, which child processes must not inherit."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(ENVIRONMENT_PREFIX)}
+    return {name: value for name, value in os.environ.items() if not name.startswith(ENV_VARIABLE_PREFIX)}
 
 
 def free_ports(count: int) -> list[int]:

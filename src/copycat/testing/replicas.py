@@ -17,7 +17,7 @@ from copycat.raft.protocol.wire import decode_operations, encode_msgpack, encode
 
 R = TypeVar("R", bound="Replica")
 
-ACK_EVERYTHING = 1 << 60
+ACK_ALL_EVENTS_INDEX = 1 << 60
 SESSION_TIMEOUT_MS = 5_000
 
 
@@ -119,7 +119,7 @@ class ReplicatedLog(Generic[R]):
 
     def end(self, session: int, *, expired: bool = False) -> None:
         """Close a session, or expire it if `expired` is true."""
-        self.append(ItemKind.EXPIRE if expired else ItemKind.UNREGISTER, session, 0, ACK_EVERYTHING, 1, b"")
+        self.append(ItemKind.EXPIRE if expired else ItemKind.UNREGISTER, session, 0, ACK_ALL_EVENTS_INDEX, 1, b"")
 
     def replay(self) -> R:
         """Create a new replica, apply the whole log to it, and return it."""

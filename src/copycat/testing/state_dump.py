@@ -122,10 +122,10 @@ def _dumper_for_type(cls: type) -> _Dumper:
     if issubclass(cls, Timer):
         return _dump_timer
     whole = _contents_dumper(cls, name)
-    return whole if _is_frozen(cls) else _with_alias_detection(whole)  # aliasing an immutable object is harmless
+    return whole if _is_frozen(cls) else _detect_shared_references(whole)  # aliasing an immutable object is harmless
 
 
-def _with_alias_detection(
+def _detect_shared_references(
     dump_contents: _Dumper,
 ) -> _Dumper:
     """Wrap a dump function, so that further references to an already visited object are dumped as a marker."""

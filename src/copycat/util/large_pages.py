@@ -62,12 +62,12 @@ def monitor_memory_growth(ended: threading.Event) -> None:
             if used >= asked_at * GROWTH_FACTOR_BETWEEN_REQUESTS:
                 asked_at = used
                 with SMAPS_PATH.open() as lines:
-                    pieces = list(eligible_ranges(lines))
+                    pieces = list(ranges_suited_to_huge_pages(lines))
                 if not all(ended.is_set() or request_huge_pages(start, size) for start, size in pieces):
                     return
 
 
-def eligible_ranges(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
+def ranges_suited_to_huge_pages(lines: Iterable[str]) -> Iterator[tuple[int, int]]:
     """Yield the start and size of each memory range that suits huge pages, given the lines of /proc/self/smaps."""
     start = end = 0
     for line in lines:

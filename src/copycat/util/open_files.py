@@ -66,7 +66,7 @@ GROUP_MARKER_FILE: Final = "group-{}"
 A marker is needed because the directory's mode proves nothing: container volumes may be group-writable by accident.
 """
 
-KEEP_OWNER_ID: Final = -1
+UNCHANGED_ID: Final = -1
 
 OPEN_MAX = 10_240
 """The maximum number of open files on macOS when the hard limit is unlimited, as it usually is.
@@ -341,12 +341,12 @@ def owner_for_new_files(directory: int) -> Owner | None:
         OSError: If the directory cannot be inspected.
     """
     there = os.fstat(directory)
-    user = there.st_uid if there.st_uid and os.geteuid() == 0 else KEEP_OWNER_ID
+    user = there.st_uid if there.st_uid and os.geteuid() == 0 else UNCHANGED_ID
     if there.st_mode & stat.S_IWGRP:
         with suppress(FileNotFoundError):
             os.stat(GROUP_MARKER_FILE.format(there.st_gid), dir_fd=directory, follow_symlinks=False)
             return Owner(user, there.st_gid, grants_group_access=True)
-    return None if user == KEEP_OWNER_ID else Owner(user, there.st_gid)
+    return None if user == UNCHANGED_ID else Owner(user, there.st_gid)
 
 
 def resolve_group_id(group: object) -> int:

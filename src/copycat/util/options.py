@@ -126,20 +126,20 @@ class Options:
 
         A ConfigurationError from `reader` is marked as concerning that option.
         """
-        with blame_errors_on_option(name):
+        with tag_errors_with_option(name):
             self.set_normalized(name, reader(getattr(self, name)))
 
     def set_normalized(self, name: str, value: object) -> None:
         """Set an option of this frozen instance to its normalized value. Call this only from `__post_init__`."""
         object.__setattr__(self, name, value)
 
-    def subset_for(self, options_class: type["Options"]) -> dict[str, Any]:
+    def values_declared_by(self, options_class: type["Options"]) -> dict[str, Any]:
         """Return the values of the options that `options_class` also declares, by name."""
         return {field.name: getattr(self, field.name) for field in fields(options_class)}
 
 
 @contextmanager
-def blame_errors_on_option(option: str) -> Iterator[None]:
+def tag_errors_with_option(option: str) -> Iterator[None]:
     """Set the `option` attribute of any ConfigurationError raised inside the block, unless it is already set."""
     try:
         yield

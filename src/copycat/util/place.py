@@ -19,8 +19,8 @@ from copycat.errors import ConfigurationError
 
 _log = logging.getLogger(__name__)
 
-SCHEME: Final = "copycat://"
-DIRECTORY_URL_PREFIX: Final = SCHEME + "/"
+URL_SCHEME: Final = "copycat://"
+DIRECTORY_URL_PREFIX: Final = URL_SCHEME + "/"
 """The prefix `copycat:///`, which starts a URL that names a local directory rather than servers."""
 SERVER_ROLE_PREFERENCES: Final = ("leader", "followers")
 
@@ -77,18 +77,18 @@ def parse_location(target: object) -> DataDirectory | Servers:
             "replica in memory"
         )
     text = _strip_bom_and_space(given)
-    if text.startswith(SCHEME) and not text.startswith(DIRECTORY_URL_PREFIX):
+    if text.startswith(URL_SCHEME) and not text.startswith(DIRECTORY_URL_PREFIX):
         return _parse_server_url(text, given[len(given.rstrip()) :])
     if not (text.startswith(DIRECTORY_URL_PREFIX) or os.path.exists(text)):
         ip = _IP_ADDRESS_PATTERN.fullmatch(text)
         if slipped := _MALFORMED_URL_PATTERN.fullmatch(text):
             host, _, _ = slipped["rest"].partition("/")
             if _PORT_SUFFIX_PATTERN.search(host):
-                raise _ambiguity_error(given, SCHEME + slipped["rest"], text)
-            raise _ambiguity_error(given, f"{SCHEME}{host}:5001", f"/{slipped['rest']}")
+                raise _ambiguity_error(given, URL_SCHEME + slipped["rest"], text)
+            raise _ambiguity_error(given, f"{URL_SCHEME}{host}:5001", f"/{slipped['rest']}")
         if isinstance(target, str) and (ip or _ADDRESS_LIST_PATTERN.fullmatch(text)):
             address = text if ip is None else f"[{ip['six']}]:5001" if ip["six"] else f"{text}:5001"
-            raise _ambiguity_error(given, SCHEME + address, text)
+            raise _ambiguity_error(given, URL_SCHEME + address, text)
     return DataDirectory(parse_directory(given), text.startswith(DIRECTORY_URL_PREFIX))
 
 
@@ -100,23 +100,25 @@ def parse_directory(given: str) -> str:
     """
     text = _strip_bom_and_space(given)
     if not text:
-        raise ConfigurationError(f"{given!r} names no place: a directory is /srv/data, servers are {SCHEME}host:5001")
+        raise ConfigurationError(
+            f"{given!r} names no place: a directory is /srv/data, servers are {URL_SCHEME}host:5001"
+        )
     is_url = text.startswith(DIRECTORY_URL_PREFIX)
     if "://" in text and not is_url:
         raise ConfigurationError(
             f"{given!r} is no directory, which reads /srv/data or {DIRECTORY_URL_PREFIX}srv/data; servers are "
-            f"{SCHEME}host:5001"
+            f"{URL_SCHEME}host:5001"
         )
     if is_url:
-        name = text.removeprefix(SCHEME)
-        readings = [unquote(name), name, unquote(given.removeprefix(SCHEME))]
+        name = text.removeprefix(URL_SCHEME)
+        readings = [unquote(name), name, unquote(given.removeprefix(URL_SCHEME))]
         if "?" in name and not any(map(os.path.isdir, readings)):
             raise ConfigurationError(f"{given!r}: a directory has no options; for a ? in its name write %3F")
     else:
         readings = [os.path.expanduser(text), text, given]
     there = {os.path.realpath(each): each for each in reversed(readings) if os.path.isdir(each)}
     if len(there) > 1:
-        named = " or ".join(repr(SCHEME + quote(each) if is_url else _unambiguous_path(each)) for each in there)
+        named = " or ".join(repr(URL_SCHEME + quote(each) if is_url else _unambiguous_path(each)) for each in there)
         raise ConfigurationError(f"{given!r} has two readings, and there is a directory for each: write {named}")
     likely = [each for each in readings if os.path.isdir(os.path.dirname(each) or os.curdir)]
     directory = [*there.values(), *likely, *readings][0]
@@ -159,7 +161,7 @@ def _parse_server_url(text: str, end: str) -> Servers:
     Args:
         end: The white space that followed the URL, which earlier releases treated as part of the namespace.
     """
-    rest, _, query = text.removeprefix(SCHEME).partition("?")
+    rest, _, query = text.removeprefix(URL_SCHEME).partition("?")
     prefers = ""
     tls = None
     is_only = False
@@ -185,7 +187,7 @@ def _parse_server_url(text: str, end: str) -> Servers:
         )
     if members and not _PORT_SUFFIX_PATTERN.search(members):
         raise ConfigurationError(
-            f"{text!r} names no port: a server is {SCHEME}{members}:5001, and a directory has three slashes, as "
+            f"{text!r} names no port: a server is {URL_SCHEME}{members}:5001, and a directory has three slashes, as "
             f"{DIRECTORY_URL_PREFIX}srv/shop/data"
         )
     return Servers(members, unquote(namespace.strip("/")), prefers, tls, is_only)

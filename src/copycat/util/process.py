@@ -8,7 +8,7 @@ from pathlib import Path
 
 PROCESS_NAME_BYTES_MAX = 64
 
-UNKNOWN_BOOT_PREFIX = "unknown-boot@"
+FALLBACK_BOOT_ID_PREFIX = "unknown-boot@"
 """The prefix of the result of `boot_id` on systems that provide no boot id."""
 
 
@@ -41,7 +41,7 @@ def boot_id() -> str:
             return _sysctl(b"kern.bootsessionuuid")
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
-        return f"{UNKNOWN_BOOT_PREFIX}{_socket.gethostname()}"
+        return f"{FALLBACK_BOOT_ID_PREFIX}{_socket.gethostname()}"
 
 
 def pid_namespace() -> str:

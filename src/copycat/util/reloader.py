@@ -10,13 +10,13 @@ import signal
 import sys
 from typing import Final
 
-CHILD_VARIABLE_BY_RELOADER: Final = {"werkzeug._reloader": "WERKZEUG_RUN_MAIN", "django.utils.autoreload": "RUN_MAIN"}
+CHILD_ENV_VAR_BY_RELOADER: Final = {"werkzeug._reloader": "WERKZEUG_RUN_MAIN", "django.utils.autoreload": "RUN_MAIN"}
 """The environment variable that each auto-reloader sets in its child process, by the reloader's module name."""
 
 
 def may_have_reloader() -> bool:
     """Whether this process has loaded Werkzeug or Django, whose development servers have a reloader."""
-    return any(module.partition(".")[0] in sys.modules for module in CHILD_VARIABLE_BY_RELOADER)
+    return any(module.partition(".")[0] in sys.modules for module in CHILD_ENV_VAR_BY_RELOADER)
 
 
 def is_reloader_parent() -> bool:
@@ -24,5 +24,5 @@ def is_reloader_parent() -> bool:
 
     A reloader is recognized by the SIGTERM handler that it installs.
     """
-    variable = CHILD_VARIABLE_BY_RELOADER.get(getattr(signal.getsignal(signal.SIGTERM), "__module__", ""))
+    variable = CHILD_ENV_VAR_BY_RELOADER.get(getattr(signal.getsignal(signal.SIGTERM), "__module__", ""))
     return variable is not None and os.environ.get(variable) != "true"

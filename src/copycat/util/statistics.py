@@ -82,7 +82,7 @@ class Histogram:
         )
 
 
-class CommitTimes:
+class CommitLatencyTracker:
     """Measures the time from appending a block to the leader's log until the block is applied.
 
     The clock is read twice per block, however many commands the block holds.

@@ -53,7 +53,7 @@ class MemberApplication:
     def __init__(self, subject: RaftServer | SharedCopycat, fallback: Application | None = None) -> None:
         self._monitor = _create_monitor(subject)
         self._health_checks = {"/livez": self._monitor.check_liveness, "/readyz": self._monitor.check_readiness}
-        self._fallback = fallback
+        self._fallback_app = fallback
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""
@@ -74,10 +74,10 @@ class MemberApplication:
             elif path in self._health_checks:
                 _require_get_or_head(scope)
                 await send_response(send, f"{await self._health_checks[path]()}\n", headers=NO_STORE_HEADERS)
-            elif self._fallback is None:
+            elif self._fallback_app is None:
                 raise HttpError(404, "there is nothing here; there are /livez, /readyz, /metrics")
             else:
-                await self._fallback(scope, receive, send)
+                await self._fallback_app(scope, receive, send)
         except HttpError as error:
             await send_error(send, error)
 
@@ -141,7 +141,7 @@ async def _send_runbook(scope: Scope, send: Send, addresses: str) -> None:
         await send_response(send, f"{runbooks.render_text(name)}\n", headers=NO_STORE_HEADERS)
 
 
-class HaltedApplication:
+class HaltedMemberApplication:
     """The ASGI application that responds to health checks after the member has stopped permanently.
 
     Args:
@@ -186,7 +186,7 @@ class ServerMonitor:
     async def check_liveness(self) -> str:
         """Return the response text for /livez, or raise HttpError if the process should be restarted."""
         health = self.server.health
-        if (reason := health.why_not_live()) is not None:
+        if (reason := health.why_liveness_check_fails()) is not None:
             raise HttpError(503, reason)
         return "live" if health.last_check_at is not None else "live: not open"
 
@@ -221,14 +221,14 @@ class ServerMonitor:
         server = self.server
 
         async def find_refusal_reason() -> str:
-            await server.authorizer.refresh_rules()
+            await server.authorizer.refresh_access_rules()
             try:
                 server.authorizer.check_caller_allowed(principal)
             except AuthenticationError as error:
                 return str(error)
             driver = server.driver
             if driver is None or not server.authorizer.has_recent_access_rules:
-                raise HttpError(503, server.authorizer.rules_unknown_message)
+                raise HttpError(503, server.authorizer.stale_access_rules_message)
             why = driver.requests.administration.why_metrics_denied(caller_of(principal))
             return why and NOT_ALLOWED_MESSAGE_PREFIX + why
 
@@ -272,13 +272,13 @@ class SharedDirectoryMonitor:
     """
 
     def __init__(self, cc: SharedCopycat) -> None:
-        self._cc = cc
+        self._copycat = cc
         self._cached_monitor: ServerMonitor | None = None
 
     @property
     def _local_monitor(self) -> ServerMonitor | None:
         """The monitor of the directory's member, or None if the member does not run in this process."""
-        server = self._cc.server
+        server = self._copycat.server
         if server is None:
             return None
         if self._cached_monitor is None or self._cached_monitor.server is not server:
@@ -295,10 +295,10 @@ class SharedDirectoryMonitor:
         )
 
     async def check_readiness(self) -> str:
-        loop = self._cc.loop
+        loop = self._copycat.loop
         if loop is None:
             raise HttpError(503, "not ready: it is starting, or has closed")
-        health = await run_on_loop(loop, self._cc.health(), seconds=2 * HEALTH_TIMEOUT_SECONDS)
+        health = await run_on_loop(loop, self._copycat.health(), seconds=2 * HEALTH_TIMEOUT_SECONDS)
         if not health.ready:
             raise HttpError(503, f"not ready: {health.why_not}")
         return "ready"

@@ -23,8 +23,8 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from copycat.io.http import (
+    BYTES_TO_RESET_REQUEST_TIMEOUT,
     HEADER_BYTES_MAX,
-    REQUEST_TIMEOUT_RESET_BYTES,
     REQUEST_TIMEOUT_SECONDS,
     SEND_TIMEOUT_SECONDS,
     TEXT_CONTENT_TYPE,
@@ -116,12 +116,12 @@ class HttpListener:
         server: "uvicorn.Server",
         *,
         tls: ssl.SSLContext | None,
-        http2: Http2ProtocolFactory | None,
+        http2_factory: Http2ProtocolFactory | None,
         connections_max: int,
     ) -> None:
         self.server = server
         self.http1_protocol_class = _instrument_protocol(server.config.http_protocol_class)
-        self.http2_factory = http2
+        self.http2_factory = http2_factory
         self.connections: set[HttpConnection] = set()
         self._sockets = sockets
         self._port_description = f"port {sockets[0].getsockname()[1]}"
@@ -171,13 +171,13 @@ class HttpListener:
                 return
             except OSError as error:  # the socket stays readable, so the loop would spin
                 asyncio.get_running_loop().remove_reader(listening.fileno())
-                self._warn(f"cannot accept connections: {describe_error(error)}")
+                self._log_rate_limited_warning(f"cannot accept connections: {describe_error(error)}")
                 return
             accepted.setblocking(False)
             count = len(self.connections)
             is_full = count >= self._connections_max or is_short_of_descriptors(accepted.fileno(), count)
             if is_full and not self._evict_idle_connection():
-                self._refuse(accepted)
+                self._refuse_connection(accepted)
                 return
             connection = HttpConnection(self, accepted)
             self.connections.add(connection)
@@ -190,20 +190,20 @@ class HttpListener:
         oldest = min(self.connections, key=HttpConnection.waiting_since)
         if oldest.waiting_since() == inf:
             return False
-        self._warn(f"is at its limit of {len(self.connections)} connections, and closes idle ones")
+        self._log_rate_limited_warning(f"is at its limit of {len(self.connections)} connections, and closes idle ones")
         oldest.abort()
         return True
 
-    def _refuse(self, accepted: socket.socket) -> None:
+    def _refuse_connection(self, accepted: socket.socket) -> None:
         count = len(self.connections)
-        self._warn(f"is at its limit of {count} connections, and refuses new ones")
+        self._log_rate_limited_warning(f"is at its limit of {count} connections, and refuses new ones")
         with accepted, suppress(OSError):
             if self._tls is None:
                 accepted.send(
                     _encode_error_response(HTTPStatus.SERVICE_UNAVAILABLE, f"too many connections (limit {count})")
                 )
 
-    def _warn(self, text: str) -> None:
+    def _log_rate_limited_warning(self, text: str) -> None:
         now = asyncio.get_running_loop().time()
         if now - self._last_warning_time >= DROPPED_CONNECTION_LOG_INTERVAL_SECONDS:
             self._last_warning_time = now
@@ -309,7 +309,7 @@ class HttpConnection(asyncio.Protocol):
     def _close_if_client_too_slow(self, seconds: float) -> None:
         if self._is_receiving_request:
             if seconds > REQUEST_TIMEOUT_SECONDS:
-                self._reject(
+                self._close_with_error_response(
                     HTTPStatus.REQUEST_TIMEOUT, f"the request did not arrive within {REQUEST_TIMEOUT_SECONDS:g} s"
                 )
             return
@@ -317,7 +317,7 @@ class HttpConnection(asyncio.Protocol):
         if seconds > (self._listener.server.config.timeout_keep_alive if is_idle else REQUEST_TIMEOUT_SECONDS):
             self._transport.close()
 
-    def _reject(self, status: HTTPStatus, text: str) -> None:
+    def _close_with_error_response(self, status: HTTPStatus, text: str) -> None:
         """Close the connection, with an error response unless the request already has a response."""
         _log.info("closed the HTTP connection of %s: %s", self._transport.get_extra_info("peername"), text)
         if self._responses_completed == self._requests_received and not self._is_responding:
@@ -400,7 +400,7 @@ class HttpConnection(asyncio.Protocol):
             if self._header_bytes >= HEADER_BYTES_MAX and not transport.is_closing():
                 what = "chunk extensions or trailers" if self._is_receiving_body else "request line and headers"
                 text = f"the {what} have more than {HEADER_BYTES_MAX >> 10} KiB"
-                self._reject(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
+                self._close_with_error_response(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, text)
         if transport.is_closing():
             unparsed.clear()
         elif self._is_reading_paused != (len(unparsed) > UNPARSED_BYTES_MAX):
@@ -441,7 +441,7 @@ class HttpConnection(asyncio.Protocol):
         """Record that `size` bytes of a request body have arrived."""
         self._header_bytes = 0
         self._body_bytes += size
-        if self._body_bytes >= REQUEST_TIMEOUT_RESET_BYTES:
+        if self._body_bytes >= BYTES_TO_RESET_REQUEST_TIMEOUT:
             self._reset_wait_timer()
 
     def on_request_complete(self) -> None:

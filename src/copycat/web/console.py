@@ -19,7 +19,7 @@ from importlib.resources import files
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
-from copycat.adapters.base import ADAPTERS, PageReader, is_error, unwrap_result
+from copycat.adapters.base import ADAPTERS, ConsolePageReader, is_error, unwrap_result
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     AuthenticationError,
@@ -93,7 +93,7 @@ class Console:
 
     def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
         self._backend = create_backend(cc)
-        self._allow = allow
+        self._allow_callback = allow
         self._actions_enabled = acts
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -165,15 +165,15 @@ class Console:
         """Raise HttpError 403 unless the caller may perform `action`, or may view the console if that is None."""
         if await self._is_allowed(scope, action):
             return
-        if self._allow is None and not is_direct_local_request(scope):
+        if self._allow_callback is None and not is_direct_local_request(scope):
             raise HttpError(403, REMOTE_CALLER_REFUSED_MESSAGE)
         raise HttpError(403, f"you may not perform this action: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
         """Return whether the caller may perform `action`, or may view the console if that is None."""
-        if self._allow is None:
+        if self._allow_callback is None:
             return is_direct_local_request(scope) and (action is None or self._actions_enabled)
-        allowed = self._allow(scope, action)
+        allowed = self._allow_callback(scope, action)
         return bool(await allowed if inspect.isawaitable(allowed) else allowed)
 
 
@@ -227,7 +227,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
     Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
     empty and permissions may hide resources from the user.
     """
-    reader = PageReader(source.run_queries)
+    reader = ConsolePageReader(source.run_queries)
     rows = await reader.run_query(
         CATALOG, LIST, parameters.get("prefix", ""), parameters.get("after", ""), reader.rows_per_page + 1
     )
@@ -264,7 +264,7 @@ async def read_resource(source: ConsoleBackend, parameters: QueryParameters) -> 
     Raises:
         UnknownResourceError: If there is no such resource.
     """
-    reader = PageReader(source.run_queries)
+    reader = ConsolePageReader(source.run_queries)
     path = parameters.get("path", "")
     entry: Entry | None = await reader.run_query(CATALOG, GET, path)
     if entry is None:
@@ -281,7 +281,7 @@ async def list_sessions(source: ConsoleBackend, parameters: QueryParameters) -> 
     after = parameters.get("after", "0")
     if not (after.isascii() and after.isdigit()):
         raise HttpError(400, f"after must be a session id, not {after!r:.50}")
-    reader = PageReader(source.run_queries)
+    reader = ConsolePageReader(source.run_queries)
     rows = await reader.run_query(CATALOG, SESSIONS, int(after), reader.rows_per_page + 1, parameters.get("name", ""))
     shown = {
         id_: {"id": id_, "name": name, "timeout_ms": timeout_ms}
@@ -300,7 +300,7 @@ CATALOG_PAGES_MAX: Final = 10
 """The maximum number of pages of the resource catalog that are scanned for the locks that sessions hold."""
 
 
-async def _find_held_resources_by_session(reader: PageReader, sessions: Container[int]) -> dict[int, list[str]]:
+async def _find_held_resources_by_session(reader: ConsolePageReader, sessions: Container[int]) -> dict[int, list[str]]:
     """Return the paths of the resources that each given session holds, by session id.
 
     Only the first `CATALOG_PAGES_MAX` pages of the resource catalog are scanned.
@@ -328,7 +328,7 @@ LOCK_TYPE_NAMES: Final = {
 }
 
 
-async def list_long_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
+async def list_long_lock_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
     """Return the locks that one session has held for a long time while another session waits.
 
     Such a lock blocks a program even though the cluster is healthy. Elections and queues are excluded, because waiting
@@ -349,7 +349,11 @@ async def list_long_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
     ]
     found.sort(key=lambda each: -_first_request_age_ms(each[1][2]))
     shown = found[:LOCK_WAITS_SHOWN_MAX]
-    names = await PageReader(source.run_queries).session_names(line[2][0][0] for _, line in shown) if shown else {}
+    names = (
+        await ConsolePageReader(source.run_queries).fetch_session_names(line[2][0][0] for _, line in shown)
+        if shown
+        else {}
+    )
     return {"waits": [_lock_wait_as_json(path, line, names) for path, line in shown], "more": len(found) - len(shown)}
 
 
@@ -377,7 +381,7 @@ def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dic
 
 JSON_ENDPOINTS: Final[dict[str, Callable[[ConsoleBackend, QueryParameters], Awaitable[dict[str, JsonValue]]]]] = {
     "cluster.json": lambda source, _: build_overview(source),
-    "waits.json": lambda source, _: list_long_waits(source),
+    "waits.json": lambda source, _: list_long_lock_waits(source),
     "resources.json": list_resources,
     "resource.json": read_resource,
     "sessions.json": list_sessions,

@@ -20,7 +20,7 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.wire import Reason
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.status import KINDS, RESOLVED_SUFFIX, Status
+from copycat.raft.server.status import KINDS, RESOLVED_INCIDENT_SUFFIX, Status
 from copycat.util.statistics import Histogram
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Meter:
         self.server = server
         self._resource_counts: dict[str, int] = {}
         self._queue_paths_and_ids: list[tuple[str, int]] = []  # (path, resource id), sorted
-        self._last_counted_resource_set: object = None  # identifies the set of resources that was last counted
+        self._resource_counts_cache_key: object = None  # identifies the set of resources that was last counted
 
     def read(self, *, include_paths: bool = True) -> list[Metric | DurationHistogram]:
         """Return the current values of all metrics.
@@ -150,14 +150,14 @@ class Meter:
         """
         hosts = driver.executor.machines.hosts if driver is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
-        if seen != self._last_counted_resource_set:
+        if seen != self._resource_counts_cache_key:
             names = Counter(host.machine.type_name for target, host in hosts.items() if target)
             own = {
                 name: names.pop(name, 0)
                 for name, _ in self.server.identity.types
                 if name.startswith(BUILTIN_TYPE_PREFIX)
             }
-            self._last_counted_resource_set, self._resource_counts = seen, {**own, OTHER_TYPE_LABEL: names.total()}
+            self._resource_counts_cache_key, self._resource_counts = seen, {**own, OTHER_TYPE_LABEL: names.total()}
             queues = (each for each in hosts.items() if isinstance(each[1].machine, QueueMachine))
             self._queue_paths_and_ids = sorted((host.path, target) for target, host in queues)
 
@@ -165,7 +165,9 @@ class Meter:
 def _health_metrics(server: RaftServer, status: Status) -> Iterator[Metric | DurationHistogram]:
     health = server.health
     current = {problem.name for problem in status.problems}
-    events = {name: count for name, count in health.problems.counts.items() if not name.endswith(RESOLVED_SUFFIX)}
+    events = {
+        name: count for name, count in health.problems.counts.items() if not name.endswith(RESOLVED_INCIDENT_SUFFIX)
+    }
     yield _labelled_metric(
         "problem", GAUGE, "1 while the problem is active", "problem", {name: name in current for name in KINDS}
     )
@@ -212,8 +214,8 @@ def _storage_metrics(status: Status, driver: Driver | None) -> Iterator[Metric |
     flushes = Histogram()
     if driver is not None:
         flushes = driver.flusher.durations
-        needed = driver.snapshots.disk_space.upper_threshold_bytes
-        taken_ms = driver.snapshots.taker.newest_entry_wall_ms
+        needed = driver.snapshots.disk_space.free_bytes_needed_for_commands
+        taken_ms = driver.snapshots.taker.newest_snapshot_timestamp_ms
     yield _unlabelled_metric("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
     yield _unlabelled_metric("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
     yield _unlabelled_metric("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)

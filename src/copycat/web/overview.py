@@ -32,7 +32,7 @@ from copycat.raft.inquiry import (
     administer,
     change_members,
     fetch_member_status,
-    is_real_status,
+    is_status_of_reachable_member,
     summary,
     why_certificate_refused,
 )
@@ -43,7 +43,7 @@ from copycat.raft.protocol.rights import MEMBER_PREFIX, QUOTA_UNITS, AdminComman
 from copycat.raft.protocol.status import AccessRequest, QuotaUsageRow, StatusDetailsRequest, StatusView
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.status import RESOLVED_SUFFIX, SAMPLE_INTERVAL_SECONDS
+from copycat.raft.server.status import RESOLVED_INCIDENT_SUFFIX, SAMPLE_INTERVAL_SECONDS
 from copycat.replica import CopycatReplica
 from copycat.shared.copycat import SharedCopycat
 from copycat.util.address import Address
@@ -55,7 +55,7 @@ STATUS_TIMEOUT_SECONDS: Final = 1.0
 ACTION_TIMEOUT_SECONDS: Final = 5.0
 SNAPSHOT_TIMEOUT_SECONDS: Final = 60.0
 
-QUERIES_PER_ITERATION: Final = 50
+QUERIES_PER_LOOP_ITERATION: Final = 50
 """The number of console queries that a member runs before yielding to the event loop. They take about 2 ms."""
 
 
@@ -115,7 +115,7 @@ class MemberBackend:
         caller = Caller(MEMBER_PREFIX + self._server.member.id)
         results = []
         for number, (target, query, *arguments) in enumerate(queries):
-            if number % QUERIES_PER_ITERATION == 0:
+            if number % QUERIES_PER_LOOP_ITERATION == 0:
                 await asyncio.sleep(0)
             operation = encode_operations([[target, 0, query, *arguments]])
             results.append(_decode_query_result(driver.executor.query(None, operation, 1, caller)))
@@ -191,9 +191,9 @@ class ClientBackend:
 
     async def _run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
         if self._client.is_connected:
-            return await _query_serializable(self._client, queries)
+            return await _run_serializable_queries(self._client, queries)
         async with StaleClient(self._client.members, transport=self._client.transport) as stale_client:
-            return await _query_serializable(stale_client, queries)
+            return await _run_serializable_queries(stale_client, queries)
 
     async def fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         loop = _require_loop(self._client)
@@ -232,7 +232,7 @@ class ClientBackend:
         raise ConfigurationError("only a member's console can take a snapshot, and this is a client's console")
 
 
-async def _query_serializable(client: RaftClient, queries: Sequence[QuerySpec]) -> QueryResults:
+async def _run_serializable_queries(client: RaftClient, queries: Sequence[QuerySpec]) -> QueryResults:
     level = ConsistencyLevel.SERIALIZABLE
     futures: list[Future[Any]] = [
         client.query(target, 0, operation_id, arguments, consistency=level, timeout=QUERY_TIMEOUT_SECONDS)
@@ -317,7 +317,7 @@ WRITES_BLOCKED_TITLES: Final = {
 DESCRIPTION_PREFIXES_TO_STRIP: Final = {"no_spare": "one more loss stops all writes; "}
 """For each problem, a prefix that is removed from its description because it repeats the title."""
 
-UNCAPITALIZED_PROBLEMS: Final = ("left_behind", "unreachable")
+PROBLEMS_STARTING_WITH_MEMBER_ID: Final = ("left_behind", "unreachable")
 """The problems whose description starts with a member id, and therefore must not be capitalized."""
 
 UNREACHABLE_ADVICE: Final = "Check whether its process runs, is suspended or hangs, and start it again."
@@ -344,7 +344,7 @@ async def build_overview(source: ConsoleBackend) -> dict[str, JsonValue]:
     """
     seen_from, answers = await source.fetch_statuses(StatusDetailsRequest(history=True, quotas=True))
     cluster = summary(answers)
-    present = {name: answer for name, answer in answers.items() if is_real_status(answer)}
+    present = {name: answer for name, answer in answers.items() if is_status_of_reachable_member(answer)}
     own = present.get(seen_from) or next(iter(present.values()), {})
     last = max((answer.get("last_index", 0) for answer in present.values()), default=0)
     addresses: Mapping[str, str] = own.get("members", {})
@@ -395,7 +395,7 @@ def collect_problems(cluster: JsonObject) -> list[dict[str, JsonValue]]:
                 "todo": UNREACHABLE_ADVICE,
             }
             for name, answer in answers.items()
-            if not is_real_status(answer)
+            if not is_status_of_reachable_member(answer)
         ]
     alike: dict[tuple[str, str], list[Report]] = {}
     for each in found:
@@ -441,7 +441,7 @@ def _problem_description(name: str, reports: list[Report]) -> str:
     description = (rest if rest and label.count(" ") < 4 else text).removeprefix(
         DESCRIPTION_PREFIXES_TO_STRIP.get(name, "")
     )
-    return description if name in UNCAPITALIZED_PROBLEMS else description[:1].upper() + description[1:]
+    return description if name in PROBLEMS_STARTING_WITH_MEMBER_ID else description[:1].upper() + description[1:]
 
 
 def collect_incidents(answers: Iterable[StatusView]) -> list[dict[str, JsonValue]]:
@@ -454,7 +454,7 @@ def collect_incidents(answers: Iterable[StatusView]) -> list[dict[str, JsonValue
     for each in sorted(
         (each for answer in answers for each in answer.get("incidents", ())), key=lambda it: it["time_ms"]
     ):
-        is_problem = each["name"].removesuffix(RESOLVED_SUFFIX) in PROBLEM_TITLES
+        is_problem = each["name"].removesuffix(RESOLVED_INCIDENT_SUFFIX) in PROBLEM_TITLES
         term = RAFT_TERM_PATTERN.search(each["text"]) if each["name"] == "leader_changed" else None
         what = term[0] if term else each["name"] if is_problem else each["text"]
         if what not in latest or (not term and each["time_ms"] - latest[what][0]["time_ms"] > INCIDENT_MERGE_WINDOW_MS):
@@ -471,7 +471,7 @@ def _merge_incident_reports(reports: list[Report]) -> dict[str, JsonValue]:
     if name in PROBLEM_TITLES:
         title = _problem_title(name, reports)
         text = _problem_description(name, reports)
-    elif name.endswith(RESOLVED_SUFFIX):
+    elif name.endswith(RESOLVED_INCIDENT_SUFFIX):
         title = f"{_join_member_names(reports)}: {text}"
         text = ""
     else:
@@ -512,7 +512,7 @@ def quotas_as_json(rows: Iterable[QuotaUsageRow]) -> list[dict[str, JsonValue]]:
 
 
 def _member_as_json(name: str, answer: StatusView, address: str, last_index: int) -> dict[str, JsonValue]:
-    if not is_real_status(answer):
+    if not is_status_of_reachable_member(answer):
         return {"id": name, "address": address, "role": "unreachable", "why": answer["unreachable"]}
     return {
         "id": name,

@@ -43,7 +43,7 @@ PROCESS_NUMBER_STEP = 1000  # between the history process numbers of one client 
 LOCK_CHECK_INTERVAL_SECONDS = 0.05  # short, because clients soon switch to a new lock
 POLL_SECONDS = 0.05
 
-READERS_PER_SERVER = 3  # clients that only send SERIALIZABLE reads to one server
+READ_CLIENTS_PER_SERVER = 3  # clients that only send SERIALIZABLE reads to one server
 READ_INTERVAL_SECONDS = 2.0  # the mean interval between one reader's requests
 READER_SESSION_TIMEOUT_SECONDS = 30.0
 """The session timeout of the clients that read from a single server.
@@ -162,17 +162,17 @@ class ClientWorker:
         name = f"{self._job.slot}.{self._job.start_number}"
         try:
             await self._workload.start_client(name, session_timeout=self._job.session)
-            for number, server in enumerate(self._job.members.split(",") * READERS_PER_SERVER):
+            for number, server in enumerate(self._job.members.split(",") * READ_CLIENTS_PER_SERVER):
                 self._environment.run_on(name, self._read_from_server_repeatedly(server, f"{name}/{number}"))
             while self._workload.active_clients or not self._workload.context.is_stopped:
-                await self._raise_on_problems_and_sleep()
+                await self._check_problems_then_sleep()
             print(STOPPED_REPLY, flush=True)  # noqa: T201 – to the process that started this one
-            while not self._workload.is_settled():
-                await self._raise_on_problems_and_sleep()
+            while not self._workload.have_all_events_arrived():
+                await self._check_problems_then_sleep()
         finally:
             await self._environment.close()
 
-    async def _raise_on_problems_and_sleep(self) -> None:
+    async def _check_problems_then_sleep(self) -> None:
         if self._environment.problems:
             raise CopycatError("; ".join(self._environment.problems))
         await asyncio.sleep(POLL_SECONDS)

@@ -27,8 +27,8 @@ Ts = TypeVarTuple("Ts")
 FAULT_INTERVAL_SECONDS = 2.0  # the mean interval between the starts of two faults
 LEADER_PAUSE_SECONDS_MIN = 3.0  # long enough for a new leader's writes to exceed the staleness bound of reads
 FAULT_SECONDS_MAX = 6.0  # longer than the clients' session timeout
-REAP_INTERVAL_SECONDS = 0.1
-EXIT_WAIT_SECONDS = 0.3  # time for a member to exit after its disk has failed
+EXITED_SERVER_POLL_SECONDS = 0.1
+DISK_FAULT_EXIT_WAIT_SECONDS = 0.3  # time for a member to exit after its disk has failed
 
 LinkDirection = tuple[Link, Direction]
 
@@ -98,7 +98,7 @@ class ProcessFaultTarget:
             rng, names, pause=FAULT_INTERVAL_SECONDS, length=FAULT_SECONDS_MAX, first=1.0, before=seconds - 0.5
         )
         while self.now < seconds:
-            await asyncio.sleep(min(seconds - self.now, REAP_INTERVAL_SECONDS))
+            await asyncio.sleep(min(seconds - self.now, EXITED_SERVER_POLL_SECONDS))
             self._reap_exited_servers()
             if self._failures:
                 raise self._failures[0]
@@ -118,7 +118,7 @@ class ProcessFaultTarget:
             servers.limit_file_size(name, None)
             servers.shift_clock(name, 0)
             servers.resume(name)
-        await asyncio.sleep(EXIT_WAIT_SECONDS)
+        await asyncio.sleep(DISK_FAULT_EXIT_WAIT_SECONDS)
         self._reap_exited_servers()
         servers.disk_fault_counts.clear()
         await servers.bring_up(servers.members)
@@ -261,7 +261,7 @@ class ProcessFaultTarget:
     def fill_disk(self, name: str, free: float) -> EndFaultCallback:
         """Limit a server's files to `free` bytes each, and return a function that removes the limit."""
         self._servers.limit_file_size(name, int(free))
-        self._servers.expect_disk_exit(name)
+        self._servers.allow_exit_from_disk_fault(name)
         return lambda: self.run_serially(self._repair_disk(name))
 
     def _inject_syscall_fault(self, name: str, what: str, injection: str) -> EndFaultCallback:
@@ -271,16 +271,16 @@ class ProcessFaultTarget:
             except TracingError as error:
                 self.failed_injections[f"disk: {what}"] = str(error)
 
-        self._servers.expect_disk_exit(name)
+        self._servers.allow_exit_from_disk_fault(name)
         self.run_serially(trace())
         return lambda: self.run_serially(self._repair_disk(name))
 
     async def _repair_disk(self, name: str) -> None:
         self._servers.untrace(name)
         self._servers.limit_file_size(name, None)
-        await asyncio.sleep(EXIT_WAIT_SECONDS)
+        await asyncio.sleep(DISK_FAULT_EXIT_WAIT_SECONDS)
         self._reap_exited_servers()
-        self._servers.expect_disk_exit(name, is_over=True)
+        self._servers.allow_exit_from_disk_fault(name, is_over=True)
         await self._servers.bring_up([name])
 
     def skew(self, name: str, *, jump: float) -> None:
@@ -304,7 +304,7 @@ def _draw_leader_isolation_from_members(picker: FaultArgumentPicker[ProcessFault
     return {"side": (leader,), "other": tuple(name for name in picker.cluster.there() if name != leader)}
 
 
-def _one_shot_link_fault(damage_link: Callable[[Link, Direction], object]) -> Fault:
+def _make_one_shot_link_fault(damage_link: Callable[[Link, Direction], object]) -> Fault:
     """Create a fault that applies `damage_link` once to the traffic from one random host to another."""
 
     def begin(ground: ProcessFaultTarget, source: str, target: str) -> None:
@@ -341,10 +341,10 @@ FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
         "stall": Fault(
             draw=draw_link, begin=lambda cluster, source, target: cluster.partition([source], [target], one_way=True)
         ),
-        "cut": _one_shot_link_fault(Link.cut),
-        "drop": _one_shot_link_fault(lambda link, _: link.reset_connections()),
-        "forget": _one_shot_link_fault(lambda link, _: link.make_half_open()),
-        "corrupt": _one_shot_link_fault(Link.corrupt),
+        "cut": _make_one_shot_link_fault(Link.cut),
+        "drop": _make_one_shot_link_fault(lambda link, _: link.reset_connections()),
+        "forget": _make_one_shot_link_fault(lambda link, _: link.make_half_open()),
+        "corrupt": _make_one_shot_link_fault(Link.corrupt),
     },
     "disk": {"full": FAULTS["fill-disk"], "sync error": FAULTS["fail-disk"], "slow sync": FAULTS["slow-disk"]},
     "clock": {"jump": FAULTS["jump-clock"]},

@@ -13,7 +13,7 @@ from copycat.testing.processes import clean_environment
 from copycat_trials.chaos.clients import STOP_COMMAND, STOPPED_REPLY, ChaosClientJob
 from copycat_trials.chaos.servers import ChaosServers, client_name
 
-OK_EVENT_MARKER = b'"type": "ok"'
+OK_EVENT_JSON_FRAGMENT = b'"type": "ok"'
 
 
 @dataclass(slots=True)
@@ -112,10 +112,10 @@ class ClientProcesses:
 
     # -- status and results ------------------------------------------------------------------------------------------
 
-    def acknowledged_counts(self) -> list[int]:
+    def acknowledged_operation_counts(self) -> list[int]:
         """Return the number of acknowledged operations of each current client process, by slot."""
         files = [Path(life.job.file) for life in self._current_processes()]
-        return [file.read_bytes().count(OK_EVENT_MARKER) if file.exists() else 0 for file in files]
+        return [file.read_bytes().count(OK_EVENT_JSON_FRAGMENT) if file.exists() else 0 for file in files]
 
     def failures(self) -> list[str]:
         """Return a message for each client process that exited with an error without being killed."""
@@ -127,9 +127,9 @@ class ClientProcesses:
 
     async def stop_requests(self) -> None:
         """Make all clients stop sending requests, and wait until their pending requests have completed."""
-        await asyncio.gather(*(self._stop_requests_of(life) for life in self._current_processes()))
+        await asyncio.gather(*(self._stop_client_requests(life) for life in self._current_processes()))
 
-    async def _stop_requests_of(self, client: ClientProcess) -> None:
+    async def _stop_client_requests(self, client: ClientProcess) -> None:
         if client.process.stdin is None or client.process.stdout is None:
             return
         client.process.stdin.write(f"{STOP_COMMAND}\n".encode())

@@ -33,14 +33,14 @@ class DirectionState:
     """The injected faults in one direction of a link.
 
     Attributes:
-        active_block_count: The number of active faults that block this direction. It is open if that is 0.
-        pending_cuts: The number of upcoming chunks to cut in half, which also closes their connections.
+        blocking_fault_count: The number of active faults that block this direction. It is open if that is 0.
+        pending_truncations: The number of upcoming chunks to cut in half, which also closes their connections.
         pending_bit_flips: The number of upcoming chunks in which to flip a bit.
     """
 
     open: asyncio.Event
-    active_block_count: int = 0
-    pending_cuts: int = 0
+    blocking_fault_count: int = 0
+    pending_truncations: int = 0
     pending_bit_flips: int = 0
 
 
@@ -104,15 +104,15 @@ class Link:
         """Block traffic in the given directions, by default both. Connections stay open, and new connections hang."""
         for direction in directions or BOTH_DIRECTIONS:
             lane = self._directions[direction]
-            lane.active_block_count += 1
+            lane.blocking_fault_count += 1
             lane.open.clear()
 
     def release(self, *directions: Direction) -> None:
         """Undo one `hold`. The held data is delivered once no hold remains."""
         for direction in directions or BOTH_DIRECTIONS:
             lane = self._directions[direction]
-            lane.active_block_count = max(0, lane.active_block_count - 1)
-            if not lane.active_block_count:
+            lane.blocking_fault_count = max(0, lane.blocking_fault_count - 1)
+            if not lane.blocking_fault_count:
                 lane.open.set()
 
     def reset_connections(self) -> None:
@@ -127,7 +127,7 @@ class Link:
 
     def cut(self, direction: Direction = Direction.FORWARD) -> None:
         """Forward only half of the next chunk of data, and then close its connection."""
-        self._directions[direction].pending_cuts += 1
+        self._directions[direction].pending_truncations += 1
 
     def corrupt(self, direction: Direction = Direction.FORWARD) -> None:
         """Flip one bit in the next chunk of data."""
@@ -138,7 +138,7 @@ class Link:
         self.delay = 0.0
         self.bytes_per_second = None
         for lane in self._directions.values():
-            lane.active_block_count = lane.pending_cuts = lane.pending_bit_flips = 0
+            lane.blocking_fault_count = lane.pending_truncations = lane.pending_bit_flips = 0
             lane.open.set()
         for wire in list(self._connections):
             if wire.is_half_open:
@@ -172,8 +172,8 @@ class Link:
             lane.pending_bit_flips -= 1
             at = self._random.randrange(len(data))
             data = data[:at] + bytes([data[at] ^ 1 << self._random.randrange(8)]) + data[at + 1 :]
-        if lane.pending_cuts:
-            lane.pending_cuts -= 1
+        if lane.pending_truncations:
+            lane.pending_truncations -= 1
             writer.write(data[: len(data) // 2])
             await writer.drain()
             return False

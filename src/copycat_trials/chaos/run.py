@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from copycat.util.typedefs import JsonObject
 
 RECOVERY_STEP_TIMEOUT_SECONDS = 60.0  # the time limit for each step of the recovery
-ACKNOWLEDGED_PER_CLIENT_MIN = 20  # operations that each client must complete after the faults
+OPERATIONS_AFTER_HEALING_MIN = 20  # operations that each client must complete after the faults
 POLL_SECONDS = 0.25
-OK_FRACTION_MIN = 0.5  # a run with fewer acknowledged operations proves little
+ACKNOWLEDGED_FRACTION_MIN = 0.5  # a run with fewer acknowledged operations proves little
 FINAL_READER_PROCESS_NUMBER = (
     PROCESS_NUMBER_STEP - 1
 )  # the first history process number of the client that reads the final state
@@ -189,7 +189,7 @@ class _ChaosRun:
                 settings.seed, settings.seconds, settings.kinds, self.verdict.impossible
             )
             await self._recover()
-            await self._drain_restart_and_read_final_state()
+            await self._read_final_state_after_restart()
         except (CopycatError, OSError) as error:
             self.verdict.problems.append(str(error))
         finally:
@@ -203,10 +203,10 @@ class _ChaosRun:
         await self._clients.heal()
         self._healed_at = self._now()
         await self._servers.wait_for_leader()
-        before = self._clients.acknowledged_counts()
+        before = self._clients.acknowledged_operation_counts()
         await self._wait_with_timeout("every client to be served again", self._wait_for_client_progress(before))
 
-    async def _drain_restart_and_read_final_state(self) -> None:
+    async def _read_final_state_after_restart(self) -> None:
         """Wait for pending calls and events, then kill and restart all servers, and read the final state."""
         await self._wait_with_timeout("the pending calls to complete", self._clients.stop_requests())
         workload = WorkloadRunner(
@@ -235,8 +235,8 @@ class _ChaosRun:
 
     async def _wait_for_client_progress(self, before: Sequence[int]) -> None:
         while any(
-            now < then + ACKNOWLEDGED_PER_CLIENT_MIN
-            for now, then in zip(self._clients.acknowledged_counts(), before, strict=True)
+            now < then + OPERATIONS_AFTER_HEALING_MIN
+            for now, then in zip(self._clients.acknowledged_operation_counts(), before, strict=True)
         ):
             failures = self._clients.failures()
             if failures:
@@ -310,7 +310,7 @@ def find_coverage_problems(verdict: Verdict, settings: Settings) -> list[str]:
     every = sum(counts.values())
     ok = counts.get("ok", 0)
     found = []
-    if ok < OK_FRACTION_MIN * every:
+    if ok < ACKNOWLEDGED_FRACTION_MIN * every:
         found.append(f"only {ok} of {every} operations were acknowledged, too few for a meaningful check")
     came = {name.partition(":")[0] for name in verdict.faults}
     had_time = settings.seconds >= 5.0 * len(settings.kinds)

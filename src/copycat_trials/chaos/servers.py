@@ -30,8 +30,8 @@ from copycat_trials.chaos.proxy import Link
 if TYPE_CHECKING:
     from copycat.raft.protocol.status import StatusView
 
-RESOURCES_OPTION_VALUE = "copycat_trials.workload.ledger:LedgerMachine"
-BUSY_POLL_SECONDS, BUSY_POLLS_MAX = 0.001, 300
+LEDGER_MACHINE_IMPORT_PATH = "copycat_trials.workload.ledger:LedgerMachine"
+WAIT_UNTIL_BUSY_POLL_SECONDS, WAIT_UNTIL_BUSY_POLLS_MAX = 0.001, 300
 
 
 class ChaosServers(LocalCluster):
@@ -57,7 +57,7 @@ class ChaosServers(LocalCluster):
         super().__init__(directory, size)
         self._clock_library = clock_library
         self._options = options
-        self._size_limited_pids: set[int] = set()
+        self._pids_with_file_size_limit: set[int] = set()
         self._strace_processes: dict[str, subprocess.Popen[str]] = {}
         self.disk_fault_counts: Counter[str] = Counter()  # active disk faults, by member
         self._disk_faulted_pids: set[int] = set()
@@ -98,7 +98,7 @@ class ChaosServers(LocalCluster):
     def command(self, name: str) -> list[str]:
         command = super().command(name)
         command[command.index("--members") + 1] = self.proxied_member_list_for(name)
-        return [*command, "--resources", RESOURCES_OPTION_VALUE, *self._options]
+        return [*command, "--resources", LEDGER_MACHINE_IMPORT_PATH, *self._options]
 
     def environment(self, name: str) -> dict[str, str]:
         environment = clean_environment()
@@ -143,10 +143,10 @@ class ChaosServers(LocalCluster):
         Pausing a busy server is a harder test than pausing an idle one. On resuming, an idle server first checks the
         clock, and notices the pause. A busy server first handles the messages that arrived during the pause.
         """
-        for _ in range(BUSY_POLLS_MAX):
+        for _ in range(WAIT_UNTIL_BUSY_POLLS_MAX):
             if self._is_busy(name):
                 return
-            await asyncio.sleep(BUSY_POLL_SECONDS)
+            await asyncio.sleep(WAIT_UNTIL_BUSY_POLL_SECONDS)
 
     def _is_busy(self, name: str) -> bool:
         """Return whether the server's process is not sleeping, or True if its state is unknown."""
@@ -164,7 +164,7 @@ class ChaosServers(LocalCluster):
         if self.is_up(name) and self._processes[name].poll() is None:
             self._processes[name].send_signal(number)
 
-    def expect_disk_exit(self, name: str, *, is_over: bool = False) -> None:
+    def allow_exit_from_disk_fault(self, name: str, *, is_over: bool = False) -> None:
         """Record the start or end of a disk fault, which permits the server to exit.
 
         The permission outlasts the fault, because a paused or slow server may notice the disk error late.
@@ -219,9 +219,9 @@ class ChaosServers(LocalCluster):
         if not self.is_up(name) or self._processes[name].poll() is not None:
             return
         process = self.process_id(name)
-        if size is None and process not in self._size_limited_pids:
+        if size is None and process not in self._pids_with_file_size_limit:
             return
-        self._size_limited_pids.add(process)
+        self._pids_with_file_size_limit.add(process)
         try:
             _, hard = resource.prlimit(process, resource.RLIMIT_FSIZE)
             resource.prlimit(process, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))

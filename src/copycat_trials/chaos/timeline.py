@@ -17,7 +17,7 @@ from copycat.testing.history import FAIL, INVOKE, NEMESIS, OK, History
 from copycat_trials.chaos.clients import PROCESS_NUMBER_STEP
 from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
 from copycat_trials.chaos.judge import is_acknowledged_write
-from copycat_trials.workload.work import strip_rotation_suffix
+from copycat_trials.workload.work import strip_path_number_suffix
 
 if TYPE_CHECKING:
     from copycat.util.typedefs import JsonObject
@@ -29,9 +29,9 @@ SVG_WIDTH = 1200
 LEFT_MARGIN = 84
 RIGHT_MARGIN = 16
 WRITE_RATE_CHART_HEIGHT = 90
-LEADER_HEIGHT = 20
-FAULT_HEIGHT = 16
-ROW_HEIGHT = 5
+LEADER_ROW_HEIGHT = 20
+FAULT_ROW_HEIGHT = 16
+CLIENT_ROW_HEIGHT = 5
 SECTION_GAP_PIXELS = 14
 WRITE_RATE_BIN_COUNT = 240
 AXIS_TICKS_MAX = 12
@@ -115,7 +115,7 @@ def _operation_spans(history: History, slots: Mapping[int, int], end: int) -> It
         if not isinstance(event.process, int) or event.f in ("receive", "lost", "listen", "close"):
             continue
         slot = slots.get(event.process % PROCESS_NUMBER_STEP)
-        row = strip_rotation_suffix(event.resource)
+        row = strip_path_number_suffix(event.resource)
         if slot is None or row not in DISPLAYED_RESOURCE_TYPES:
             continue
         if event.type == INVOKE:
@@ -268,20 +268,22 @@ class _SvgRenderer:
     def _draw_leaders(self) -> None:
         picture = self._timeline
         starts = [*picture.leader_changes, (picture.ends, None)]
-        self._draw_label("leader", self._next_section_y + LEADER_HEIGHT * 0.7)
+        self._draw_label("leader", self._next_section_y + LEADER_ROW_HEIGHT * 0.7)
         for (since, leader), (until, _) in pairwise(starts):
             x = self._time_to_x(since)
             width = self._time_to_x(until) - self._time_to_x(since)
             if leader is None or width <= 0:
                 continue
             number = self._members.index(leader) if leader in self._members else 0
-            self._draw_rect(f"m-{number % 6}", x, width, LEADER_HEIGHT, f"{leader} leads", leader if width > 12 else "")
-        self._next_section_y += LEADER_HEIGHT + SECTION_GAP_PIXELS
+            self._draw_rect(
+                f"m-{number % 6}", x, width, LEADER_ROW_HEIGHT, f"{leader} leads", leader if width > 12 else ""
+            )
+        self._next_section_y += LEADER_ROW_HEIGHT + SECTION_GAP_PIXELS
 
     def _draw_faults(self) -> None:
         kinds = [kind for kind in FAULTS_BY_CATEGORY if any(band.category == kind for band in self._timeline.faults)]
         for kind in kinds:
-            self._draw_label(kind, self._next_section_y + FAULT_HEIGHT * 0.72)
+            self._draw_label(kind, self._next_section_y + FAULT_ROW_HEIGHT * 0.72)
             for band in self._timeline.faults:
                 if band.category == kind:
                     x = self._time_to_x(band.begins)
@@ -289,8 +291,8 @@ class _SvgRenderer:
                     words = f"{band.variant} {band.hosts}" if len(band.hosts) < 14 else band.variant
                     title = f"{kind}, {band.variant}: {band.hosts}, {(band.ends - band.begins) / NS_PER_SECOND:.1f} s"
                     shown = words if len(words) * 5.2 < width else ""
-                    self._draw_rect(f"fault k-{kind}", x, width, FAULT_HEIGHT - 3, title, shown)
-            self._next_section_y += FAULT_HEIGHT
+                    self._draw_rect(f"fault k-{kind}", x, width, FAULT_ROW_HEIGHT - 3, title, shown)
+            self._next_section_y += FAULT_ROW_HEIGHT
         self._next_section_y += SECTION_GAP_PIXELS
 
     def _draw_rect(self, style: str, x: float, width: float, height: float, title: str, text: str) -> None:
@@ -299,26 +301,26 @@ class _SvgRenderer:
             f"<title>{escape(title)}</title></rect>"
         )
         if text:
-            y = self._next_section_y + height - 3.5 if height < LEADER_HEIGHT else self._next_section_y + height - 6
+            y = self._next_section_y + height - 3.5 if height < LEADER_ROW_HEIGHT else self._next_section_y + height - 6
             self._svg_elements.append(f'<text class="on" x="{x + 4:g}" y="{y:g}">{escape(text)}</text>')
 
     def _draw_clients(self) -> None:
         for slot in range(self._client_count):
             self._draw_horizontal_line(self._next_section_y - 4)
             self._draw_label(
-                f"client {slot}", self._next_section_y + len(DISPLAYED_RESOURCE_TYPES) * ROW_HEIGHT / 2 + 3
+                f"client {slot}", self._next_section_y + len(DISPLAYED_RESOURCE_TYPES) * CLIENT_ROW_HEIGHT / 2 + 3
             )
             for outcome in OUTCOMES:
                 moves = []
                 for number, row in enumerate(DISPLAYED_RESOURCE_TYPES):
-                    y = self._next_section_y + (number + 0.5) * ROW_HEIGHT
+                    y = self._next_section_y + (number + 0.5) * CLIENT_ROW_HEIGHT
                     moves += [f"M{x:g} {y:g}h{width:.1f}" for x, width in self._merged_spans(slot, row, outcome)]
                 if moves:
                     title = f"client {slot}: {outcome}; rows: {', '.join(DISPLAYED_RESOURCE_TYPES)}"
                     self._svg_elements.append(
                         f'<path class="o-{outcome}" d="{"".join(moves)}"><title>{title}</title></path>'
                     )
-            self._next_section_y += len(DISPLAYED_RESOURCE_TYPES) * ROW_HEIGHT + SECTION_GAP_PIXELS - 4
+            self._next_section_y += len(DISPLAYED_RESOURCE_TYPES) * CLIENT_ROW_HEIGHT + SECTION_GAP_PIXELS - 4
 
     def _merged_spans(self, slot: int, row: str, outcome: str) -> Iterable[tuple[float, float]]:
         """Return the (x, width) of one row's operations, widened to be visible and merged where they touch."""

@@ -14,8 +14,8 @@ from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.network import ADMIN_CERTIFICATE
 
 BACKUP_HOST_NAME = "backups"  # no fault kills this host
-PATH = f"{BACKUP_HOST_NAME}/latest.backup"
-TIMEOUT_SECONDS = 3.0
+BACKUP_PATH = f"{BACKUP_HOST_NAME}/latest.backup"
+BACKUP_TIMEOUT_SECONDS = 3.0
 
 
 def start_backups(cluster: SimulatedCluster, interval: float) -> "asyncio.Task[None]":
@@ -34,7 +34,13 @@ async def _take_backups(cluster: SimulatedCluster, host: Host, interval: float) 
         acknowledged = cluster.invariants.reads.acknowledged_index
         try:
             await fetch_backup(
-                transport, addresses, PATH, force=True, timeout=TIMEOUT_SECONDS, disk=disk, run_job=_run_inline
+                transport,
+                addresses,
+                BACKUP_PATH,
+                force=True,
+                timeout=BACKUP_TIMEOUT_SECONDS,
+                disk=disk,
+                run_job=_run_inline,
             )
             _check_backup(cluster, disk, acknowledged)
         except (CorruptionError, InvariantError, SnapshotError) as error:
@@ -49,7 +55,7 @@ async def _run_inline(job: Callable[[], object]) -> None:
 
 def _check_backup(cluster: SimulatedCluster, disk: FaultyDisk, acknowledged: int) -> None:
     """Check that the backup has every acknowledged entry, and restores to the state that the leader had."""
-    file = open_snapshot(disk, PATH)
+    file = open_snapshot(disk, BACKUP_PATH)
     check(file.header.index >= acknowledged, "27: a backup lacks acknowledged entries", file.header.index, acknowledged)
     server = cluster.nodes[cluster.leader()].server
     if server is not None and server.driver is not None and server.driver.raft.is_leader:

@@ -28,7 +28,7 @@ from copycat.testing.simulator.cluster import (
     MEMBER_NAMES,
     SimulatedCluster,
     SimulationError,
-    check_reported_session_expiry,
+    monitor_session_expiry_reports,
     simulate,
 )
 from copycat.testing.simulator.hindrance import Hindrance
@@ -41,7 +41,7 @@ from copycat_trials.nemesis import Action, Nemesis, random_fault_names
 from copycat_trials.seeds.backups import start_backups
 from copycat_trials.seeds.knobs import override_knobs
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.reads import STALENESS_METADATA_KEY, staleness_seconds
+from copycat_trials.workload.reads import ALLOWED_STALENESS_HEADER_KEY, staleness_seconds
 from copycat_trials.workload.work import FINAL_READER_CLIENT_NAME, WorkloadContext
 from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, UPGRADED_MACHINES, WorkloadRunner
 
@@ -59,10 +59,10 @@ RECOVERY_TIMEOUT_SECONDS = 60.0
 BOOTSTRAP_FAULTS = ("kill", "stop", "renew")
 """The faults that are injected during bootstrap, before the last member has started for the first time."""
 
-PERMANENT_FAULT_LEAD_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
-UPGRADE_INTERVALS_PER_RUN = 8  # the mean interval between upgrades is the fault phase divided by this
+FINAL_FAULT_PHASE_SECONDS = 8.0  # permanent faults start this long before the fault phase ends
+RUN_TO_UPGRADE_INTERVAL_RATIO = 8  # the mean interval between upgrades is the fault phase divided by this
 
-PROBLEM_POLL_SECONDS = 0.25
+VIOLATION_POLL_SECONDS = 0.25
 """The interval at which a run checks for recorded problems while faults are injected."""
 
 EARLIER_RELEASE = Release.of(*MACHINES, level=Level.FIRST)
@@ -161,12 +161,12 @@ async def _run_fault_phase_and_check(
     for number in range(1, settings.clients + 1):
         beside = f"client-{number - 2}" if number > 2 else None  # later clients share the first two's connections
         await workload.start_client(f"client-{number}", beside=beside, session_timeout=settings.session_timeout)
-        check_reported_session_expiry(cluster, f"client-{number}")
+        monitor_session_expiry_reports(cluster, f"client-{number}")
     end = cluster.loop.now + seconds
     if actions is None:
         rng = cluster.streams["faults"]
         length = settings.fault_length
-        last = max(end - PERMANENT_FAULT_LEAD_SECONDS, cluster.loop.now + seconds / 2) if settings.last else end
+        last = max(end - FINAL_FAULT_PHASE_SECONDS, cluster.loop.now + seconds / 2) if settings.last else end
         nemesis.start_random(
             rng, random_fault_names(rng, settings.faults), pause=settings.fault_pause, length=length, before=last
         )
@@ -178,7 +178,7 @@ async def _run_fault_phase_and_check(
     backups = start_backups(cluster, settings.backup_interval) if settings.backup_interval else None
     try:
         await cluster.until(
-            lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=PROBLEM_POLL_SECONDS
+            lambda: cluster.loop.now >= end, 2 * seconds, "the end of the faults", every=VIOLATION_POLL_SECONDS
         )
     finally:
         nemesis.stop()
@@ -227,9 +227,11 @@ def _schedule_rolling_upgrade(cluster: SimulatedCluster, nemesis: Nemesis, setti
     times = rng.randint(settings.members - 1, settings.members + 1)
     if settings.members > 1:
         nemesis.start_random(
-            rng, repeat("change-vote"), pause=seconds / UPGRADE_INTERVALS_PER_RUN, length=length, times=1
+            rng, repeat("change-vote"), pause=seconds / RUN_TO_UPGRADE_INTERVAL_RATIO, length=length, times=1
         )
-    nemesis.start_random(rng, repeat("upgrade"), pause=seconds / UPGRADE_INTERVALS_PER_RUN, length=length, times=times)
+    nemesis.start_random(
+        rng, repeat("upgrade"), pause=seconds / RUN_TO_UPGRADE_INTERVAL_RATIO, length=length, times=times
+    )
 
 
 # -- running a scenario ------------------------------------------------------------------------------------------------
@@ -247,10 +249,10 @@ def run_scenario(report: Report, play: Scenario, options: Mapping[str, Any] | No
     began = time.process_time()  # only reported, so the run stays deterministic
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        cluster.invariants.replays_snapshots = bool(settings.knobs)
+        cluster.invariants.should_test_snapshot_restores = bool(settings.knobs)
         staleness = staleness_seconds(cluster.config) / (1 - CLOCK_DRIFT_FRACTION_MAX)
         clock = SimulatedClock(lambda: cluster.now)
-        facts: JsonObject = {"seed": report.seed, STALENESS_METADATA_KEY: staleness}
+        facts: JsonObject = {"seed": report.seed, ALLOWED_STALENESS_HEADER_KEY: staleness}
         recorder = Recorder(clock=clock, **facts)
         workload = WorkloadRunner(
             WorkloadContext(cluster, recorder, pace=settings.pace), (*settings.work, BURST_WORKLOAD)
@@ -313,7 +315,7 @@ def _fill_report(cluster: SimulatedCluster, workload: WorkloadRunner, report: Re
     report.ok = counts.ok
     report.fail = counts.fail
     report.unknown = counts.unknown
-    report.checked = workload.items_checked_by_check
+    report.checked = workload.examined_counts_by_check_name
 
 
 # -- final liveness checks (reliability §1, invariant 34) --------------------------------------------------------------
@@ -371,15 +373,15 @@ async def _finish_upgrade(cluster: SimulatedCluster, settings: Settings) -> None
     The function first waits, to give the cluster a chance to raise a level too early. After the last upgrade, the
     levels must rise, unless a member is permanently down (invariant 34).
     """
-    if cluster.releases.behind:
+    if cluster.releases.members_to_upgrade:
         await asyncio.sleep(2 * settings.upgrade + 1)
-    for name in cluster.releases.behind:
+    for name in cluster.releases.members_to_upgrade:
         cluster.releases.upgrade(name)
         # Like an operator, wait for the leader to notice each restart before upgrading the next member.
         await asyncio.sleep(settings.election_timeout_ms / 500)
         await cluster.elected(RECOVERY_TIMEOUT_SECONDS)
     if all(cluster.nodes[member.id].may_start for member in cluster.membership.members):
-        await cluster.until(cluster.releases.are_level, RECOVERY_TIMEOUT_SECONDS, "levels to rise")
+        await cluster.until(cluster.releases.are_feature_levels_at_max, RECOVERY_TIMEOUT_SECONDS, "levels to rise")
 
 
 async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, settings: Settings) -> list[str]:
@@ -392,7 +394,7 @@ async def finish_and_check(cluster: SimulatedCluster, workload: WorkloadRunner, 
     workload.stop()
     await cluster.until(lambda: not workload.active_clients, RECOVERY_TIMEOUT_SECONDS, "pending calls to end")
     await _read_final_state(cluster, workload)
-    await cluster.until(workload.is_settled, RECOVERY_TIMEOUT_SECONDS, "all events to be received")
+    await cluster.until(workload.have_all_events_arrived, RECOVERY_TIMEOUT_SECONDS, "all events to be received")
     await cluster.level()
     return workload.find_violations()
 
@@ -409,7 +411,7 @@ async def _read_final_state(cluster: SimulatedCluster, workload: WorkloadRunner)
 
 WRITER_CLIENT = "writer"
 WRITES_WHILE_MINORITY_DOWN = 20
-FULL_DISK_EXTRA_WRITES = 30  # to reveal unbounded growth while a member's disk is full
+EXTRA_WRITES_WITH_FULL_DISK = 30  # to reveal unbounded growth while a member's disk is full
 WRITE_BYTES = 8000
 SHORT_PAUSE_SECONDS = 0.2
 WRITE_TIMEOUT_SECONDS = 12.0
@@ -438,7 +440,7 @@ async def check_progress_without_minority(cluster: SimulatedCluster) -> None:
     client = await cluster.client(WRITER_CLIENT, session_timeout=WRITE_TIMEOUT_SECONDS)
     hindered = cluster.hindrances.members
     why = ", ".join(f"{name} is {hindrance} for good" for name, hindrance in hindered.items())
-    writes = WRITES_WHILE_MINORITY_DOWN + (FULL_DISK_EXTRA_WRITES if Hindrance.FULL in hindered.values() else 0)
+    writes = WRITES_WHILE_MINORITY_DOWN + (EXTRA_WRITES_WITH_FULL_DISK if Hindrance.FULL in hindered.values() else 0)
 
     async def write() -> None:
         values = await client.create(WRITER_CLIENT, DistributedMap[int, str])
@@ -452,7 +454,7 @@ async def check_progress_without_minority(cluster: SimulatedCluster) -> None:
         raise SimulationError(f"34: {why}, and the other members did not respond to a write: {error}") from error
     # A slow member eventually accepts the entries, so the leader may retain them until then.
     is_awaited = Hindrance.SLOW in hindered.values()
-    for growth in () if is_awaited else find_excess_backlog(cluster):
+    for growth in () if is_awaited else find_leader_backlog_violations(cluster):
         raise SimulationError(f"34: {why}, and {growth}")
     cluster.invariants.marks.reach("the others got along without a minority")
 
@@ -481,7 +483,7 @@ async def check_all_clients_served(cluster: SimulatedCluster, seconds: float) ->
         )
 
 
-def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:
+def find_leader_backlog_violations(cluster: SimulatedCluster) -> Iterator[str]:
     """Yield a violation message if the leader retains too much log, or has too many bytes in flight to a member."""
     name = cluster.leader()
     rafts = {
@@ -492,7 +494,7 @@ def find_excess_backlog(cluster: SimulatedCluster) -> Iterator[str]:
     role = rafts[name].role if name in rafts else None
     if not isinstance(role, Leader):
         return
-    kept = {name: raft.log.size_after(raft.log.base_index) for name, raft in rafts.items()}
+    kept = {name: raft.log.bytes_after_index(raft.log.base_index) for name, raft in rafts.items()}
     well = [size for other, size in kept.items() if other != name]
     if well and kept[name] > LEADER_TO_FOLLOWER_LOG_RATIO_MAX * max(well) + LEADER_LOG_SLACK_BYTES:
         yield f"{name}, which leads, keeps {kept[name]} bytes of its log, the others {max(well)} at most"

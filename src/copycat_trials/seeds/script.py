@@ -98,7 +98,7 @@ class Script:
         except (ConfigurationError, ValueError) as error:
             raise ScriptError(str(error)) from error
         _check_hosts(self, [(0, action) for action in self.actions])
-        lost = {action.arguments["member"] for action in self.actions if FAULTS[action.fault].loses_disk}
+        lost = {action.arguments["member"] for action in self.actions if FAULTS[action.fault].destroys_disk}
         if 2 * len(lost) >= settings.members and lost:
             raise ScriptError(
                 f"{len(lost)} of {settings.members} members lose their disks: more than a cluster survives"
@@ -113,7 +113,7 @@ class Script:
             for name, field in SETTING_FIELDS_BY_NAME.items()
             if (value := getattr(self.settings, field.name)) != field.default
         ]
-        actions = [_action_text(action) for action in self.actions]
+        actions = [_format_action(action) for action in self.actions]
         return "\n".join([*lines, *([""] if actions else []), *actions]) + "\n"
 
 
@@ -139,7 +139,7 @@ def _format_number(number: float) -> str:
     return str(int(number)) if number == int(number) and abs(number) < 1e15 else repr(number)
 
 
-def _action_text(action: Action) -> str:
+def _format_action(action: Action) -> str:
     arguments = [f"{name}={','.join(_format_values(value))}" for name, value in action.arguments.items()]
     until = [] if action.until is None else [f"until {_format_number(action.until)}"]
     return " ".join([f"{_format_number(action.at):>8}", action.fault, *arguments, *until])
@@ -167,7 +167,7 @@ def parse(text: str) -> Script:
             elif words and words[0][0] in "0123456789.-+":
                 actions.append((number, _parse_action(words)))
             elif words:
-                _read_setting(words, found)
+                _parse_setting(words, found)
         except ValueError as error:
             raise ScriptError(str(error), line=number) from None
     if not has_begun:
@@ -195,7 +195,7 @@ def _default_duration(actions: list[Action]) -> float:
     return 5.0 + math.ceil(max((action.until or action.at for action in actions), default=5.0))
 
 
-def _read_setting(words: list[str], found: dict[str, Any]) -> None:
+def _parse_setting(words: list[str], found: dict[str, Any]) -> None:
     name = words[0]
     values = words[1:]
     kind: Any  # a type hint

@@ -11,7 +11,7 @@ from copycat_trials.seeds.knobs import draw_knobs
 from copycat_trials.workload.workload import STANDARD_WORKLOADS, WORKLOADS
 
 DUAL_LEADER_FAULTS = ("refusing-partition", "old-leader")
-DUAL_LEADER_FRACTION = 0.2
+DUAL_LEADER_SEED_FRACTION = 0.2
 """The fraction of seeds that are dedicated to split brain, in which two members both believe that they lead.
 
 These seeds use only DUAL_LEADER_FAULTS, because a mix with other faults rarely produces that situation.
@@ -19,7 +19,7 @@ These seeds use only DUAL_LEADER_FAULTS, because a mix with other faults rarely 
 
 LEADER_STALL_FAULTS = ("standstill",)
 DATA_LOSS_FAULTS = ("forget", "forget", "forget", "join", "remove", "reinforce")
-LEADER_STALL_FRACTION, DATA_LOSS_FRACTION = 0.08, 0.12
+LEADER_STALL_SEED_FRACTION, DATA_LOSS_SEED_FRACTION = 0.08, 0.12
 """The fractions of seeds that are dedicated to paused leaders and to data loss, respectively.
 
 A paused leader is a useful test only if clients hold locks, so those seeds run lock workloads. Data loss can be
@@ -37,11 +37,11 @@ MEMBERSHIP_CHANGE_FAULTS = (
     "slow-disk",
     "kill",
 )
-MEMBERSHIP_CHANGE_FRACTION = 0.3
+MEMBERSHIP_CHANGE_SEED_FRACTION = 0.3
 """The fraction of seeds that concentrate on membership changes while leadership is unstable."""
 
 BOOTSTRAP_DELAY_SECONDS = (3.0, 12.0)
-DELAYED_BOOTSTRAP_FRACTION, SLOW_COMMANDS_FRACTION, FORMER_MEMBERS_FRACTION, PER_MEMBER_CONFIG_FRACTION = (
+DELAYED_BOOTSTRAP_PROBABILITY, SLOW_COMMANDS_PROBABILITY, FORMER_MEMBERS_PROBABILITY, PER_MEMBER_CONFIG_PROBABILITY = (
     0.2,
     0.3,
     0.2,
@@ -71,9 +71,9 @@ FINAL_FAULT_SEQUENCES = (
 
 Each sequence starts with a permanent fault, which stays active while the cluster's liveness is checked.
 """
-FINAL_FAULT_FRACTION = 0.8
+FINAL_FAULT_PROBABILITY = 0.8
 
-SLOW_NETWORK_FRACTION = 0.16
+SLOW_NETWORK_PROBABILITY = 0.16
 """The probability of each of the two kinds of slow network: high latency, and low bandwidth with bulk writes.
 
 Seeds that use DUAL_LEADER_FAULTS never get a slow network.
@@ -86,21 +86,21 @@ OPTIONAL_WORKLOADS = tuple(kind for kind in WORKLOADS if kind not in (*STANDARD_
 They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that were
 added after the first release.
 """
-OPTIONAL_WORKLOAD_FRACTION = 0.15  # the probability of each optional workload
+OPTIONAL_WORKLOAD_PROBABILITY = 0.15  # the probability of each optional workload
 
-UPGRADE_FRACTION = 0.29
+UPGRADE_PROBABILITY = 0.29
 """The probability that a seed includes a rolling upgrade from an earlier release.
 
 Seeds with data loss are never upgraded, so about a quarter of all seeds include an upgrade.
 """
-LEVEL_RAISE_DELAY_SECONDS = (0.1, 0.5, 2.0)
+FEATURE_LEVEL_DELAY_CHOICES = (0.1, 0.5, 2.0)
 
 PAGE_SIZE_KNOB_PREFIXES = ("page-keys=", "page-bytes=", "page-scanned-keys=")
 
 FORMER_MEMBER_COUNT = 3000
 """The number of removed members in a long-lived cluster that replaces its machines every few hours."""
 
-SETTINGS_PREDICATES_BY_CONDITION: dict[str, Callable[["Settings"], bool]] = {
+SPECIAL_CONDITION_PREDICATES: dict[str, Callable[["Settings"], bool]] = {
     "a last member that comes late": lambda settings: settings.forming > 0,
     "members that have come and gone": lambda settings: settings.former > 0,
     "members with settings of their own": lambda settings: settings.mixed > 0,
@@ -212,13 +212,19 @@ class Settings:
             work=tuple(sorted(rng.sample(list(STANDARD_WORKLOADS), WORKLOADS_PER_SEED))),
         )
         kind = rng.random()
-        if kind < DUAL_LEADER_FRACTION:
+        if kind < DUAL_LEADER_SEED_FRACTION:
             drawn = drawn._with_dual_leaders(rng)
-        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION:
+        elif kind < DUAL_LEADER_SEED_FRACTION + MEMBERSHIP_CHANGE_SEED_FRACTION:
             drawn = drawn._with_membership_changes()
-        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION + LEADER_STALL_FRACTION:
+        elif kind < DUAL_LEADER_SEED_FRACTION + MEMBERSHIP_CHANGE_SEED_FRACTION + LEADER_STALL_SEED_FRACTION:
             return drawn.with_leader_stalls(rng)
-        elif kind < DUAL_LEADER_FRACTION + MEMBERSHIP_CHANGE_FRACTION + LEADER_STALL_FRACTION + DATA_LOSS_FRACTION:
+        elif (
+            kind
+            < DUAL_LEADER_SEED_FRACTION
+            + MEMBERSHIP_CHANGE_SEED_FRACTION
+            + LEADER_STALL_SEED_FRACTION
+            + DATA_LOSS_SEED_FRACTION
+        ):
             return drawn.with_data_loss(rng)
         return drawn._with_random_conditions(rng)
 
@@ -318,28 +324,32 @@ class Settings:
     def _with_random_conditions(self, rng: Random) -> "Settings":
         """Return a copy of the settings with random complications, such as a slow network or per-member timeouts."""
         chances = [rng.random() for _ in range(5)]
-        if self.faults != DUAL_LEADER_FAULTS and chances[3] < 2 * SLOW_NETWORK_FRACTION:
+        if self.faults != DUAL_LEADER_FAULTS and chances[3] < 2 * SLOW_NETWORK_PROBABILITY:
             return replace(
-                self._with_slow_network(is_far=chances[3] < SLOW_NETWORK_FRACTION), last=self._draw_final_faults(rng)
+                self._with_slow_network(is_far=chances[3] < SLOW_NETWORK_PROBABILITY), last=self._draw_final_faults(rng)
             )
-        busy = () if self.faults == DUAL_LEADER_FAULTS or chances[0] >= SLOW_COMMANDS_FRACTION else ("slow-commands",)
+        busy = (
+            () if self.faults == DUAL_LEADER_FAULTS or chances[0] >= SLOW_COMMANDS_PROBABILITY else ("slow-commands",)
+        )
         return replace(
             self,
             forming=round(rng.uniform(*BOOTSTRAP_DELAY_SECONDS), 1)
-            if chances[1] < DELAYED_BOOTSTRAP_FRACTION and self.members > 1
+            if chances[1] < DELAYED_BOOTSTRAP_PROBABILITY and self.members > 1
             else 0.0,
-            former=FORMER_MEMBER_COUNT if chances[2] < FORMER_MEMBERS_FRACTION else 0,
-            mixed=int(chances[4] < PER_MEMBER_CONFIG_FRACTION),
+            former=FORMER_MEMBER_COUNT if chances[2] < FORMER_MEMBERS_PROBABILITY else 0,
+            mixed=int(chances[4] < PER_MEMBER_CONFIG_PROBABILITY),
             last=self._draw_final_faults(rng),
             work=(*self.work, *busy),
         )
 
     def _draw_final_faults(self, rng: Random) -> tuple[str, ...]:
-        return rng.choice(FINAL_FAULT_SEQUENCES) if rng.random() < FINAL_FAULT_FRACTION and self.members > 2 else ()
+        return rng.choice(FINAL_FAULT_SEQUENCES) if rng.random() < FINAL_FAULT_PROBABILITY and self.members > 2 else ()
 
     def with_optional_workloads(self, seed: int) -> "Settings":
         """Return a copy of the settings that adds a random selection of OPTIONAL_WORKLOADS, determined by `seed`."""
-        more = [work for work in OPTIONAL_WORKLOADS if Random(f"{seed}/{work}").random() < OPTIONAL_WORKLOAD_FRACTION]
+        more = [
+            work for work in OPTIONAL_WORKLOADS if Random(f"{seed}/{work}").random() < OPTIONAL_WORKLOAD_PROBABILITY
+        ]
         return replace(self, work=(*self.work, *more))
 
     def with_random_knobs_and_intervals(self, rng: Random) -> "Settings":
@@ -368,8 +378,8 @@ class Settings:
         Seeds that inject data loss never upgrade. An upgrade restarts the leader, which then forgets what each follower
         had acknowledged, and so cannot detect the loss.
         """
-        is_upgraded = rng.random() < UPGRADE_FRACTION and self.faults != DATA_LOSS_FAULTS
-        return replace(self, upgrade=rng.choice(LEVEL_RAISE_DELAY_SECONDS) if is_upgraded else 0.0)
+        is_upgraded = rng.random() < UPGRADE_PROBABILITY and self.faults != DATA_LOSS_FAULTS
+        return replace(self, upgrade=rng.choice(FEATURE_LEVEL_DELAY_CHOICES) if is_upgraded else 0.0)
 
     def config(self) -> RaftConfig:
         """Return the RaftConfig for these settings.

@@ -21,19 +21,19 @@ from copycat_trials.seeds.script import SETTING_FIELDS_BY_NAME, Script, ScriptEr
 SHRINK_RUNS_MAX = 200
 """The default limit on candidate runs. For a one-minute simulation, they take a few minutes."""
 DEFAULT_SETTINGS = Settings()
-SETTINGS_REDUCED_INSTEAD_OF_RESET = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
+SEPARATELY_SHRUNK_SETTINGS = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
 WARM_UP_SECONDS = 1.0  # by then, most clusters have a leader and active clients
 
-_LOCATION_PREFIX = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
-_INVARIANT_NUMBER = re.compile(r"(?:^|: )(\d\d?): ")
+_SEED_AND_TIME_PREFIX_PATTERN = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
+_INVARIANT_NUMBER_PATTERN = re.compile(r"(?:^|: )(\d\d?): ")
 
 
 def problem_signature(problem: str) -> str:
     """Return a key that identifies a failure across runs: its invariant number, or its message without details."""
-    rule = _INVARIANT_NUMBER.search(problem)
+    rule = _INVARIANT_NUMBER_PATTERN.search(problem)
     if rule is not None:
         return rule[1]
-    summary = _LOCATION_PREFIX.sub("", problem).partition(": ")[0]
+    summary = _SEED_AND_TIME_PREFIX_PATTERN.sub("", problem).partition(": ")[0]
     return re.sub(r"[\d.]+", "n", summary)
 
 
@@ -198,7 +198,7 @@ class _Shrinker:
         early = min((action.at for action in self._smallest_failing_script.actions), default=0.0) - WARM_UP_SECONDS
         if early > 0:
             actions = tuple(
-                _map_times(action, lambda time: round(time - early, DECIMAL_PLACES))
+                _transform_action_times(action, lambda time: round(time - early, DECIMAL_PLACES))
                 for action in self._smallest_failing_script.actions
             )
             seconds = round(max(self._smallest_failing_script.seconds - early, WARM_UP_SECONDS), DECIMAL_PLACES)
@@ -207,7 +207,8 @@ class _Shrinker:
     def _round_times(self) -> None:
         for digits in (0, 1):
             actions = tuple(
-                _map_times(action, partial(round, ndigits=digits)) for action in self._smallest_failing_script.actions
+                _transform_action_times(action, partial(round, ndigits=digits))
+                for action in self._smallest_failing_script.actions
             )
             seconds = float(math.ceil(self._smallest_failing_script.seconds))
             if self._try_candidate(
@@ -218,9 +219,7 @@ class _Shrinker:
     def _reset_settings_to_defaults(self) -> None:
         """Try resetting all settings to their defaults at once, and otherwise each setting individually."""
         names = [
-            field.name
-            for field in SETTING_FIELDS_BY_NAME.values()
-            if field.name not in SETTINGS_REDUCED_INSTEAD_OF_RESET
+            field.name for field in SETTING_FIELDS_BY_NAME.values() if field.name not in SEPARATELY_SHRUNK_SETTINGS
         ]
         for group in (names, *([name] for name in names)):
             usual = {name: getattr(DEFAULT_SETTINGS, name) for name in group}
@@ -232,7 +231,7 @@ class _Shrinker:
                 break
 
 
-def _map_times(action: Action, move: Callable[[float], float]) -> Action:
+def _transform_action_times(action: Action, move: Callable[[float], float]) -> Action:
     """Return a copy of `action` with `move` applied to its start and end times."""
     return replace(action, at=move(action.at), until=None if action.until is None else move(action.until))
 

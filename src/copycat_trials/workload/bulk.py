@@ -51,7 +51,7 @@ class BulkWorkload(ResourceWorkload):
         try:
             put = partial(values.put, key, f"{number} ".ljust(VALUE_BYTES, "."), timeout=CALL_TIMEOUT_SECONDS)
             record = partial(self.recorder.caller(self.path).record, "put", key=key, value=number)
-            await self.call_and_count(lambda: record(put, result=lambda _: number))
+            await self.call_and_count_outcome(lambda: record(put, result=lambda _: number))
         except CopycatError:
             return
         self._written_keys[key] = None

@@ -99,7 +99,7 @@ class CacheWorkload(ResourceWorkload):
                     remove = partial(cache.remove, key, timeout=CALL_TIMEOUT_SECONDS)
                     await caller.record("remove", remove, key=key, result=lambda _: None)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def read_final_state(self, client: Copycat) -> None:
         """Check that a full cache evicts its least recently used entry, and that a mirror sees the eviction."""

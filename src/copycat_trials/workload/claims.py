@@ -60,7 +60,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
     Attributes:
         resource_class: The type of the resource.
         invariant_number: The invariant number with which violation messages start.
-        hold_check_count_choices: The values from which the number of uses of each grant is drawn.
+        possible_uses_per_grant: The values from which the number of uses of each grant is drawn.
         model: The linearizability model of the resource.
         exclusive_request: The request that excludes all other holders, in the format of `choose_request`.
         is_shared: Whether several clients may hold the resource at once.
@@ -68,7 +68,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
 
     resource_class: type[LockResourceT]
     invariant_number: ClassVar[str]
-    hold_check_count_choices: ClassVar[tuple[int, ...]]
+    possible_uses_per_grant: ClassVar[tuple[int, ...]]
     model: ClassVar[type[Model[Any]]] = LockModel
     exclusive_request: AcquireRequestT
     is_shared: ClassVar[bool] = False
@@ -85,7 +85,9 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
         """Return the number of permits that a request takes, and the total number of permits."""
         return 1, 1
 
-    def hold_context_manager(self, claimant: LockResourceT, timeout: float, ask: AcquireRequestT) -> HeldScope[Any]:
+    def acquire_as_context_manager(
+        self, claimant: LockResourceT, timeout: float, ask: AcquireRequestT
+    ) -> HeldScope[Any]:
         """Return a context manager that acquires and holds the resource."""
         raise NotImplementedError
 
@@ -98,7 +100,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
         async def run_step() -> None:
             await self.acquire_and_hold(name, await handle(), rng, caller, loss)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def acquire_and_hold(
         self, name: str, claimant: Any, rng: Random, caller: Caller, loss_caller: Caller
@@ -115,7 +117,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
             async with AsyncExitStack() as scopes:
                 ask = self.choose_request(rng)
                 enter = partial(
-                    scopes.enter_async_context, self.hold_context_manager(claimant, rng.uniform(1, 15), ask)
+                    scopes.enter_async_context, self.acquire_as_context_manager(claimant, rng.uniform(1, 15), ask)
                 )
                 grant: Grant = await record("lock", enter, value=ask, result=lambda grant: grant.token)
                 loss_caller.invoke("lost", value=grant.token, resource=claimant.path)
@@ -143,7 +145,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
         share, limit = self.permits_and_limit(ask)
         use = partial(self.hold_recorder.record_still_held, name, grant, thing=claimant.path, share=share, limit=limit)
         self.hold_recorder.record_grant(name, grant.token, thing=claimant.path)
-        for _ in range(rng.choice(self.hold_check_count_choices)):
+        for _ in range(rng.choice(self.possible_uses_per_grant)):
             if not use():
                 grant.check()  # raises
             await asyncio.sleep(rng.uniform(0, self.context.lock_check_interval_max))
@@ -151,8 +153,8 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
 
     async def read_final_state(self, client: Copycat) -> None:
         """Acquire every resource that the run used, to check that no departed client still holds it (invariant 20)."""
-        for path in self.rotated_paths_so_far(self.path):
-            scope = self.hold_context_manager(
+        for path in self.all_paths_used_so_far(self.path):
+            scope = self.acquire_as_context_manager(
                 await client.create(path, self.resource_class), FINAL_ACQUIRE_TIMEOUT_SECONDS, self.exclusive_request
             )
             async with AsyncExitStack() as scopes:
@@ -174,10 +176,10 @@ class LockWorkload(MutualExclusionWorkload[DistributedLock, None]):
     path = "lock"
     resource_class = DistributedLock
     invariant_number = "21"
-    hold_check_count_choices = (1, 2, 10, 40)
+    possible_uses_per_grant = (1, 2, 10, 40)
     exclusive_request = None
 
-    def hold_context_manager(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
+    def acquire_as_context_manager(self, claimant: DistributedLock, timeout: float, ask: None) -> HeldScope[HeldLock]:
         return claimant.hold(timeout=timeout)
 
 
@@ -187,10 +189,12 @@ class ElectionWorkload(MutualExclusionWorkload[DistributedLeaderElection, None])
     path = "election"
     resource_class = DistributedLeaderElection
     invariant_number = "22"
-    hold_check_count_choices = (1, 2, 10)
+    possible_uses_per_grant = (1, 2, 10)
     exclusive_request = None
 
-    def hold_context_manager(self, claimant: DistributedLeaderElection, timeout: float, ask: None) -> HeldScope[Term]:
+    def acquire_as_context_manager(
+        self, claimant: DistributedLeaderElection, timeout: float, ask: None
+    ) -> HeldScope[Term]:
         return claimant.lead(timeout=timeout)
 
     async def acquire_and_hold(
@@ -235,7 +239,7 @@ class PermitWorkload(MutualExclusionWorkload[LockResourceT, PermitRequest]):
     """The base of workloads for resources that grant permits to several holders at once."""
 
     invariant_number = "21"
-    hold_check_count_choices = (1, 2, 10, 40)
+    possible_uses_per_grant = (1, 2, 10, 40)
     model = SemaphoreModel
     is_shared = True
 
@@ -262,7 +266,7 @@ class SemaphoreWorkload(PermitWorkload["DistributedSemaphore"]):
         permits, limit = self.exclusive_request
         return rng.randint(1, permits), limit
 
-    def hold_context_manager(
+    def acquire_as_context_manager(
         self, claimant: "DistributedSemaphore", timeout: float, ask: PermitRequest
     ) -> "HeldScope[HeldPermits]":
         permits, limit = ask
@@ -279,7 +283,7 @@ class ReadWriteWorkload(PermitWorkload["DistributedReadWriteLock"]):
     def choose_request(self, rng: Random) -> PermitRequest:
         return rng.choice(((1, LIMIT_MAX), (1, LIMIT_MAX), self.exclusive_request))
 
-    def hold_context_manager(
+    def acquire_as_context_manager(
         self, claimant: "DistributedReadWriteLock", timeout: float, ask: PermitRequest
     ) -> HeldScope[HeldLock]:
         enter = claimant.write if ask == self.exclusive_request else claimant.read
@@ -315,7 +319,7 @@ class KeyedLocksWorkload(ResourceWorkload):
             except LostError:
                 pass
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def _hold(self, name: str, held: dict[str, HeldLock], rng: Random) -> None:
         for account, grant in held.items():

@@ -21,7 +21,7 @@ from copycat_trials.workload.work import (
 )
 
 MAP_PATH = "numbers"
-KEY = "visits"
+COUNTER_KEY = "visits"
 WAIT_TIMEOUT_SECONDS = 2.0  # short, because no other client may be left to change the counter
 
 
@@ -46,10 +46,10 @@ class CounterWorkload(ResourceWorkload):
             timeout = CALL_TIMEOUT_SECONDS
             match rng.choice(steps):
                 case "add to a key":
-                    await other.record("add", partial(numbers.add, KEY, number, timeout=timeout), value=number)
+                    await other.record("add", partial(numbers.add, COUNTER_KEY, number, timeout=timeout), value=number)
                 case "read a key":
                     level = rng.choice(LINEARIZABLE_LEVELS)
-                    read = partial(numbers.get_or_default, KEY, 0, consistency=level, timeout=timeout)
+                    read = partial(numbers.get_or_default, COUNTER_KEY, 0, consistency=level, timeout=timeout)
                     await other.record("get", read)
                 case "get":
                     await caller.record(
@@ -61,7 +61,7 @@ class CounterWorkload(ResourceWorkload):
                 case verb:
                     await caller.record(verb, partial(getattr(counter, verb), number, timeout=timeout), value=number)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def read_final_state(self, client: Copycat) -> None:
         if not self.is_resource_created:
@@ -69,7 +69,7 @@ class CounterWorkload(ResourceWorkload):
         counter: DistributedCounter = await client.create(self.path, DistributedCounter)
         await self.recorder.caller(self.path).record("get", counter.get)
         numbers: DistributedMap[str, int] = await client.create(MAP_PATH, DistributedMap[str, int])
-        await self.recorder.caller(MAP_PATH).record("get", partial(numbers.get_or_default, KEY, 0))
+        await self.recorder.caller(MAP_PATH).record("get", partial(numbers.get_or_default, COUNTER_KEY, 0))
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:

@@ -28,7 +28,7 @@ from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.models import EtcdModel
 from copycat.testing.recorder import Caller
-from copycat.testing.simulator.cluster import SESSION_TIMEOUT_FRACTION_MIN
+from copycat.testing.simulator.cluster import EARLIEST_EXPIRY_TIMEOUT_FRACTION
 from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
     LINEARIZABLE_LEVELS,
@@ -37,15 +37,15 @@ from copycat_trials.workload.work import (
     ResourceWorkload,
     WorkloadContext,
     check_linearizable,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-CHANGE_NOTE = "change"
-FINAL_RECORDS_NOTE = "left"
+WATCHED_CHANGE_EVENT_NAME = "change"
+FINAL_RECORDS_EVENT_NAME = "left"
 KEY_COUNT = 4
-FINAL_KEY = b"the last"  # the key of the final change, which all watchers wait for
+END_OF_RUN_KEY = b"the last"  # the key of the final change, which all watchers wait for
 LEASE_SECONDS = 3
 RETAINED_REVISIONS = 5_000  # more than any watcher falls behind
 ALL_KEYS_REQUEST = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
@@ -63,7 +63,7 @@ class EtcdWorkload(ResourceWorkload):
         super().__init__(context)
         self._latest_event_by_client: dict[str, KeyEvent] = {}
         self._lease_count = 0
-        self._is_final_key_written = False
+        self._is_end_of_run_key_written = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         store: EtcdStore | None = await self.create_when_supported(client, self.path, EtcdStore)
@@ -96,7 +96,7 @@ class EtcdWorkload(ResourceWorkload):
                 case "lease":
                     await self._write_with_lease(store, caller, key, value, rng)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def _set_history_retention(self, store: EtcdStore) -> None:
         """Set how many revisions the store retains, as members do when they start."""
@@ -155,7 +155,7 @@ class EtcdWorkload(ResourceWorkload):
 
     def _earliest_lease_expiry(self) -> float:
         """Return the earliest time at which a lease that is granted now may expire, allowing for clock drift."""
-        return self.environment.now + LEASE_SECONDS * SESSION_TIMEOUT_FRACTION_MIN
+        return self.environment.now + LEASE_SECONDS * EARLIEST_EXPIRY_TIMEOUT_FRACTION
 
     async def _watch_changes(self, name: str, store: EtcdStore) -> None:
         """Watch the store and record every change, until END_OF_RUN_KEY is written.
@@ -170,8 +170,10 @@ class EtcdWorkload(ResourceWorkload):
                         self._latest_event_by_client[name] = latest
                         before = None if latest.prev_kv is None else repr(latest.prev_kv)
                         after = None if latest.is_delete else repr(latest.kv)
-                        self.record_note(CHANGE_NOTE, [name, latest.kv.key.decode(), before, after])
-                    if latest is not None and latest.kv.key == FINAL_KEY:
+                        self.record_observation(
+                            WATCHED_CHANGE_EVENT_NAME, [name, latest.kv.key.decode(), before, after]
+                        )
+                    if latest is not None and latest.kv.key == END_OF_RUN_KEY:
                         return
             except ClosedError:
                 return
@@ -190,17 +192,17 @@ class EtcdWorkload(ResourceWorkload):
             await asyncio.sleep(RETRY_SECONDS)
         caller = self.recorder.caller(self.path)
         left = (await self._read(store, caller, Random(0))).kvs
-        self.record_note(FINAL_RECORDS_NOTE, {kv.key.decode(): repr(kv) for kv in left})
+        self.record_observation(FINAL_RECORDS_EVENT_NAME, {kv.key.decode(): repr(kv) for kv in left})
         for kv in left:
             if kv.lease:
                 self.report_violation(f"20: {kv.key!r} still exists, although its lease {kv.lease} has ended")
-        await store.put(PutRequest(FINAL_KEY))
-        self._is_final_key_written = True
+        await store.put(PutRequest(END_OF_RUN_KEY))
+        self._is_end_of_run_key_written = True
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether every live watcher has seen the final change."""
-        return not self._is_final_key_written or all(
-            latest.kv.key == FINAL_KEY or self.environment.is_dead(name)
+        return not self._is_end_of_run_key_written or all(
+            latest.kv.key == END_OF_RUN_KEY or self.environment.is_dead(name)
             for name, latest in self._latest_event_by_client.items()
         )
 
@@ -208,10 +210,10 @@ class EtcdWorkload(ResourceWorkload):
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         yield check_linearizable(history, cls.path, EtcdModel(), "10")
         seen: dict[str, list[Change]] = {}  # by client
-        for event in find_notes(history, cls.path, CHANGE_NOTE):
+        for event in find_observations(history, cls.path, WATCHED_CHANGE_EVENT_NAME):
             name, *change = event.value
             seen.setdefault(name, []).append(tuple(change))
-        left = [dict(event.value) for event in find_notes(history, cls.path, FINAL_RECORDS_NOTE)]
+        left = [dict(event.value) for event in find_observations(history, cls.path, FINAL_RECORDS_EVENT_NAME)]
         violations = [*reported_violations(history, cls.path), *_watch_violations(seen, left)]
         yield make_check_result(
             f"{cls.path}: all see the same changes", sum(map(len, seen.values())), violations, parts=len(seen)
@@ -227,7 +229,7 @@ def _watch_violations(seen: Mapping[str, Sequence[Change]], left: Iterable[Mappi
             yield f"38: no watcher saw the change from {known} to {before}"
         if after is not None:
             records[key] = after
-    if records.pop(FINAL_KEY.decode(), None) is not None:
+    if records.pop(END_OF_RUN_KEY.decode(), None) is not None:
         yield from (f"38: watchers saw {records}, but the store holds {each}" for each in left if records != each)
     for name, changes in seen.items():
         if [*changes] != [*whole[: len(changes)]]:

@@ -17,13 +17,13 @@ from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
     CheckResult,
     ResourceWorkload,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
-ENTRIES_PATH = "expiring/entries"
-TAKEN_ITEM_NOTE = "taken"
-REMAINING_ENTRIES_NOTE = "left"
+EXPIRING_MAP_PATH = "expiring/entries"
+ITEM_TAKEN_EVENT_NAME = "taken"
+REMAINING_ENTRIES_EVENT_NAME = "left"
 
 EXPIRING_ITEM_COUNTS = (8, 24)
 TTL_SECONDS = 0.2
@@ -35,7 +35,7 @@ It is larger than NON_EXPIRING_ITEMS_PER_ROUND, so that each round empties the q
 find a live item at the head of the queue, and would not test the skipping of expired items.
 """
 
-SETTLE_SECONDS = 2.0  # lets log time pass the last expiry
+FINAL_EXPIRY_WAIT_SECONDS = 2.0  # lets log time pass the last expiry
 
 
 class ExpiryWorkload(ResourceWorkload):
@@ -47,7 +47,7 @@ class ExpiryWorkload(ResourceWorkload):
         queue: DistributedQueue[str] | None = await self.create_when_supported(client, self.path, DistributedQueue[str])
         if queue is None:
             return
-        entries: DistributedMap[str, int] = await self.create(client, ENTRIES_PATH, DistributedMap[str, int])
+        entries: DistributedMap[str, int] = await self.create(client, EXPIRING_MAP_PATH, DistributedMap[str, int])
         rounds = 0
 
         async def take() -> None:
@@ -55,7 +55,7 @@ class ExpiryWorkload(ResourceWorkload):
             item = await queue.get(timeout=2 * TTL_SECONDS)
             # Without contact, `get` returns before the cluster knows that the item is done, and the item may come back.
             if queue.session.is_connected and queue.session.session_id == session_id:
-                self.record_note(TAKEN_ITEM_NOTE, item)
+                self.record_observation(ITEM_TAKEN_EVENT_NAME, item)
 
         async def run_step(_calls: int) -> None:
             nonlocal rounds
@@ -79,15 +79,15 @@ class ExpiryWorkload(ResourceWorkload):
 
     async def read_final_state(self, client: Copycat) -> None:
         if self.is_resource_created:
-            await asyncio.sleep(SETTLE_SECONDS)
-            entries: DistributedMap[str, int] = await client.create(ENTRIES_PATH, DistributedMap[str, int])
-            self.record_note(REMAINING_ENTRIES_NOTE, await entries.size())
+            await asyncio.sleep(FINAL_EXPIRY_WAIT_SECONDS)
+            entries: DistributedMap[str, int] = await client.create(EXPIRING_MAP_PATH, DistributedMap[str, int])
+            self.record_observation(REMAINING_ENTRIES_EVENT_NAME, await entries.size())
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        taken = Counter(event.value for event in find_notes(history, cls.path, TAKEN_ITEM_NOTE))
+        taken = Counter(event.value for event in find_observations(history, cls.path, ITEM_TAKEN_EVENT_NAME))
         twice = (f"21: {item} was processed {count} times" for item, count in taken.items() if count > 1)
         yield make_check_result(f"{cls.path}: each item done once", len(taken), twice)
-        sizes = [event.value for event in find_notes(history, cls.path, REMAINING_ENTRIES_NOTE)]
+        sizes = [event.value for event in find_observations(history, cls.path, REMAINING_ENTRIES_EVENT_NAME)]
         left = (f"24: {size} entries outlived their time to live" for size in sizes if size)
-        yield make_check_result(f"{ENTRIES_PATH}: all expired", len(sizes), left)
+        yield make_check_result(f"{EXPIRING_MAP_PATH}: all expired", len(sizes), left)

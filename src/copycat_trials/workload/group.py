@@ -23,12 +23,12 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     check_linearizable,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-MEMBER_LIST_NOTE = "seen"
+MEMBER_LIST_EVENT_NAME = "seen"
 SHARED_MEMBER_NAME = "the one"  # belongs to whichever client joined under it last
 FINAL_READ_TIMEOUT_SECONDS = 60.0  # longer than any session timeout
 
@@ -58,13 +58,13 @@ class GroupWorkload(ResourceWorkload):
             except MembershipLostError:
                 pass  # another client has joined under this name
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def _observe_members(
         self, group: DistributedGroup[str], team: Team[str], rng: Random, caller: Caller
     ) -> None:
         for _ in range(rng.choice((1, 3, 10))):
-            self.record_note(MEMBER_LIST_NOTE, [team.name, team.version, dict(team)])
+            self.record_observation(MEMBER_LIST_EVENT_NAME, [team.name, team.version, dict(team)])
             ask = partial(group.members, timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("members", ask, result=lambda members: sorted(members.values()))
             await asyncio.sleep(rng.uniform(0, 1))
@@ -92,7 +92,7 @@ class GroupWorkload(ResourceWorkload):
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         teams: dict[int, tuple[tuple[Hashable, Hashable], ...]] = {}  # by version
         violations = [*reported_violations(history, cls.path)]
-        seen = [event.value for event in find_notes(history, cls.path, MEMBER_LIST_NOTE)]
+        seen = [event.value for event in find_observations(history, cls.path, MEMBER_LIST_EVENT_NAME)]
         for name, version, team in seen:
             known = teams.setdefault(version, team)
             if known != team:

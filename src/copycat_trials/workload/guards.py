@@ -42,7 +42,7 @@ class GuardsWorkload(ResourceWorkload):
             record = self.recorder.caller(self.path).record
             guarded = partial(record, "append", lambda: ledger.with_guard(lock.guard(token)).append(entry), value=entry)
             try:
-                await self.call_and_count(guarded)
+                await self.call_and_count_outcome(guarded)
             except CopycatError:
                 pass  # the outcome is already in the history
 

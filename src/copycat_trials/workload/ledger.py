@@ -27,12 +27,12 @@ from copycat_trials.workload.work import (
     reported_violations,
 )
 
-APPEND = 1
-READ = 2
-LISTEN = 3
-SUMMARY = 4
-INDICES = 5
-ENTRY = 1
+APPEND_COMMAND_ID = 1
+READ_QUERY_ID = 2
+LISTEN_COMMAND_ID = 3
+SUMMARY_QUERY_ID = 4
+LOG_INDICES_QUERY_ID = 5
+NEW_ENTRY_EVENT_ID = 1
 FINAL_ENTRY = "last"
 
 
@@ -50,11 +50,11 @@ class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
-        executor.register_command(APPEND, self._append)
-        executor.register_command(LISTEN, self._listen)
-        executor.register_query(READ, lambda commit: list(self.entries))
-        executor.register_query(SUMMARY, self._look)
-        executor.register_query(INDICES, lambda commit: list(self.indices))
+        executor.register_command(APPEND_COMMAND_ID, self._append)
+        executor.register_command(LISTEN_COMMAND_ID, self._listen)
+        executor.register_query(READ_QUERY_ID, lambda commit: list(self.entries))
+        executor.register_query(SUMMARY_QUERY_ID, self._look)
+        executor.register_query(LOG_INDICES_QUERY_ID, lambda commit: list(self.indices))
 
     def close(self, session: Session) -> None:
         self._listeners.pop(session.id, None)
@@ -65,7 +65,7 @@ class LedgerMachine(StateMachine, name="copycat.testing.ledger", version=1):
         for session_id, instance in self._listeners.items():
             session = self._executor.session(session_id)
             if session is not None:
-                self._executor.publish(session, instance, ENTRY, len(self.entries) - 1, token)
+                self._executor.publish(session, instance, NEW_ENTRY_EVENT_ID, len(self.entries) - 1, token)
         return len(self.entries) - 1
 
     def _listen(self, commit: Commit) -> int:
@@ -90,21 +90,25 @@ class Ledger(Resource, machine=LedgerMachine):
 
     def append(self, token: str, *, timeout: Timeout = ...) -> Future[int]:
         """Append a token, and return its position."""
-        return self.command(APPEND, token, timeout=timeout, what="append")
+        return self.command(APPEND_COMMAND_ID, token, timeout=timeout, what="append")
 
     def read(self) -> Future[list[str]]:
         """Return all entries."""
-        return self.query(READ, what="read")
+        return self.query(READ_QUERY_ID, what="read")
 
     def summary(self, *, consistency: ConsistencyLevel, timeout: Timeout = ...) -> Future[LedgerSummary]:
         """Return the ledger's length and last entry, with the log index at which they were read."""
         return self.query(
-            SUMMARY, consistency=consistency, timeout=timeout, decode=lambda answer: LedgerSummary(*answer), what="look"
+            SUMMARY_QUERY_ID,
+            consistency=consistency,
+            timeout=timeout,
+            decode=lambda answer: LedgerSummary(*answer),
+            what="look",
         )
 
     def indices(self) -> Future[list[int]]:
         """Return the log index at which each entry was appended."""
-        return self.query(INDICES, what="indices")
+        return self.query(LOG_INDICES_QUERY_ID, what="indices")
 
 
 class LedgerListener:
@@ -117,7 +121,7 @@ class LedgerListener:
         self._last_position: int | None = None  # of the last entry received in this session
         self.is_listening = False
         self.has_received_final_entry = False
-        ledger.on_event(ENTRY, self._on_entry)
+        ledger.on_event(NEW_ENTRY_EVENT_ID, self._on_entry)
         ledger.session.on_recovery(self._on_new_session)
 
     async def listen(self) -> None:
@@ -129,12 +133,12 @@ class LedgerListener:
             return
         self.is_listening = True
         self._last_position = None
-        self._close()
+        self._close_recorder()
         listener_recorder = self._workload.listener_recorders[self._name] = ListenerRecorder(
             self._workload.recorder, self._workload.path
         )
         try:
-            await listener_recorder.try_open(lambda: self._ledger.command(LISTEN, what="listen"))
+            await listener_recorder.try_open(lambda: self._ledger.command(LISTEN_COMMAND_ID, what="listen"))
         except CopycatError:
             self.is_listening = False
 
@@ -145,9 +149,9 @@ class LedgerListener:
 
     def _on_new_session(self, _session: int) -> None:
         self.is_listening = False
-        self._close()
+        self._close_recorder()
 
-    def _close(self) -> None:
+    def _close_recorder(self) -> None:
         if self._name in self._workload.listener_recorders:
             self._workload.listener_recorders[self._name].close()
 
@@ -182,7 +186,7 @@ class Appender:
         append = partial(self._ledger.append, token)
         record = self._workload.recorder.caller(self._workload.path).record
         try:
-            position = await self._workload.call_and_count(lambda: record("append", append, value=token))
+            position = await self._workload.call_and_count_outcome(lambda: record("append", append, value=token))
         except CopycatError:
             return
         self.listener.check_events_preceded_response(position + 1, f"was answered {position}")
@@ -219,7 +223,7 @@ class LedgerWorkload(ResourceWorkload):
         ledger: Ledger = await client.create(self.path, Ledger)
         await self.recorder.caller(self.path).record("read", ledger.read)
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether every live, listening client has received the final entry."""
         return all(
             appender.listener.has_received_final_entry

@@ -35,7 +35,7 @@ class MapWorkload(ResourceWorkload):
         async def call(caller: Caller) -> None:
             nonlocal number
             number += 1
-            key = f"k{ACTIVE_KEY_COUNT * self.context.era + rng.randrange(ACTIVE_KEY_COUNT)}"
+            key = f"k{ACTIVE_KEY_COUNT * self.context.rotation_count + rng.randrange(ACTIVE_KEY_COUNT)}"
             new = f"{name}-{number}"
             old = seen.get(key)
             action = rng.choice(("put", "put", "get", "get", "cas", "put_if_absent", "remove"))
@@ -61,7 +61,7 @@ class MapWorkload(ResourceWorkload):
 
         async def run_step(calls: int) -> None:
             await self.run_concurrently(
-                partial(self.call_and_count, partial(call, caller)) for caller in callers[:calls]
+                partial(self.call_and_count_outcome, partial(call, caller)) for caller in callers[:calls]
             )
 
         await self.repeat(rng, run_step, bursts=BURST_SIZES)
@@ -69,7 +69,7 @@ class MapWorkload(ResourceWorkload):
     async def read_final_state(self, client: Copycat) -> None:
         values: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
         caller = self.recorder.caller(self.path)
-        for key in (f"k{number}" for number in range(ACTIVE_KEY_COUNT * (self.context.era + 1))):
+        for key in (f"k{number}" for number in range(ACTIVE_KEY_COUNT * (self.context.rotation_count + 1))):
             await caller.record("get", partial(values.get, key), key=key)
 
     @classmethod

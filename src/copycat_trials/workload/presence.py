@@ -16,12 +16,12 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-PRESENT_CLIENTS_NOTE = "there"
+PRESENT_CLIENTS_EVENT_NAME = "there"
 SUSPEND_PROBABILITY, SUSPEND_SECONDS_MAX = 0.1, 10.0  # sessions time out after 1 to 5 s
 SETTLE_TIMEOUT_SECONDS = 30  # allows for sessions that are just starting or expiring
 
@@ -51,7 +51,7 @@ class PresenceWorkload(ResourceWorkload):
         async def run_step(_: int) -> None:
             if rng.random() < SUSPEND_PROBABILITY:
                 self.cluster.suspend(name, rng.uniform(0, SUSPEND_SECONDS_MAX))
-            await self.call_and_count(partial(online.contains, name, timeout=CALL_TIMEOUT_SECONDS))
+            await self.call_and_count_outcome(partial(online.contains, name, timeout=CALL_TIMEOUT_SECONDS))
 
         await self.repeat(rng, run_step)
 
@@ -66,14 +66,14 @@ class PresenceWorkload(ResourceWorkload):
             away = self.cluster.stranded()
             alive = {name for name in self._registered_clients if name not in away and not self.cluster.is_dead(name)}
             if there - set(away) == alive:
-                self.record_note(PRESENT_CLIENTS_NOTE, sorted(alive))
+                self.record_observation(PRESENT_CLIENTS_EVENT_NAME, sorted(alive))
                 return
             await asyncio.sleep(1)
         self.report_violation(f"42: {sorted(alive)} are alive and registered, but the set has {sorted(there)}")
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        found = sum(len(event.value) for event in find_notes(history, cls.path, PRESENT_CLIENTS_NOTE))
+        found = sum(len(event.value) for event in find_observations(history, cls.path, PRESENT_CLIENTS_EVENT_NAME))
         yield make_check_result(
             f"{cls.path}: all live clients are present", found, reported_violations(history, cls.path)
         )

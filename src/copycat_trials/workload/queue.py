@@ -31,13 +31,13 @@ from copycat_trials.workload.work import (
     WorkloadContext,
     check_linearizable,
     check_mutual_exclusion,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
 COMPLETION_COUNTS_PATH = "jobs/effects"
-COMPLETION_COUNTS_NOTE = "counted"
-REMAINING_ITEM_NOTE = "left"
+COMPLETION_COUNTS_EVENT_NAME = "counted"
+REMAINING_ITEM_EVENT_NAME = "left"
 DELIVERY_ATTEMPTS_MAX = 3
 # The fractions of taken items that a transaction completes, and that it tries to complete after their release.
 TRANSACTION_FRACTION, TRANSACTION_AFTER_RELEASE_FRACTION = 0.4, 0.15
@@ -85,7 +85,7 @@ class QueueWorkload(ResourceWorkload):
             put = partial(queue.put, item, delay=rng.choice((0, 0, 0, 2.5)), timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("put", put, value=item)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def _process_one_item(
         self,
@@ -160,17 +160,17 @@ class QueueWorkload(ResourceWorkload):
             return
         queue: DistributedQueue[str] = await client.create(self.path, DistributedQueue[str])
         effects: DistributedMap[str, int] = await client.create(COMPLETION_COUNTS_PATH, DistributedMap[str, int])
-        self.record_note(COMPLETION_COUNTS_NOTE, {item: count async for item, count in effects.items()})
+        self.record_observation(COMPLETION_COUNTS_EVENT_NAME, {item: count async for item, count in effects.items()})
         missing = items_expected_in_queue(self.recorder.history.only(self.path))
         async for dead in queue.dead():
-            self.record_note(REMAINING_ITEM_NOTE, dead.item)
+            self.record_observation(REMAINING_ITEM_EVENT_NAME, dead.item)
             missing.discard(dead.item)
         while True:
             try:
                 item = await queue.get(timeout=FINAL_READ_TIMEOUT_SECONDS if missing else 0)
             except LockTimeoutError:
                 return
-            self.record_note(REMAINING_ITEM_NOTE, item)
+            self.record_observation(REMAINING_ITEM_EVENT_NAME, item)
             missing.discard(item)
 
     @classmethod
@@ -178,8 +178,8 @@ class QueueWorkload(ResourceWorkload):
         yield check_linearizable(history, cls.path, QueueModel(), "21")
         yield check_mutual_exclusion(history, cls.path, "21")
         jobs = history.only(cls.path)
-        left = {event.value for event in find_notes(history, cls.path, REMAINING_ITEM_NOTE)}
-        for event in find_notes(history, cls.path, COMPLETION_COUNTS_NOTE):
+        left = {event.value for event in find_observations(history, cls.path, REMAINING_ITEM_EVENT_NAME)}
+        for event in find_observations(history, cls.path, COMPLETION_COUNTS_EVENT_NAME):
             violations = [
                 f"25: {item} was put, but was not processed and is not in the queue"
                 for item in sorted(items_expected_in_queue(jobs) - left)

@@ -18,18 +18,18 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
 ENTRY_QUOTA = 5
 KEYS = [f"key {number}" for number in range(4 * ENTRY_QUOTA)]
 QUOTA_EXCEEDED_TEXT = f"quota of {ENTRY_QUOTA} entries"
-SIZE_NOTE = "size"
-PUT_REFUSED_NOTE = "put refused"
-REMOVAL_REFUSED_NOTE = "removal refused"
+MAP_SIZE_EVENT_NAME = "size"
+PUT_REFUSED_EVENT_NAME = "put refused"
+REMOVAL_REFUSED_EVENT_NAME = "removal refused"
 
-ATTEMPTS_MAX = 3
+CONSECUTIVE_REFUSALS_MAX = 3
 """The number of consecutive refusals after which a write that fits the quota is reported as a violation.
 
 A single refusal is legitimate: after a lost connection, the client resends its calls as one batch, and the whole batch
@@ -67,13 +67,13 @@ class QuotasWorkload(ResourceWorkload):
                 await limited.put(rng.choice(KEYS), 1, timeout=CALL_TIMEOUT_SECONDS)
             except OverloadedError as error:
                 if QUOTA_EXCEEDED_TEXT in str(error):
-                    self.record_note(PUT_REFUSED_NOTE, name)
+                    self.record_observation(PUT_REFUSED_EVENT_NAME, name)
 
         async def run_step(calls: int) -> None:
             if rng.random() < PUT_PROBABILITY:
                 await self.run_concurrently([put] * calls)
                 return
-            for _ in range(ATTEMPTS_MAX):
+            for _ in range(CONSECUTIVE_REFUSALS_MAX):
                 try:
                     await limited.remove(rng.choice(KEYS), timeout=CALL_TIMEOUT_SECONDS)
                     break
@@ -81,21 +81,21 @@ class QuotasWorkload(ResourceWorkload):
                     if QUOTA_EXCEEDED_TEXT not in str(error):
                         break
             else:
-                self.record_note(REMOVAL_REFUSED_NOTE, name)
-            self.record_note(SIZE_NOTE, await limited.size(timeout=CALL_TIMEOUT_SECONDS))
+                self.record_observation(REMOVAL_REFUSED_EVENT_NAME, name)
+            self.record_observation(MAP_SIZE_EVENT_NAME, await limited.size(timeout=CALL_TIMEOUT_SECONDS))
 
         await self.repeat(rng, run_step, bursts=(1, 1, 8))
 
     async def read_final_state(self, client: Copycat) -> None:
         if self._is_quota_set:
             limited: DistributedMap[str, int] = await client.create(self.path, DistributedMap[str, int])
-            self.record_note(SIZE_NOTE, await limited.size())
+            self.record_observation(MAP_SIZE_EVENT_NAME, await limited.size())
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         sizes, refused, kept = (
-            [event.value for event in find_notes(history, cls.path, f)]
-            for f in (SIZE_NOTE, PUT_REFUSED_NOTE, REMOVAL_REFUSED_NOTE)
+            [event.value for event in find_observations(history, cls.path, f)]
+            for f in (MAP_SIZE_EVENT_NAME, PUT_REFUSED_EVENT_NAME, REMOVAL_REFUSED_EVENT_NAME)
         )
         beyond = (
             f"43: there were {size} entries, but the quota is {ENTRY_QUOTA}" for size in sizes if size > ENTRY_QUOTA
@@ -107,12 +107,12 @@ class QuotasWorkload(ResourceWorkload):
 
 
 BYTE_QUOTA = 6000
-BASELINE_ENTRY_BYTES = 1000
+UNCHANGING_ENTRY_BYTES = 1000
 VALUE_BYTES = 400
 OVERWRITTEN_MAP_COUNT = 3
 """The number of maps in the byte quota workload. Each has one entry, which all clients overwrite."""
 
-USED_BYTES_MAX = BASELINE_ENTRY_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
+USED_BYTES_MAX = UNCHANGING_ENTRY_BYTES + OVERWRITTEN_MAP_COUNT * VALUE_BYTES + 500  # including the snapshot's overhead
 
 USAGE_QUERY_PROBABILITY = 0.15
 """The probability that a client queries the quota usage after a burst of writes.
@@ -121,8 +121,8 @@ The workload tests what happens when the leader's estimate of the usage reaches 
 estimate with an exact count, so queries must be rare.
 """
 
-OVERWRITE_REFUSED_NOTE = "overwrite refused"
-USED_BYTES_NOTE = "used"
+OVERWRITE_REFUSED_EVENT_NAME = "overwrite refused"
+USED_BYTES_EVENT_NAME = "used"
 
 
 class ByteQuotasWorkload(ResourceWorkload):
@@ -140,7 +140,7 @@ class ByteQuotasWorkload(ResourceWorkload):
             for number in range(OVERWRITTEN_MAP_COUNT + 1)
         ]
         await self.retry_until_success(
-            partial(ballast.put, 0, bytes(BASELINE_ENTRY_BYTES), timeout=CALL_TIMEOUT_SECONDS)
+            partial(ballast.put, 0, bytes(UNCHANGING_ENTRY_BYTES), timeout=CALL_TIMEOUT_SECONDS)
         )
         while not self.context.is_stopped:
             try:
@@ -150,33 +150,33 @@ class ByteQuotasWorkload(ResourceWorkload):
                 await self.sleep_unless_stopped(RETRY_SECONDS)
 
         async def overwrite() -> None:
-            for _ in range(ATTEMPTS_MAX):
+            for _ in range(CONSECUTIVE_REFUSALS_MAX):
                 try:
                     await rng.choice(slots).put(0, bytes(VALUE_BYTES), timeout=CALL_TIMEOUT_SECONDS)
                     return
                 except OverloadedError as error:
                     if f"path {self.path}" not in str(error):
                         raise
-            self.record_note(OVERWRITE_REFUSED_NOTE, name)
+            self.record_observation(OVERWRITE_REFUSED_EVENT_NAME, name)
 
         async def run_step(calls: int) -> None:
             await self.run_concurrently([overwrite] * calls)
             for usage in await client.access.quotas() if rng.random() < USAGE_QUERY_PROBABILITY else ():
                 if usage.path == self.path:
-                    self.record_note(USED_BYTES_NOTE, usage.used.size_bytes)
+                    self.record_observation(USED_BYTES_EVENT_NAME, usage.used.size_bytes)
 
         await self.repeat(rng, run_step, bursts=(1, 4, 6), share=3)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        used = [event.value for event in find_notes(history, cls.path, USED_BYTES_NOTE)]
+        used = [event.value for event in find_observations(history, cls.path, USED_BYTES_EVENT_NAME)]
         violations = [
             f"43: {event.value} was refused a write that fits the quota"
-            for event in find_notes(history, cls.path, OVERWRITE_REFUSED_NOTE)
+            for event in find_observations(history, cls.path, OVERWRITE_REFUSED_EVENT_NAME)
         ]
         violations += (
             f"43: the leader reported {size} bytes, which the path never held"
             for size in used
-            if not BASELINE_ENTRY_BYTES <= size <= USED_BYTES_MAX
+            if not UNCHANGING_ENTRY_BYTES <= size <= USED_BYTES_MAX
         )
         yield make_check_result(f"{cls.path}: only complete counts are seen", len(used), violations)

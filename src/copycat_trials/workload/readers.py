@@ -28,16 +28,16 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
 if TYPE_CHECKING:
     from copycat.raft.protocol.operations import WireArguments
 
-MESSAGE_NOTE = "seen"
-ADMIN_COMMAND_NOTE = "act"
-BACKUP_REQUEST_NOTE = "asked for a backup"
+TOPIC_MESSAGE_EVENT_NAME = "seen"
+ADMIN_COMMAND_EVENT_NAME = "act"
+BACKUP_REQUEST_EVENT_NAME = "asked for a backup"
 PUBLISHED, RECEIVED, GAP_REPORTED = "published", "heard", "missed"  # what happened to a message
 
 REVOKE_PROBABILITY, KEEP_SESSION_PROBABILITY, BACKUP_PROBABILITY = 0.5, 0.5, 0.2
@@ -76,7 +76,7 @@ class ReadersWorkload(ResourceWorkload):
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._has_opened_guest_clients = False
+        self._has_unprivileged_clients = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         cluster = self.environment
@@ -85,7 +85,7 @@ class ReadersWorkload(ResourceWorkload):
         guest = f"{name}-reader"
         path = f"{self.path}/{name}"
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
-        while not cluster.releases.are_level():  # earlier releases do not notify listeners of gaps
+        while not cluster.releases.are_feature_levels_at_max():  # earlier releases do not notify listeners of gaps
             if self.context.is_stopped:
                 return
             await self.sleep_unless_stopped(RETRY_SECONDS)
@@ -95,15 +95,15 @@ class ReadersWorkload(ResourceWorkload):
         )
         await self.retry_until_success(lambda: access.grant(guest, path, Right.READ))
         other = await open_unprivileged_client(cluster, name, guest)
-        self._has_opened_guest_clients = True
+        self._has_unprivileged_clients = True
         cluster.run_on(name, self._listen(guest, other, path))
         number = 0
 
         async def publish() -> None:
             nonlocal number
             number += 1
-            await self.call_and_count(partial(news.publish, number, timeout=CALL_TIMEOUT_SECONDS))
-            self.record_note(MESSAGE_NOTE, [PUBLISHED, guest, number])
+            await self.call_and_count_outcome(partial(news.publish, number, timeout=CALL_TIMEOUT_SECONDS))
+            self.record_observation(TOPIC_MESSAGE_EVENT_NAME, [PUBLISHED, guest, number])
 
         async def publish_while_revoked() -> None:
             """Revoke the unprivileged listener's read right, publish a message, and grant the right again."""
@@ -136,8 +136,8 @@ class ReadersWorkload(ResourceWorkload):
             try:
                 news: DistributedTopic[int] = await client.get(path, DistributedTopic[int])
                 await news.on_message(
-                    lambda number: self.record_note(MESSAGE_NOTE, [RECEIVED, guest, number]),
-                    on_gap=lambda: self.record_note(MESSAGE_NOTE, [GAP_REPORTED, guest, 0]),
+                    lambda number: self.record_observation(TOPIC_MESSAGE_EVENT_NAME, [RECEIVED, guest, number]),
+                    on_gap=lambda: self.record_observation(TOPIC_MESSAGE_EVENT_NAME, [GAP_REPORTED, guest, 0]),
                 )
                 return
             except CopycatError:
@@ -151,32 +151,32 @@ class ReadersWorkload(ResourceWorkload):
                 transport, addresses, BACKUP_PATH, timeout=BACKUP_TIMEOUT_SECONDS, disk=BackupRejectingDisk()
             )
         except PermissionDeniedError:
-            self.record_note(BACKUP_REQUEST_NOTE, False)
+            self.record_observation(BACKUP_REQUEST_EVENT_NAME, False)
         except ConfigurationError:  # the server sent the backup, and the fake disk rejected it
-            self.record_note(BACKUP_REQUEST_NOTE, True)
+            self.record_observation(BACKUP_REQUEST_EVENT_NAME, True)
         except CopycatError:
             pass
 
     async def read_final_state(self, client: Copycat) -> None:
-        if self._has_opened_guest_clients:
+        if self._has_unprivileged_clients:
             for act in (await client.access.log()).acts:
-                self.record_note(ADMIN_COMMAND_NOTE, [act.index, act.caller, act.act, [*act.arguments]])
+                self.record_observation(ADMIN_COMMAND_EVENT_NAME, [act.index, act.caller, act.act, [*act.arguments]])
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        seen = [event.value for event in find_notes(history, cls.path, MESSAGE_NOTE)]
+        seen = [event.value for event in find_observations(history, cls.path, TOPIC_MESSAGE_EVENT_NAME)]
         heard = sum(1 for what, *_ in seen if what == RECEIVED)
         yield make_check_result(
             f"{cls.path}: each message is received or reported as a gap", heard, _unreported_gap_violations(seen)
         )
-        acts = [event.value for event in find_notes(history, cls.path, ADMIN_COMMAND_NOTE)]
-        asked = sum(1 for _ in find_notes(history, cls.path, BACKUP_REQUEST_NOTE))
+        acts = [event.value for event in find_observations(history, cls.path, ADMIN_COMMAND_EVENT_NAME)]
+        asked = sum(1 for _ in find_observations(history, cls.path, BACKUP_REQUEST_EVENT_NAME))
         yield make_check_result(
             f"{cls.path}: no backup without the right", asked, _unauthorized_backup_violations(acts)
         )
 
 
-def _unreported_gap_violations(message_notes: Iterable[tuple[str, str, int]]) -> Iterator[str]:
+def _unreported_gap_violations(message_events: Iterable[tuple[str, str, int]]) -> Iterator[str]:
     """Yield a violation for each listener that missed or reordered messages without being notified of a gap.
 
     Args:
@@ -184,7 +184,7 @@ def _unreported_gap_violations(message_notes: Iterable[tuple[str, str, int]]) ->
     """
     published: dict[str, set[int]] = {}
     spans: dict[str, list[list[int]]] = {}  # by guest: the messages received between two gaps
-    for what, guest, number in message_notes:
+    for what, guest, number in message_events:
         if what == PUBLISHED:
             published.setdefault(guest, set()).add(number)
         elif what == GAP_REPORTED:

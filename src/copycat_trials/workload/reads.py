@@ -31,12 +31,12 @@ from copycat_trials.workload.work import (
     CALL_TIMEOUT_SECONDS,
     CheckResult,
     ResourceWorkload,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-INVARIANT_BY_CONSISTENCY = {
+INVARIANT_NUMBER_BY_CONSISTENCY = {
     ConsistencyLevel.LINEARIZABLE: "11",
     ConsistencyLevel.LINEARIZABLE_LEASE: "12",
     ConsistencyLevel.SERIALIZABLE: "13",
@@ -45,8 +45,8 @@ BURST_SIZES = (1, 2, 4)
 READ_FRACTION = 0.6
 READ_TIMEOUT_SECONDS = 5.0
 UNKNOWN_POSITION = -1  # for an append that was not acknowledged
-ENTRY_LOG_INDICES_NOTE: Final = "indices"
-STALENESS_METADATA_KEY: Final = "staleness_seconds"
+LOG_INDICES_EVENT_NAME: Final = "indices"
+ALLOWED_STALENESS_HEADER_KEY: Final = "staleness_seconds"
 """The key in a history's header that gives the allowed staleness of SERIALIZABLE reads, in seconds.
 
 If a history lacks this key, the allowed staleness is computed from the default Raft timeouts.
@@ -82,12 +82,12 @@ class ReadsWorkload(ResourceWorkload):
             await record("append", partial(ledger.append, token, timeout=CALL_TIMEOUT_SECONDS), value=token)
 
         async def read_summary() -> None:
-            found = await record_read(self, name, ledger, rng.choice(list(INVARIANT_BY_CONSISTENCY)))
+            found = await record_read(self, name, ledger, rng.choice(list(INVARIANT_NUMBER_BY_CONSISTENCY)))
             listener.check_events_preceded_response(found.count, f"saw {found.count} entries at {found.index}")
 
         async def run_step(call: Callable[[], Awaitable[object]], calls: int) -> None:
             await listener.listen()
-            await self.run_concurrently([partial(self.call_and_count, call)] * calls)
+            await self.run_concurrently([partial(self.call_and_count_outcome, call)] * calls)
 
         await asyncio.gather(
             self.repeat(rng, partial(run_step, append), bursts=BURST_SIZES, share=1 - READ_FRACTION),
@@ -96,14 +96,16 @@ class ReadsWorkload(ResourceWorkload):
 
     async def read_final_state(self, client: Copycat) -> None:
         ledger: Ledger = await client.create(self.path, Ledger)
-        self.record_note(ENTRY_LOG_INDICES_NOTE, await ledger.indices())
+        self.record_observation(LOG_INDICES_EVENT_NAME, await ledger.indices())
         await self.recorder.caller(self.path).record("read", ledger.read)
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         knowledge = ReadAnalysis(history.only(cls.path))
-        staleness = history.facts.get(STALENESS_METADATA_KEY, staleness_seconds(RaftConfig()))
-        indices = [index for event in find_notes(history, cls.path, ENTRY_LOG_INDICES_NOTE) for index in event.value]
+        staleness = history.facts.get(ALLOWED_STALENESS_HEADER_KEY, staleness_seconds(RaftConfig()))
+        indices = [
+            index for event in find_observations(history, cls.path, LOG_INDICES_EVENT_NAME) for index in event.value
+        ]
         entries = final_entries(history.only(cls.path))
         violations = [*reported_violations(history, cls.path), *knowledge.find_stale_reads(staleness)]
         if entries is not None:
@@ -169,10 +171,10 @@ class ReadAnalysis:
     def __init__(self, history: History) -> None:
         self.reads: list[ReadResult] = []
         self._newest_observed_summary = LedgerSummary()
-        self._newest_observed_summary_timeline = [
+        self._newest_summary_over_time = [
             (0, self._newest_observed_summary)
         ]  # (time in ns, state) for each increase of the newest observed state
-        self._newest_observed_summary_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
+        self._newest_summary_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
         self._append_positions: dict[str, list[int]] = defaultdict(list)  # by client, in call order
         self._open_appends: dict[
             int | str, tuple[str, int]
@@ -215,7 +217,7 @@ class ReadAnalysis:
                 level=ConsistencyLevel[level],
                 summary=LedgerSummary(*event.value),
                 seen_by_any_client=told,
-                seen_by_this_client=self._newest_observed_summary_by_client[name],
+                seen_by_this_client=self._newest_summary_by_client[name],
                 earlier_append_count=before,
                 invoked_at=question.time,
             )
@@ -240,13 +242,13 @@ class ReadAnalysis:
             self.single_member_reads.append((answer, age))
 
     def _record_observation(self, client: str, look: LedgerSummary, time: int) -> None:
-        self._newest_observed_summary_by_client[client], told = (
-            _newest_of(self._newest_observed_summary_by_client[client], look),
+        self._newest_summary_by_client[client], told = (
+            _newest_of(self._newest_summary_by_client[client], look),
             _newest_of(self._newest_observed_summary, look),
         )
         if told != self._newest_observed_summary:
             self._newest_observed_summary = told
-            self._newest_observed_summary_timeline.append((time, told))
+            self._newest_summary_over_time.append((time, told))
 
     def staleness_of(self, answer: ReadResult) -> float:
         """Return how stale a read was, in seconds.
@@ -254,12 +256,10 @@ class ReadAnalysis:
         This is the time from the first observation of a newer state, by any client, to the invocation of the read. It
         is 0 if no newer state had been observed by then.
         """
-        at = bisect_right(
-            self._newest_observed_summary_timeline, False, key=lambda known: _is_older(answer.summary, known[1])
-        )
+        at = bisect_right(self._newest_summary_over_time, False, key=lambda known: _is_older(answer.summary, known[1]))
         return (
-            max(0, answer.invoked_at - self._newest_observed_summary_timeline[at][0]) / 1e9
-            if at < len(self._newest_observed_summary_timeline)
+            max(0, answer.invoked_at - self._newest_summary_over_time[at][0]) / 1e9
+            if at < len(self._newest_summary_over_time)
             else 0.0
         )
 
@@ -279,7 +279,7 @@ class ReadAnalysis:
                     yield f"13: {answer}, which was {age:.3f} s stale"
             elif _is_older(answer.summary, told):
                 yield (
-                    f"{INVARIANT_BY_CONSISTENCY[answer.level]}: {answer}, "
+                    f"{INVARIANT_NUMBER_BY_CONSISTENCY[answer.level]}: {answer}, "
                     f"but {told.count} entries at {told.index} had already been reported"
                 )
             if _is_older(answer.summary, shown):

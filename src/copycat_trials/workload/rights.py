@@ -24,51 +24,51 @@ from copycat_trials.workload.work import (
     ClientEnvironment,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
 if TYPE_CHECKING:
     from copycat.raft.protocol.operations import WireArguments
 
-PATH = "guarded"
-ADMIN_COMMAND_NOTE = "act"
-ENTRY_NOTE = "entry"
-REFUSED_NOTE = "refused"
+LEDGER_PATH = "guarded"
+ADMIN_COMMAND_EVENT_NAME = "act"
+LEDGER_ENTRY_EVENT_NAME = "entry"
+APPEND_REFUSED_EVENT_NAME = "refused"
 LIVENESS_CHECK_PATH = "answered"
 """The path to which every client writes in the final liveness check. Unprivileged users need rights to it too."""
 
 RACING_APPENDS_MAX, RACING_APPEND_INTERVAL_SECONDS = 40, 0.002
 """The maximum number of appends to send while a grant or revocation is in flight, and the interval between them."""
 
-RIGHT_CHANGE_PROBABILITY = 0.3
+GRANT_OR_REVOKE_PROBABILITY = 0.3
 """The probability that an unprivileged user's write right is granted or revoked during a burst of its appends."""
 
 
 class RightsWorkload(ResourceWorkload):
     """A workload in which unprivileged users append to a ledger while their write right is granted and revoked."""
 
-    path = PATH
+    path = LEDGER_PATH
 
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
-        self._has_opened_guest_clients = False
+        self._has_unprivileged_clients = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         guest = f"{name}-guest"
         everything = Right.READ | Right.WRITE | Right.CREATE
         for begin in (
-            lambda: client.create(PATH, Ledger),
-            lambda: client.access.grant(guest, PATH, Right.READ),
+            lambda: client.create(LEDGER_PATH, Ledger),
+            lambda: client.access.grant(guest, LEDGER_PATH, Right.READ),
             lambda: client.access.grant(guest, LIVENESS_CHECK_PATH, everything),
             lambda: client.access.set_mode(Mode.ON),
         ):
             while not await self._try_call(begin):  # may never succeed, if late members keep the feature level down
                 if self.context.is_stopped:
                     return
-        ledger = await self.create(await open_unprivileged_client(self.environment, name, guest), PATH, Ledger)
+        ledger = await self.create(await open_unprivileged_client(self.environment, name, guest), LEDGER_PATH, Ledger)
         number = 0
-        self._has_opened_guest_clients = True
+        self._has_unprivileged_clients = True
 
         async def append() -> None:
             nonlocal number
@@ -77,13 +77,13 @@ class RightsWorkload(ResourceWorkload):
             try:
                 await ledger.append(token)  # not counted, because most are refused
             except PermissionDeniedError:
-                self.record_note(REFUSED_NOTE, name)
+                self.record_observation(APPEND_REFUSED_EVENT_NAME, name)
 
         async def run_step(calls: int) -> None:
             appending = [self.environment.run_on(name, append()) for _ in range(calls)]
-            if rng.random() < RIGHT_CHANGE_PROBABILITY:
+            if rng.random() < GRANT_OR_REVOKE_PROBABILITY:
                 change = rng.choice((client.access.grant, client.access.revoke))
-                changing = self.environment.run_on(name, change(guest, PATH, Right.WRITE))
+                changing = self.environment.run_on(name, change(guest, LEDGER_PATH, Right.WRITE))
                 # So that an append directly follows the change in the log.
                 while not changing.done() and len(appending) < RACING_APPENDS_MAX:
                     appending.append(self.environment.run_on(name, append()))
@@ -102,18 +102,19 @@ class RightsWorkload(ResourceWorkload):
         return True
 
     async def read_final_state(self, client: Copycat) -> None:
-        if not self._has_opened_guest_clients:
+        if not self._has_unprivileged_clients:
             return
-        ledger: Ledger = await client.create(PATH, Ledger)
+        ledger: Ledger = await client.create(LEDGER_PATH, Ledger)
         for entry, index in zip(await ledger.read(), await ledger.indices(), strict=True):
-            self.record_note(ENTRY_NOTE, [entry, index])
+            self.record_observation(LEDGER_ENTRY_EVENT_NAME, [entry, index])
         for act in (await client.access.log()).acts:
-            self.record_note(ADMIN_COMMAND_NOTE, [act.index, act.act, [*act.arguments]])
+            self.record_observation(ADMIN_COMMAND_EVENT_NAME, [act.index, act.act, [*act.arguments]])
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         acts, entries = (
-            [event.value for event in find_notes(history, cls.path, f)] for f in (ADMIN_COMMAND_NOTE, ENTRY_NOTE)
+            [event.value for event in find_observations(history, cls.path, f)]
+            for f in (ADMIN_COMMAND_EVENT_NAME, LEDGER_ENTRY_EVENT_NAME)
         )
         guests = [(entry, index, str(entry).rpartition("-")[0]) for entry, index in entries]
         violations = (
@@ -122,7 +123,9 @@ class RightsWorkload(ResourceWorkload):
             if not may_write(acts, guest, index)
         )
         yield make_check_result(f"{cls.path}: no write without the write right", len(entries), violations)
-        yield make_check_result(f"{cls.path}: refused", sum(1 for _ in find_notes(history, cls.path, REFUSED_NOTE)), ())
+        yield make_check_result(
+            f"{cls.path}: refused", sum(1 for _ in find_observations(history, cls.path, APPEND_REFUSED_EVENT_NAME)), ()
+        )
 
 
 async def open_unprivileged_client(environment: ClientEnvironment, name: str, guest: str) -> Copycat:
@@ -150,6 +153,6 @@ def may_write(acts: "Sequence[tuple[int, str, WireArguments]]", guest: str, inde
             break
         if act == AdminCommand.MODE:
             is_on = [*arguments] == [Mode.ON]
-        elif act in (AdminCommand.GRANT, AdminCommand.REVOKE) and [*arguments[:2]] == [guest, PATH]:
+        elif act in (AdminCommand.GRANT, AdminCommand.REVOKE) and [*arguments[:2]] == [guest, LEDGER_PATH]:
             rights = rights | arguments[2] if act == AdminCommand.GRANT else rights & ~arguments[2]
     return not is_on or bool(rights & Right.WRITE)

@@ -20,8 +20,8 @@ from copycat_trials.workload.work import (
     make_check_result,
 )
 
-WORK = 1
-COUNT = 2
+SLOW_COMMAND_ID = 1
+COUNT_QUERY_ID = 2
 COMMAND_DURATION_MS = (200, 1500)
 RELATIVE_CALL_RATE = 0.1  # relative to other workloads, because each call blocks all members
 COOLDOWN_SECONDS = 2.0  # a member that stalls again too soon may conclude that it is isolated
@@ -33,8 +33,8 @@ class SlowMachine(StateMachine, name="copycat.testing.slow", version=1):
     count: int = 0
 
     def configure(self, executor: Executor) -> None:
-        executor.register_command(WORK, self._work)
-        executor.register_query(COUNT, lambda commit: self.count)
+        executor.register_command(SLOW_COMMAND_ID, self._work)
+        executor.register_query(COUNT_QUERY_ID, lambda commit: self.count)
 
     def _work(self, commit: Commit, milliseconds: int) -> int:
         if (host := Host.current()) is not None:  # None in a replay outside any member
@@ -48,11 +48,11 @@ class SlowCommands(Resource, machine=SlowMachine):
 
     def work(self, milliseconds: int, *, timeout: Timeout = ...) -> Future[int]:
         """Block every member for `milliseconds`, and return the number of such commands so far."""
-        return self.command(WORK, milliseconds, timeout=timeout, what="work")
+        return self.command(SLOW_COMMAND_ID, milliseconds, timeout=timeout, what="work")
 
     def count(self) -> Future[int]:
         """Return the number of slow commands that have been applied."""
-        return self.query(COUNT, what="count")
+        return self.query(COUNT_QUERY_ID, what="count")
 
 
 class SlowCommandsWorkload(ResourceWorkload):
@@ -73,7 +73,7 @@ class SlowCommandsWorkload(ResourceWorkload):
             if self.environment.now < self._next_call_at:
                 return
             self._next_call_at = self.environment.now + CALL_TIMEOUT_SECONDS  # shortened below if the call completes
-            await self.call_and_count(
+            await self.call_and_count_outcome(
                 lambda: record("work", partial(slow.work, milliseconds, timeout=CALL_TIMEOUT_SECONDS))
             )
             self._next_call_at = self.environment.now + COOLDOWN_SECONDS

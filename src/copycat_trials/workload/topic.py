@@ -22,7 +22,7 @@ from copycat_trials.workload.work import (
 if TYPE_CHECKING:
     from copycat.util.typedefs import CoroutineOf
 
-BURST_MAX = 3
+MESSAGES_PER_BURST_MAX = 3
 FINAL_MESSAGE = "the last"  # sent again if a client had no session the first time
 FINAL_MESSAGE_RETRY_SECONDS = 20.0
 
@@ -41,7 +41,7 @@ class TopicWorkload(ResourceWorkload):
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         topic: DistributedTopic[str] = await self.create(client, self.path, DistributedTopic[str])
-        callers = [self.recorder.caller(self.path) for _ in range(BURST_MAX)]
+        callers = [self.recorder.caller(self.path) for _ in range(MESSAGES_PER_BURST_MAX)]
         number = 0
 
         async def run_step(count: int) -> None:
@@ -52,11 +52,11 @@ class TopicWorkload(ResourceWorkload):
                 message = f"{name}-{number}"
                 publish = partial(topic.publish, message, timeout=CALL_TIMEOUT_SECONDS)
                 record = partial(caller.record, "publish", publish, value=message)
-                calls.append(partial(self.call_and_count, record))
+                calls.append(partial(self.call_and_count_outcome, record))
             await self.run_concurrently(calls)
 
         await self._listen(name, topic)
-        await self.repeat(rng, run_step, bursts=(1, 1, 2, BURST_MAX))
+        await self.repeat(rng, run_step, bursts=(1, 1, 2, MESSAGES_PER_BURST_MAX))
 
     async def _listen(self, name: str, topic: DistributedTopic[str]) -> None:
         """Listen to the topic, and start again after each gap. Each session is a separate process in the history."""
@@ -91,7 +91,7 @@ class TopicWorkload(ResourceWorkload):
         await publish_last()
         self._publish_final_message = publish_last
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether every live client has received the end-of-run message.
 
         If a client has not, the message is published again at intervals.

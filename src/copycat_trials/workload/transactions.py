@@ -20,15 +20,15 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
 )
 
-LEFT_MAP_PATH = "transactions/left"
-RIGHT_MAP_PATH = "transactions/right"
+SOURCE_ACCOUNTS_PATH = "transactions/left"
+DESTINATION_ACCOUNTS_PATH = "transactions/right"
 TRANSFER_IDS_PATH = "transactions/names"
-SUM_NOTE = "sum"
-APPLIED_TRANSFERS_NOTE = "there"
+TOTAL_BALANCE_EVENT_NAME = "sum"
+APPLIED_TRANSFERS_EVENT_NAME = "there"
 ACCOUNTS_PER_MAP = 3
 READ_ONLY_FRACTION = 0.3
 BURST_SIZES = (1, 1, 3)
@@ -46,8 +46,8 @@ class TransactionsWorkload(ResourceWorkload):
         self._transfer_count = 0
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        left: AccountBalanceMap = await self.create(client, LEFT_MAP_PATH, DistributedMap[int, int])
-        right: AccountBalanceMap = await self.create(client, RIGHT_MAP_PATH, DistributedMap[int, int])
+        left: AccountBalanceMap = await self.create(client, SOURCE_ACCOUNTS_PATH, DistributedMap[int, int])
+        right: AccountBalanceMap = await self.create(client, DESTINATION_ACCOUNTS_PATH, DistributedMap[int, int])
         names: DistributedSet[str] = await self.create(client, TRANSFER_IDS_PATH, DistributedSet[str])
 
         async def transfer_amount() -> None:
@@ -69,13 +69,13 @@ class TransactionsWorkload(ResourceWorkload):
             record = self.recorder.caller(self.path).record
             start = partial(client.transaction, run, timeout=CALL_TIMEOUT_SECONDS)
             try:
-                await self.call_and_count(lambda: record("move", start, key=number))
+                await self.call_and_count_outcome(lambda: record("move", start, key=number))
             except CopycatError:
                 pass  # the outcome is already in the history
 
         async def run_step(calls: int) -> None:
             if rng.random() < READ_ONLY_FRACTION:
-                await self.call_and_count(lambda: self._record_total(name, client, left, right))
+                await self.call_and_count_outcome(lambda: self._record_total(name, client, left, right))
             else:
                 await asyncio.gather(*(transfer_amount() for _ in range(calls)))
 
@@ -89,22 +89,22 @@ class TransactionsWorkload(ResourceWorkload):
             return sum([await each.get(account) or 0 for account in range(ACCOUNTS_PER_MAP) for each in maps])
 
         found = await client.transaction(add_up, timeout=CALL_TIMEOUT_SECONDS)
-        self.record_note(SUM_NOTE, [name, found])
+        self.record_observation(TOTAL_BALANCE_EVENT_NAME, [name, found])
 
     async def read_final_state(self, client: Copycat) -> None:
-        left: AccountBalanceMap = await client.create(LEFT_MAP_PATH, DistributedMap[int, int])
-        right: AccountBalanceMap = await client.create(RIGHT_MAP_PATH, DistributedMap[int, int])
+        left: AccountBalanceMap = await client.create(SOURCE_ACCOUNTS_PATH, DistributedMap[int, int])
+        right: AccountBalanceMap = await client.create(DESTINATION_ACCOUNTS_PATH, DistributedMap[int, int])
         names: DistributedSet[str] = await client.create(TRANSFER_IDS_PATH, DistributedSet[str])
-        self.record_note(APPLIED_TRANSFERS_NOTE, [name async for name in names.members()])
+        self.record_observation(APPLIED_TRANSFERS_EVENT_NAME, [name async for name in names.members()])
         amounts = [amount for each in (left, right) async for amount in each.values()]
-        self.record_note(SUM_NOTE, [FINAL_READER_CLIENT_NAME, sum(amounts)])
+        self.record_observation(TOTAL_BALANCE_EVENT_NAME, [FINAL_READER_CLIENT_NAME, sum(amounts)])
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        sums = [event.value for event in find_notes(history, cls.path, SUM_NOTE)]
+        sums = [event.value for event in find_observations(history, cls.path, TOTAL_BALANCE_EVENT_NAME)]
         violations = (f"40: {name} read balances that sum to {found} instead of 0" for name, found in sums if found)
         yield make_check_result(f"{cls.path}: balances sum to zero", len(sums), violations)
-        for event in find_notes(history, cls.path, APPLIED_TRANSFERS_NOTE):
+        for event in find_observations(history, cls.path, APPLIED_TRANSFERS_EVENT_NAME):
             yield make_check_result(
                 f"{cls.path}: as acknowledged",
                 len(event.value),

@@ -19,13 +19,13 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-KEY = "by mistake"
-INVALID_CALL_NOTE = "mistake"
+MISDIRECTED_WRITE_KEY = "by mistake"
+INVALID_CALL_EVENT_NAME = "mistake"
 REFUSAL_TIMEOUT_SECONDS = 1.0  # ample for a call that sends nothing
 LOCAL_ERROR_TYPES = (ConfigurationError, UsageError)
 """The errors that the client raises locally. Any other error means that the call reached a cluster."""
@@ -53,7 +53,7 @@ class TwoClustersWorkload(ResourceWorkload):
 
         async def write_with_foreign_guard() -> None:
             async with lock.hold(timeout=1) as held:
-                await mine.put(KEY, name, guard=held)
+                await mine.put(MISDIRECTED_WRITE_KEY, name, guard=held)
 
         mistakes: dict[str, Callable[[], Awaitable[object]]] = {
             "a handle of another cluster": lambda: _write_in_transaction(client, theirs, name),
@@ -64,7 +64,7 @@ class TwoClustersWorkload(ResourceWorkload):
 
         async def run_step(_: int) -> None:
             what = rng.choice(list(mistakes))
-            self.record_note(INVALID_CALL_NOTE, what)
+            self.record_observation(INVALID_CALL_EVENT_NAME, what)
             try:
                 async with asyncio.timeout(REFUSAL_TIMEOUT_SECONDS):
                     await mistakes[what]()
@@ -82,18 +82,18 @@ class TwoClustersWorkload(ResourceWorkload):
         mine: TextMap = await client.create(self.path, TextMap)
         theirs = await (await connect(self._other_cluster)).create(self.path, TextMap)
         for texts in (mine, theirs):
-            if found := await texts.get(KEY):
+            if found := await texts.get(MISDIRECTED_WRITE_KEY):
                 self.report_violation(f"41: a misdirected write of {found} was applied")
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        mistakes = sum(1 for _ in find_notes(history, cls.path, INVALID_CALL_NOTE))
+        mistakes = sum(1 for _ in find_observations(history, cls.path, INVALID_CALL_EVENT_NAME))
         yield make_check_result(f"{cls.path}: refused", mistakes, reported_violations(history, cls.path))
 
 
 async def _write_in_transaction(cc: Copycat, texts: TextMap, value: str) -> None:
     async def write(t: Transaction) -> None:
-        t.use(texts).put(KEY, value)
+        t.use(texts).put(MISDIRECTED_WRITE_KEY, value)
 
     await cc.transaction(write)
 
@@ -102,4 +102,4 @@ async def _write_after_commit(cc: Copycat, texts: TextMap, value: str) -> None:
     async def begin(t: Transaction) -> Transaction:
         return t
 
-    (await cc.transaction(begin)).use(texts).put(KEY, value)
+    (await cc.transaction(begin)).use(texts).put(MISDIRECTED_WRITE_KEY, value)

@@ -67,14 +67,14 @@ class ValueWorkload(ResourceWorkload):
             add = partial(counter.update, lambda total: (total or 0) + 1, timeout=CALL_TIMEOUT_SECONDS)
             await caller.record("increment", add, resource=counter.path)
 
-        await self.repeat(rng, lambda _: self.call_and_count(run_step))
+        await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
 
     async def read_final_state(self, client: Copycat) -> None:
         record = self.recorder.caller().record
-        for path in self.rotated_paths_so_far(self.path):
+        for path in self.all_paths_used_so_far(self.path):
             value: DistributedAtomicValue[str] = await client.create(path, DistributedAtomicValue[str])
             await record("get", value.get, resource=path)
-        for path in self.rotated_paths_so_far(COUNTER_PATH):
+        for path in self.all_paths_used_so_far(COUNTER_PATH):
             counter: DistributedAtomicValue[int] = await client.create(path, DistributedAtomicValue[int])
             await record("get", counter.get, resource=path, result=zero_if_none)
 

@@ -28,18 +28,18 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
 
-CHANGE_NOTE = "change"
-MIRROR_NOTE = "copy"
+WATCHED_CHANGE_EVENT_NAME = "change"
+MIRROR_CONTENTS_EVENT_NAME = "copy"
 KEY_COUNT = 5
 BURST_SIZES = (1, 1, 2, 4)
-FINAL_KEY = "the last"  # the key of the final change, which all watchers wait for
-LAG_PROBABILITY, LAG_SECONDS_MAX = 0.05, 8.0  # after each change, a watcher may fall behind
-REWATCH_PROBABILITY = 0.05  # after each change, a watcher may restart its watch
+END_OF_RUN_KEY = "the last"  # the key of the final change, which all watchers wait for
+WATCHER_LAG_PROBABILITY, WATCHER_LAG_SECONDS_MAX = 0.05, 8.0  # after each change, a watcher may fall behind
+WATCH_RESTART_PROBABILITY = 0.05  # after each change, a watcher may restart its watch
 
 Change = tuple[str, str | None, str | None]
 """A change to a map, as (key, old value, new value)."""
@@ -55,7 +55,7 @@ class WatchWorkload(ResourceWorkload):
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
         self._latest_changes_by_client: dict[str, VersionWithChanges] = {}
-        self._is_final_key_written = False
+        self._is_end_of_run_key_written = False
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         flags: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
@@ -79,7 +79,7 @@ class WatchWorkload(ResourceWorkload):
                 await flags.put(key, value, ttl=ttl, mode=mode, timeout=CALL_TIMEOUT_SECONDS)
 
         async def run_step(calls: int) -> None:
-            await self.run_concurrently([partial(self.call_and_count, call)] * calls)
+            await self.run_concurrently([partial(self.call_and_count_outcome, call)] * calls)
 
         await self.repeat(rng, run_step, bursts=BURST_SIZES)
 
@@ -90,15 +90,15 @@ class WatchWorkload(ResourceWorkload):
         program would.
         """
         latest: VersionWithChanges | None = None
-        while latest is None or not _is_final_key_change(latest):
+        while latest is None or not _is_end_of_run_change(latest):
             try:
                 async for changes in flags.watch(after=latest[0] if latest is not None else None):
                     latest = changes[0].version, [(each.key, each.old, each.new) for each in changes]
                     self._latest_changes_by_client[name] = latest
-                    self.record_note(CHANGE_NOTE, [name, *latest])
-                    if rng.random() < LAG_PROBABILITY:
-                        await self.sleep_unless_stopped(rng.uniform(0, LAG_SECONDS_MAX))
-                    if rng.random() < REWATCH_PROBABILITY or _is_final_key_change(latest):
+                    self.record_observation(WATCHED_CHANGE_EVENT_NAME, [name, *latest])
+                    if rng.random() < WATCHER_LAG_PROBABILITY:
+                        await self.sleep_unless_stopped(rng.uniform(0, WATCHER_LAG_SECONDS_MAX))
+                    if rng.random() < WATCH_RESTART_PROBABILITY or _is_end_of_run_change(latest):
                         break
             except WatchGapError as error:
                 self.report_violation(f"38: {name} was notified of a gap, although all changes are retained: {error}")
@@ -113,7 +113,7 @@ class WatchWorkload(ResourceWorkload):
             try:
                 async with flags.mirror(on_change=lambda _: self._record_mirror(name, local)) as local:
                     self._record_mirror(name, local)
-                    await local.wait_for(lambda flags: FINAL_KEY in flags)
+                    await local.wait_for(lambda flags: END_OF_RUN_KEY in flags)
                     return
             except ClosedError:
                 return
@@ -121,7 +121,7 @@ class WatchWorkload(ResourceWorkload):
                 await asyncio.sleep(RETRY_SECONDS)
 
     def _record_mirror(self, name: str, local: MapMirror[str, str]) -> None:
-        self.record_note(MIRROR_NOTE, [name, local.version, dict(local)])
+        self.record_observation(MIRROR_CONTENTS_EVENT_NAME, [name, local.version, dict(local)])
 
     async def read_final_state(self, client: Copycat) -> None:
         flags: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
@@ -130,26 +130,26 @@ class WatchWorkload(ResourceWorkload):
                 self._record_mirror(FINAL_READER_CLIENT_NAME, local)
         except NotYetSupportedError:
             return
-        await flags.put(FINAL_KEY, "")
-        self._is_final_key_written = True
+        await flags.put(END_OF_RUN_KEY, "")
+        self._is_end_of_run_key_written = True
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether every live watcher has seen the write that marks the end of the run.
 
         A watcher that has never seen any change is ignored.
         """
-        return not self._is_final_key_written or all(
-            _is_final_key_change(latest) or self.environment.is_dead(name)
+        return not self._is_end_of_run_key_written or all(
+            _is_end_of_run_change(latest) or self.environment.is_dead(name)
             for name, latest in self._latest_changes_by_client.items()
         )
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         seen: dict[str, list[VersionWithChanges]] = {}  # by client
-        for event in find_notes(history, cls.path, CHANGE_NOTE):
+        for event in find_observations(history, cls.path, WATCHED_CHANGE_EVENT_NAME):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
-        copies = [event.value for event in find_notes(history, cls.path, MIRROR_NOTE)]
+        copies = [event.value for event in find_observations(history, cls.path, MIRROR_CONTENTS_EVENT_NAME)]
         violations = [*reported_violations(history, cls.path), *_gap_violations(seen)]
         yield make_check_result(
             f"{cls.path}: no change missed", sum(map(len, seen.values())), violations, parts=len(seen)
@@ -199,8 +199,8 @@ def _consistency_violations(
                 yield f"38: the copy of {name} at {version} is {copy}, and the map was {expected}"
 
 
-def _is_final_key_change(step: VersionWithChanges) -> bool:
-    return step[1][0][0] == FINAL_KEY
+def _is_end_of_run_change(step: VersionWithChanges) -> bool:
+    return step[1][0][0] == END_OF_RUN_KEY
 
 
 def _value_at(changes: Sequence[tuple[int, str | None, str | None]], version: int) -> str | None:

@@ -103,7 +103,7 @@ class WorkloadContext:
     Args:
         pace: The mean interval between two calls of each workload, in seconds.
         lock_check_interval_max: The maximum interval between two uses of a held lock, in seconds.
-        era: The interval at which clients switch to new keys and resources, in seconds. Switching keeps each history
+        rotation_count: The interval at which clients switch to new keys and resources, in seconds. Switching keeps each history
             short enough to check. 0 means never.
     """
 
@@ -125,7 +125,7 @@ class WorkloadContext:
         self._resource_rotation_seconds = era
 
     @property
-    def era(self) -> int:
+    def rotation_count(self) -> int:
         """How many times the clients have switched to new keys and resources so far.
 
         They switch at regular intervals, which keeps each history short enough to check.
@@ -133,14 +133,14 @@ class WorkloadContext:
         return int(self.environment.now / self._resource_rotation_seconds) if self._resource_rotation_seconds else 0
 
 
-NOTES_PATH_SUFFIX: Final = "/notes"
+OBSERVATIONS_PATH_SUFFIX: Final = "/notes"
 """The suffix of the path under which a history stores extra data for checkers, such as a map's final size.
 
 `record_observation` appends the suffix to the resource's own path. The linearizability checker therefore does not
 mistake that data for operations on the resource.
 """
 
-VIOLATION_NOTE: Final = "breach"  # a violation that a client detected itself
+VIOLATION_EVENT_NAME: Final = "breach"  # a violation that a client detected itself
 
 
 class ResourceWorkload:
@@ -160,7 +160,7 @@ class ResourceWorkload:
         self.recorder = context.recorder
         self.is_resource_created = False  # set by `create_when_supported`
         self.listener_recorders: dict[str, ListenerRecorder] = {}  # by client, for its newest session
-        self._note_recorder = context.recorder.caller(f"{self.path}{NOTES_PATH_SUFFIX}")
+        self._observation_recorder = context.recorder.caller(f"{self.path}{OBSERVATIONS_PATH_SUFFIX}")
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         """Perform the named client's operations until the run is stopped."""
@@ -175,7 +175,7 @@ class ResourceWorkload:
     async def read_final_state(self, client: Copycat) -> None:
         """Read and record the resource's final state through a new client."""
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether every listener has received all the events that were published to it."""
         return True
 
@@ -186,7 +186,7 @@ class ResourceWorkload:
 
     # -- helpers for subclasses ----------------------------------------------------------------------------------------
 
-    def record_note(self, f: str, value: Any, *, key: Hashable = None) -> None:
+    def record_observation(self, f: str, value: Any, *, key: Hashable = None) -> None:
         """Add a value to the history for a checker to read later with `find_observations`.
 
         Use this for data that is not the result of an operation, such as the final size of a map.
@@ -194,12 +194,12 @@ class ResourceWorkload:
         Args:
             f: The event name under which the value is recorded.
         """
-        self._note_recorder.invoke(f, key=key)
-        self._note_recorder.ok(value)
+        self._observation_recorder.invoke(f, key=key)
+        self._observation_recorder.ok(value)
 
     def report_violation(self, violation: str) -> None:
         """Record a violation that a client detected itself. The message starts with the invariant's number."""
-        self.record_note(VIOLATION_NOTE, violation)
+        self.record_observation(VIOLATION_EVENT_NAME, violation)
 
     def close_dead_listeners(self) -> None:
         """Record in the history that the listeners of dead clients are closed."""
@@ -207,12 +207,12 @@ class ResourceWorkload:
             if self.environment.is_dead(name):
                 listener_recorder.close()
 
-    def rotated_paths_so_far(self, path: str) -> list[str]:
+    def all_paths_used_so_far(self, path: str) -> list[str]:
         """Return all paths that a resource has had so far: `path`, `path-1`, `path-2`, and so on.
 
         A long run switches to a new resource at regular intervals, to keep each history short.
         """
-        return [f"{path}-{era}" if era else path for era in range(self.context.era + 1)]
+        return [f"{path}-{era}" if era else path for era in range(self.context.rotation_count + 1)]
 
     def current_resource_getter(self, client: Copycat, path: str, kind: type[H]) -> Callable[[], Awaitable[Any]]:
         """Return an async function that returns the resource that clients should currently use.
@@ -225,7 +225,7 @@ class ResourceWorkload:
 
         async def handle() -> H | None:
             nonlocal current, found
-            newest = self.rotated_paths_so_far(path)[-1]
+            newest = self.all_paths_used_so_far(path)[-1]
             if current != newest:
                 current, found = newest, await self.create(client, newest, kind)
             return found
@@ -298,7 +298,7 @@ class ResourceWorkload:
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def call_and_count(self, call: Callable[[], Awaitable[R]]) -> R:
+    async def call_and_count_outcome(self, call: Callable[[], Awaitable[R]]) -> R:
         """Await `call`, and add its outcome to the operation counts."""
         counts = self.context.counts
         counts.invoked += 1
@@ -355,19 +355,19 @@ def make_check_result(name: str, count: int, violations: Iterable[str], *, parts
     return CheckResult(name=name, checked=count, parts=parts, breaches=tuple(islice(violations, VIOLATIONS_SHOWN_MAX)))
 
 
-_ROTATION_SUFFIX_PATTERN: Final = re.compile(r"-\d+(?=/|$)")
+_PATH_NUMBER_SUFFIX_PATTERN: Final = re.compile(r"-\d+(?=/|$)")
 
 
 @lru_cache(maxsize=1024)  # called for every event
-def strip_rotation_suffix(resource: str) -> str:
+def strip_path_number_suffix(resource: str) -> str:
     """Remove the sequence number from the path of a periodically replaced resource: `value-3` becomes `value`."""
-    return _ROTATION_SUFFIX_PATTERN.sub("", resource)
+    return _PATH_NUMBER_SUFFIX_PATTERN.sub("", resource)
 
 
 def filter_by_path(history: History, path: str) -> History:
     """Return the events of `history` on the resource at `path` and on its successors `path-1`, `path-2`, and so on."""
     return replace(
-        history, events=tuple(each for each in history.events if strip_rotation_suffix(each.resource) == path)
+        history, events=tuple(each for each in history.events if strip_path_number_suffix(each.resource) == path)
     )
 
 
@@ -389,30 +389,30 @@ def check_linearizable(history: History, path: str, model: Model[S], invariant: 
     )
 
 
-def find_notes(history: History, path: str, f: str) -> Iterator[Event]:
+def find_observations(history: History, path: str, f: str) -> Iterator[Event]:
     """Return the history events named `f` that `record_observation` recorded for the resource at `path`."""
-    place = f"{path}{NOTES_PATH_SUFFIX}"
+    place = f"{path}{OBSERVATIONS_PATH_SUFFIX}"
     return (
         each
         for each in history.events
-        if each.f == f and each.type == OK and strip_rotation_suffix(each.resource) == place
+        if each.f == f and each.type == OK and strip_path_number_suffix(each.resource) == place
     )
 
 
 def reported_violations(history: History, path: str) -> Iterator[str]:
     """Return the violations that clients detected themselves on the resource at `path`."""
-    return (each.value for each in find_notes(history, path, VIOLATION_NOTE))
+    return (each.value for each in find_observations(history, path, VIOLATION_EVENT_NAME))
 
 
 def is_client_operation(event: Event) -> bool:
     """Return whether `event` belongs to a client operation, and not to a fault or to `record_observation`."""
-    return event.process != NEMESIS and not event.resource.endswith(NOTES_PATH_SUFFIX)
+    return event.process != NEMESIS and not event.resource.endswith(OBSERVATIONS_PATH_SUFFIX)
 
 
 # -- mutual exclusion --------------------------------------------------------------------------------------------------
 
-ACQUIRED_NOTE = "grant"
-STILL_HELD_NOTE = "use"
+ACQUIRED_EVENT_NAME = "grant"
+STILL_HELD_EVENT_NAME = "use"
 
 
 class FencedGrant(Protocol):
@@ -441,12 +441,12 @@ class HoldRecorder:
     """
 
     def __init__(self, recorder: Recorder, path: str) -> None:
-        self._caller = recorder.caller(f"{path}{NOTES_PATH_SUFFIX}")
+        self._caller = recorder.caller(f"{path}{OBSERVATIONS_PATH_SUFFIX}")
         self.latest_holder: tuple[int, str] = (0, "")  # the highest token, and its current or former holder
 
     def record_grant(self, who: str, token: int, *, thing: Hashable = None) -> None:
         """Record that the client `who` has received a grant with this fencing token."""
-        self._caller.invoke(ACQUIRED_NOTE, key=thing)
+        self._caller.invoke(ACQUIRED_EVENT_NAME, key=thing)
         self._caller.ok([who, token])
         self.latest_holder = max(self.latest_holder, (token, who))
 
@@ -459,7 +459,7 @@ class HoldRecorder:
             share: The number of permits that the grant holds.
             limit: The total number of permits.
         """
-        self._caller.invoke(STILL_HELD_NOTE, key=thing, value=[who, held.token, share, limit])
+        self._caller.invoke(STILL_HELD_EVENT_NAME, key=thing, value=[who, held.token, share, limit])
         if held.lost:
             self._caller.fail("it was lost")
             return False
@@ -498,17 +498,20 @@ def check_mutual_exclusion(history: History, path: str, invariant: str, *, is_sh
     # By process: its open use, the position of that use, and the highest token at that point.
     sure: dict[int | str, tuple[Event, int, int]] = {}
     for moment, event in enumerate(history.events):
-        if event.f not in (ACQUIRED_NOTE, STILL_HELD_NOTE) or event.resource != f"{path}{NOTES_PATH_SUFFIX}":
+        if (
+            event.f not in (ACQUIRED_EVENT_NAME, STILL_HELD_EVENT_NAME)
+            or event.resource != f"{path}{OBSERVATIONS_PATH_SUFFIX}"
+        ):
             continue
         thing = things[event.key]
-        if event.f == ACQUIRED_NOTE and event.type == OK:
+        if event.f == ACQUIRED_EVENT_NAME and event.type == OK:
             violations += (
                 f"{invariant}: {_display_name(path, event.key)}: {violation}"
                 for violation in _check_grant(thing, *event.value)
             )
-        elif event.f == STILL_HELD_NOTE and event.type == INVOKE:
+        elif event.f == STILL_HELD_EVENT_NAME and event.type == INVOKE:
             sure[event.process] = event, moment, thing.highest_token
-        elif event.f == STILL_HELD_NOTE and event.type == OK:
+        elif event.f == STILL_HELD_EVENT_NAME and event.type == OK:
             uses += 1
             begun, since, highest = sure[event.process]
             who, token, share, limit = begun.value

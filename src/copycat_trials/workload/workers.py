@@ -27,7 +27,7 @@ from copycat_trials.workload.work import (
     CheckResult,
     ResourceWorkload,
     WorkloadContext,
-    find_notes,
+    find_observations,
     make_check_result,
     reported_violations,
 )
@@ -38,15 +38,15 @@ if TYPE_CHECKING:
 URGENT_QUEUE_PATH = "workers/urgent"
 NORMAL_QUEUE_PATH = "workers/usual"
 COMPLETION_COUNTS_PATH = "workers/counts"
-ID_RETENTION_SECONDS: Final = 3600.0  # longer than a simulation lasts
+DEDUPLICATION_WINDOW_SECONDS: Final = 3600.0  # longer than a simulation lasts
 FINAL_READ_TIMEOUT_SECONDS: Final = 60.0  # longer than any session timeout
 WORKER_RETRY_POLICY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless=(ConnectionError, CopycatError))
 OUTAGE_INTERVAL_SECONDS, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
 POISON_ITEM_PREFIX: Final = "bad"  # processing these items always fails
-PUT_NOTE = "put"
-COMPLETION_COUNTS_NOTE = "counted"
-REMAINING_ITEM_NOTE = "left"
-DEAD_LETTER_NOTE = "heard"
+ITEM_PUT_EVENT_NAME = "put"
+COMPLETION_COUNTS_EVENT_NAME = "counted"
+REMAINING_ITEM_EVENT_NAME = "left"
+DEAD_LETTER_EVENT_NAME = "heard"
 
 
 class WorkersWorkload(ResourceWorkload):
@@ -115,7 +115,9 @@ class WorkersWorkload(ResourceWorkload):
 
         for queue in queues:
             with suppress(CopycatError):
-                await queue.on_dead(lambda dead: self.record_note(DEAD_LETTER_NOTE, dead.item), on_gap=lambda: None)
+                await queue.on_dead(
+                    lambda dead: self.record_observation(DEAD_LETTER_EVENT_NAME, dead.item), on_gap=lambda: None
+                )
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._run_restarting_worker(work, rng))
             await self.repeat(rng, lambda _: run_step())
@@ -129,8 +131,8 @@ class WorkersWorkload(ResourceWorkload):
         is_there = False
         while not self.context.is_stopped:
             try:
-                was_put = await self.call_and_count(
-                    lambda: put(id=item, keep_id=ID_RETENTION_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
+                was_put = await self.call_and_count_outcome(
+                    lambda: put(id=item, keep_id=DEDUPLICATION_WINDOW_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
                 )
             except NotYetSupportedError:
                 raise
@@ -140,7 +142,7 @@ class WorkersWorkload(ResourceWorkload):
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             self._acknowledged_items.add(item)
-            self.record_note(PUT_NOTE, item)
+            self.record_observation(ITEM_PUT_EVENT_NAME, item)
             if is_there and was_put:
                 self.report_violation(f"15: {item} was put twice, with one id")
             if is_there or not is_unsure:
@@ -166,11 +168,11 @@ class WorkersWorkload(ResourceWorkload):
         queues = [await client.create(path, DistributedQueue[str]) for path in (URGENT_QUEUE_PATH, NORMAL_QUEUE_PATH)]
         counts: DistributedMap[str, int] = await client.create(COMPLETION_COUNTS_PATH, DistributedMap[str, int])
         done = {item: count async for item, count in counts.items()}
-        self.record_note(COMPLETION_COUNTS_NOTE, done)
+        self.record_observation(COMPLETION_COUNTS_EVENT_NAME, done)
         missing = self._acknowledged_items - done.keys()
         for queue in queues:
             async for dead in queue.dead():
-                self.record_note(REMAINING_ITEM_NOTE, dead.item)
+                self.record_observation(REMAINING_ITEM_EVENT_NAME, dead.item)
                 missing.discard(dead.item)
                 if dead.why and not dead.item.startswith(POISON_ITEM_PREFIX):
                     self.report_violation(
@@ -180,7 +182,7 @@ class WorkersWorkload(ResourceWorkload):
         while True:
             found = [item for queue in queues if (item := await self._take_if_available(queue)) is not None]
             for item in found:
-                self.record_note(REMAINING_ITEM_NOTE, item)
+                self.record_observation(REMAINING_ITEM_EVENT_NAME, item)
                 missing.discard(item)
             if not found and (not missing or self.environment.now > until):
                 return
@@ -195,14 +197,15 @@ class WorkersWorkload(ResourceWorkload):
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
         put, left = (
-            {event.value for event in find_notes(history, cls.path, f)} for f in (PUT_NOTE, REMAINING_ITEM_NOTE)
+            {event.value for event in find_observations(history, cls.path, f)}
+            for f in (ITEM_PUT_EVENT_NAME, REMAINING_ITEM_EVENT_NAME)
         )
         violations = [*reported_violations(history, cls.path)]
-        for event in find_notes(history, cls.path, COMPLETION_COUNTS_NOTE):
+        for event in find_observations(history, cls.path, COMPLETION_COUNTS_EVENT_NAME):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left)
             violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
-            heard = {each.value for each in find_notes(history, cls.path, DEAD_LETTER_NOTE)}
+            heard = {each.value for each in find_observations(history, cls.path, DEAD_LETTER_EVENT_NAME)}
             violations += (
                 f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(heard - left)
             )

@@ -126,7 +126,7 @@ class WorkloadRunner:
         self.context = context
         self.environment = context.environment
         self.workloads = {kind: ALL_WORKLOADS[kind](context) for kind in kinds}
-        self.items_checked_by_check: Counter[str] = Counter()  # the number of items that each check examined
+        self.examined_counts_by_check_name: Counter[str] = Counter()  # the number of items that each check examined
         self._running_tasks: dict[asyncio.Task[None], str] = {}
 
     async def start_client(self, name: str, **options: Any) -> None:
@@ -176,17 +176,17 @@ class WorkloadRunner:
         for work in self.workloads.values():
             await work.read_final_state(client)
 
-    def is_settled(self) -> bool:
+    def have_all_events_arrived(self) -> bool:
         """Return whether the listeners of all workloads have received all their events."""
-        return all(work.is_settled() for work in self.workloads.values())
+        return all(work.have_all_events_arrived() for work in self.workloads.values())
 
     def run_checks(self) -> list[CheckResult]:
         """Run all checkers on the recorded history. Call `read_final_state` first."""
         for work in self.workloads.values():
             work.close_dead_listeners()
         found = run_checkers(self.context.recorder.history, self.workloads)
-        self.items_checked_by_check = Counter({each.name: each.checked for each in found})
-        self.items_checked_by_check["unknown verdicts"] = sum(each.undecided for each in found)
+        self.examined_counts_by_check_name = Counter({each.name: each.checked for each in found})
+        self.examined_counts_by_check_name["unknown verdicts"] = sum(each.undecided for each in found)
         return found
 
     def find_violations(self) -> list[str]:

@@ -45,7 +45,7 @@ def filled(disk: FaultyDisk, chooser: random.Random) -> None:
             if chooser.random() < 0.4:
                 take(snapshots, header_at(base_after(last)))
             if chooser.random() < 0.5:
-                log.discard_before(snapshots.discardable_index + 1)
+                log.discard_before(snapshots.discardable_log_index + 1)
                 discard = log.take_removal_job()
                 if discard is not None:
                     discard.run()

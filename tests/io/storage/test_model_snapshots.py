@@ -196,7 +196,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
             job.run()
 
     def discard_files(self, back: int) -> None:
-        self.log.discard_before(self.snapshots.discardable_index + 1 - back)
+        self.log.discard_before(self.snapshots.discardable_log_index + 1 - back)
         job = self.log.take_removal_job()
         if job is not None:
             assert self.log.take_removal_job() is None

@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from copycat.io.storage.base import Flush
+from copycat.io.storage.base import FlushJob
 from copycat.io.storage.disk import TRANSIENT_ERROR_ADVICE, is_disk_full_error, is_transient_error
 from copycat.io.storage.log import Log
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
@@ -182,7 +182,7 @@ def test_flush_is_never_retried_after_an_io_error() -> None:
     append(log)
     disk.fail_syncs = True
     job = log.take_flush_job()
-    assert isinstance(job, Flush)
+    assert isinstance(job, FlushJob)
     with pytest.raises(OSError, match="Input/output"):
         job.run()
     with pytest.raises(Exception, match="never retried"):

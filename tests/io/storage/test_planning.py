@@ -4,7 +4,7 @@ import pytest
 
 from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Log
-from copycat.io.storage.base import SPARSE_INDEX_INTERVAL_BYTES, Flush
+from copycat.io.storage.base import SPARSE_INDEX_INTERVAL_BYTES, FlushJob
 from copycat.io.storage.log import PreallocationJob
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import record_size_for_body
@@ -211,7 +211,7 @@ def test_flushed_accepts_only_the_outstanding_flush_job() -> None:
     job = log.take_flush_job()
     assert job is not None
     with pytest.raises(InvariantError, match=r"is the .* in progress"):
-        log.complete_flush(Flush(1))
+        log.complete_flush(FlushJob(1))
     log.complete_flush(job)
     with pytest.raises(InvariantError, match=r"is the .* in progress"):
         log.complete_flush(job)

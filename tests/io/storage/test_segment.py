@@ -261,7 +261,7 @@ def test_closing_a_segment_stops_preallocation_in_progress() -> None:
     done: list[str] = []
     disk.delay = done.append
     file = disk.open(segment.path)
-    assert segment._preallocate_step(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
+    assert segment._preallocate_next_chunk(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
     segment.close()
-    assert not segment._preallocate_step(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
+    assert not segment._preallocate_next_chunk(file, SEGMENT_HEADER_BYTES + 2 * PREALLOCATION_STEP_BYTES)
     assert done == ["open", "write", "sync"]

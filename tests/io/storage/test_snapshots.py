@@ -58,7 +58,12 @@ def make(snapshots: Snapshots, how: str) -> SnapshotFile:
 def test_snapshot_survives_power_loss() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
-    assert (snapshots.find_newest_valid(), snapshots.bases, snapshots.last_indices, snapshots.discardable_index) == (
+    assert (
+        snapshots.find_newest_valid(),
+        snapshots.bases,
+        snapshots.last_indices,
+        snapshots.discardable_log_index,
+    ) == (
         None,
         (),
         (),
@@ -82,7 +87,7 @@ def test_two_snapshots_are_kept_and_the_older_limits_log_compaction() -> None:
     seen = []
     for index in (5, 8, 9, 20):
         take(snapshots, snapshot_header(index))
-        seen.append((snapshots.last_indices, snapshots.discardable_index, names(disk)))
+        seen.append((snapshots.last_indices, snapshots.discardable_log_index, names(disk)))
     assert seen == [
         ((5,), 0, ["5-1"]),
         ((5, 8), 5, ["5-1", "8-1"]),
@@ -99,7 +104,7 @@ def test_old_snapshots_are_removed_only_after_the_new_snapshot_is_durable() -> N
         put_file(disk, path_of(index), snapshot_bytes(snapshot_header(index)))
     snapshots = open_snapshots(disk)
     assert snapshots.last_indices == (1, 2, 3, 4)
-    assert snapshots.discardable_index == 3
+    assert snapshots.discardable_log_index == 3
     done: list[str] = []
     disk.delay = done.append
     take(snapshots, snapshot_header(5))
@@ -288,7 +293,7 @@ def test_older_snapshot_is_used_when_the_newest_is_corrupt(caplog: pytest.LogCap
             found = again.find_newest_valid()
         assert found is not None
         assert (found.header.index, list(found.chunks()), again.last_indices) == (3, CHUNKS, (3,))
-        assert again.discardable_index == 0
+        assert again.discardable_log_index == 0
         (record,) = caplog.records
         assert (record.__dict__["path"], record.__dict__["used"]) == (path_of(5), path_of(3))
         assert f"{path_of(5)}.bad" in record.getMessage()

@@ -10,7 +10,7 @@ from copycat.errors import InvariantError, LogError
 from copycat.io.storage import Block, Log
 from copycat.io.storage.base import EMPTY_LOG_BASE, BaseLog, LogBase
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.log import SegmentRemoval
+from copycat.io.storage.log import SegmentRemovalJob
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, decode_segment_header
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
@@ -173,7 +173,7 @@ def test_discard_job_removes_segment_files_oldest_first() -> None:
     assert [int(path[-6:-4]) for path in disk.removed] == [1, 3, 5, 7]
     assert firsts(disk) == [9, 11, 13, 15]
     with pytest.raises(InvariantError, match="is the discard in progress"):
-        log.complete_removal(SegmentRemoval(disk, DIRECTORY, []))
+        log.complete_removal(SegmentRemovalJob(disk, DIRECTORY, []))
     log.close()
     assert disk.all_closed()
     again = reopened(disk, base_after(blocks[3]))
@@ -411,7 +411,7 @@ def test_reset_keeps_the_log_faulty_and_moves_the_faulty_index_past_the_base() -
 def test_discard_concurrent_with_flushes_loses_no_blocks(tmp_path: Path) -> None:
     log = Log.open(OsDisk(), str(tmp_path), max_segment_size=1 << 20, cache_size=1 << 20)
     blocks = []
-    discarding: tuple[SegmentRemoval, Future[None]] | None = None
+    discarding: tuple[SegmentRemovalJob, Future[None]] | None = None
     with ThreadPoolExecutor(2) as workers:
         for n in range(120):
             blocks.append(append(log, random.Random(n).randbytes(70_000)))

@@ -7,7 +7,7 @@ import asyncio
 from typing import Any
 
 from copycat.io.transport.connection import (
-    QUEUE_BYPASS_BUFFER_BYTES_MAX,
+    BUFFERED_BYTES_MAX_FOR_BYPASS,
     QUEUE_BYPASS_BYTES_PER_SENDER,
     SENDER_BYTES_PER_ROUND,
     FairQueue,
@@ -47,7 +47,7 @@ class Pipe:
 
 def made(room: int) -> tuple[FairQueue, Any]:
     pipe: Any = Pipe(room)
-    return FairQueue(pipe, flush_bytes=TOGETHER), pipe
+    return FairQueue(pipe, flush_threshold_bytes=TOGETHER), pipe
 
 
 def test_small_frames_are_written_immediately_and_share_one_flush() -> None:
@@ -98,7 +98,7 @@ def test_small_frames_skip_the_queue_until_their_byte_allowance_is_used() -> Non
     queue.send_queued_frames()
     queue.send("b", [b"b"])
     assert pipe.take() == "a"  # it is next
-    pipe.buffered_bytes = QUEUE_BYPASS_BUFFER_BYTES_MAX + 1
+    pipe.buffered_bytes = BUFFERED_BYTES_MAX_FOR_BYPASS + 1
     queue.send("d", [b"d"])
     assert pipe.take() == ""  # too many have said a little
     pipe.read(1 << 30)
@@ -146,7 +146,7 @@ def shared() -> tuple[FairQueue, FramedConnection, Wire]:
     connection.data_received(PREAMBLE + encode_frame(b"hello"))
     connection.enable_flow_control()
     wire.frames.clear()
-    return FairQueue(connection, flush_bytes=TOGETHER), connection, wire
+    return FairQueue(connection, flush_threshold_bytes=TOGETHER), connection, wire
 
 
 def echo(connection: FramedConnection, wire: Wire) -> None:

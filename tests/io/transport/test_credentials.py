@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
 from copycat.errors import ConfigurationError
 from copycat.io.transport.tls import DAY_SECONDS, RELOAD_INTERVAL_SECONDS, Credentials, ThirdPartyServerCredentials
 from copycat.io.transport.transport import Principal, Role, principal_from_certificate, principal_uri
-from copycat.testing.simulator.loop import EPOCH_MS, SimulatedClock, VirtualLoop
+from copycat.testing.simulator.loop import SIMULATION_START_WALL_MS, SimulatedClock, VirtualLoop
 from tests.certificates import Certificates
 
 
@@ -205,7 +205,7 @@ def test_certificate_expiry_is_logged_daily_during_the_last_30_days(
 ) -> None:
     now = datetime.now(UTC)
     hour = 0
-    clock = SimulatedClock(lambda: hour * DAY_SECONDS / 24, offset=now.timestamp() - EPOCH_MS / 1000)
+    clock = SimulatedClock(lambda: hour * DAY_SECONDS / 24, offset=now.timestamp() - SIMULATION_START_WALL_MS / 1000)
     credentials = Credentials(certificates.member("a", days=40), clock)
     warned = []
     for hour in range(24 * 13):

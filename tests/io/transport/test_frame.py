@@ -20,7 +20,7 @@ from copycat.io.transport.frame import (
     HANDSHAKE_BYTES_MAX,
     HEADER,
     MAX_FRAME,
-    OVERSIZED_PREFIX_BYTES,
+    OVERSIZED_FRAME_BYTES_KEPT,
     PREAMBLE,
     FrameDecoder,
     OversizedFrameHandler,
@@ -164,7 +164,7 @@ def test_oversized_frame_is_replaced_by_a_placeholder_regardless_of_chunking(
     places = sorted({min(cut, len(stream)) for cut in cuts} | {0, len(stream)})
     frames = [frame for begin, end in itertools.pairwise(places) for frame in decoder.feed(stream[begin:end])]
     assert frames == [
-        each if len(each) <= limit else each[:1] + f"{OVERSIZED_PREFIX_BYTES} of {len(each)}, {limit}".encode()
+        each if len(each) <= limit else each[:1] + f"{OVERSIZED_FRAME_BYTES_KEPT} of {len(each)}, {limit}".encode()
         for each in payloads
     ]
     assert not decoder.has_partial_frame
@@ -233,7 +233,7 @@ def test_fragments_exceeding_the_frame_limit_raise_or_yield_a_placeholder() -> N
         strict.feed(b"".join(parts))
     lenient = greeted(1024)
     lenient.on_oversized_frame = lambda head, size, limit: b"%d %d %d" % (len(head), size, limit)
-    assert [frame for part in parts for frame in lenient.feed(part)] == [b"%d 2000 1024" % OVERSIZED_PREFIX_BYTES]
+    assert [frame for part in parts for frame in lenient.feed(part)] == [b"%d 2000 1024" % OVERSIZED_FRAME_BYTES_KEPT]
     assert lenient.feed(encode_frame(b"next")) == [b"next"]
 
 

@@ -13,7 +13,7 @@ from copycat.errors import HandshakeError
 from copycat.io.transport import TcpTransport
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.frame import PREAMBLE, encode_frame, encode_ping
-from copycat.io.transport.group import FRAME_TIMEOUT_RESET_BYTES, FRAME_TIMEOUT_SECONDS, ConnectionGroup, Limits
+from copycat.io.transport.group import BYTES_TO_RESET_FRAME_TIMEOUT, FRAME_TIMEOUT_SECONDS, ConnectionGroup, Limits
 from copycat.io.transport.tcp import ACCEPTS_PER_ITERATION_MAX, LISTEN_BACKLOG
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
@@ -58,9 +58,9 @@ class Caller(asyncio.Transport):
 def test_slow_frame_is_allowed_while_progressing_but_times_out_if_trickled() -> None:
     async def main(_cluster: SimulatedCluster) -> None:
         caller = Caller()
-        frame = encode_frame(bytes(4 * FRAME_TIMEOUT_RESET_BYTES))
-        for start in range(0, len(frame), FRAME_TIMEOUT_RESET_BYTES):
-            caller.send(frame[start : start + FRAME_TIMEOUT_RESET_BYTES])
+        frame = encode_frame(bytes(4 * BYTES_TO_RESET_FRAME_TIMEOUT))
+        for start in range(0, len(frame), BYTES_TO_RESET_FRAME_TIMEOUT):
+            caller.send(frame[start : start + BYTES_TO_RESET_FRAME_TIMEOUT])
             await asyncio.sleep(FRAME_TIMEOUT_SECONDS - 1)
         await asyncio.sleep(2 * FRAME_TIMEOUT_SECONDS)
         small = encode_frame(b"a")

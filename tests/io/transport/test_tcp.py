@@ -23,7 +23,7 @@ from copycat.io.transport.tcp import (
     KEEPALIVE_IDLE_S,
     TCP_USER_TIMEOUT_MS,
     _set_socket_options,
-    cap_connections_to_descriptors,
+    cap_by_file_descriptor_limit,
 )
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
@@ -350,7 +350,7 @@ async def test_connection_limit_is_derived_from_the_open_file_limit(
 ) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (openable, openable))
 
-    assert cap_connections_to_descriptors(wanted) == granted
+    assert cap_by_file_descriptor_limit(wanted) == granted
 
 
 async def test_transport_listens_and_connects_using_the_name_localhost(transport: TcpTransport) -> None:

@@ -10,7 +10,6 @@ from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,
     HEADER_BATCH,
-    HEADER_ENDED,
     HEADER_KEEP_ALIVE,
     HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY,
@@ -20,6 +19,7 @@ from copycat.raft.protocol.wire import (
     HEADER_REGISTERED,
     HEADER_REJECTED,
     HEADER_RESULTS,
+    HEADER_SESSION_ENDED,
     HEADER_UNREGISTER,
     KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
@@ -119,7 +119,7 @@ def kept(*sessions: int) -> bytes:
 
 
 def ended(why: int = SessionEndReason.EXPIRED, session: int = 7) -> bytes:
-    return HEADER_ENDED.pack(Tag.ENDED, session, why)
+    return HEADER_SESSION_ENDED.pack(Tag.ENDED, session, why)
 
 
 def answer(request: int, index: int, *values: Any) -> bytes:

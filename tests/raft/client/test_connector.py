@@ -205,7 +205,7 @@ async def test_connector_returns_to_the_seed_address_when_discovered_addresses_a
             await line.until(1)
             connector.update_addresses(["x:1", "y:1", "z:1"])
             for count, seconds in ((3, 1.1), (5, 0.1), (7, 0.1)):  # they are tried before it once
-                connector.record_session_served()
+                connector.record_server_response()
                 began = now()
                 cluster.a.hang_up()
                 await line.until(count)
@@ -221,7 +221,7 @@ async def test_connector_leaves_a_leaderless_server_for_a_previously_unreachable
         net.silent = {"b:1"}
         async with running(line) as connector:
             await line.until(1)
-            connector.record_session_served()
+            connector.record_server_response()
             connector.failure_by_address["b:1"] = "no answer"
             net.silent.clear()
             connector.record_failure("says that there is no leader")
@@ -261,11 +261,11 @@ async def test_describe_reports_the_last_outcome_for_each_server() -> None:
             await line.until(3)
             connector.record_failure("has no leader")
             assert connector.describe() == "a (a:1): has no leader; b:1: connection refused"
-            assert str(connector.build_error("put")) == (
+            assert str(connector.build_no_server_error("put")) == (
                 "put: no leader answered. a (a:1): has no leader; b:1: connection refused. "
                 "Check the addresses, or run: copycat status a:1,b:1"
             )
-            connector.record_session_served()
+            connector.record_server_response()
             assert connector.describe() == "connected to a (a:1)"
         assert connector.failure_by_address["a:1"] == "the client was closed"
 

@@ -643,7 +643,7 @@ def test_response_timeout_starts_at_one_second_and_doubles_up_to_a_cap() -> None
     for _ in range(9):
         patience.back_off(3.0)
     assert patience.seconds == RESPONSE_TIMEOUT_SECONDS_MAX
-    patience.reset(4.0)
+    patience.restart_without_backoff(4.0)
     assert patience.is_at_initial_value
 
 

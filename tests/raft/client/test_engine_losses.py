@@ -10,7 +10,7 @@ import pytest
 
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Loss, Recovery
-from copycat.raft.client.session import LOST_TIMEOUT_FRACTION
+from copycat.raft.client.session import SESSION_LOST_AFTER_FRACTION
 from copycat.raft.protocol.wire import Tag
 from copycat.testing.simulator.loop import VirtualLoop
 from tests.raft.client.frames import ended
@@ -51,8 +51,8 @@ async def test_loss_is_reported_once_after_95_percent_of_the_session_timeout() -
         await asyncio.sleep(3 * TIMEOUT)
 
         assert [(loss.is_over, loss.is_last) for loss in watch.losses] == [(False, False)]
-        assert watch.times[0] == pytest.approx(begun + TIMEOUT * LOST_TIMEOUT_FRACTION, abs=0.01)
-        assert f"for {TIMEOUT * LOST_TIMEOUT_FRACTION:.1f} s of a 3 s session" in watch.losses[0].why
+        assert watch.times[0] == pytest.approx(begun + TIMEOUT * SESSION_LOST_AFTER_FRACTION, abs=0.01)
+        assert f"for {TIMEOUT * SESSION_LOST_AFTER_FRACTION:.1f} s of a 3 s session" in watch.losses[0].why
         assert client.is_lost
 
 
@@ -67,7 +67,7 @@ async def test_answered_command_extends_the_session_deadline_from_its_send_time(
         cluster.a.is_mute = True
         await asyncio.sleep(2 * TIMEOUT)
 
-        assert watch.times == [pytest.approx(sent + TIMEOUT * LOST_TIMEOUT_FRACTION, abs=0.01)]
+        assert watch.times == [pytest.approx(sent + TIMEOUT * SESSION_LOST_AFTER_FRACTION, abs=0.01)]
 
 
 @virtual

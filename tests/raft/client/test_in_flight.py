@@ -11,8 +11,8 @@ from copycat.errors import ProtocolError
 from copycat.raft.client import in_flight as events
 from copycat.raft.client.in_flight import (
     EVENT_PART_TIMEOUT_SECONDS,
-    EVENT_TIMEOUT_SECONDS,
     INITIAL_BATCH_OPERATIONS_MAX,
+    MISSING_EVENT_TIMEOUT_SECONDS,
     EventInbox,
     EventsReceived,
     PendingQueries,
@@ -202,7 +202,7 @@ def test_query_is_retried_if_its_response_predates_an_earlier_command() -> None:
         ResultsReady(["q"], ["Q"], are_commands=False),
         ResultsReady(["r"], ["R"], are_commands=False),
     ]
-    assert client.session.floor == 12
+    assert client.session.highest_seen_index == 12
 
 
 # -- refusals ----------------------------------------------------------------------------------------------------------
@@ -336,7 +336,7 @@ def test_queries_do_not_wait_for_withdrawn_commands(asker: Asker) -> None:
     asker.ask("a", after=1)
     asker.ask("b", level=LEASE, after=3)
     asker.ask("c", after=5)
-    asker.queries.remove_sequences([2, 3, 5])
+    asker.queries.on_commands_withdrawn([2, 3, 5])
     asker.last_sent = 2
     assert asker.sent() == [
         (1, 1, 0, SERIALIZABLE, ["a"]),
@@ -348,7 +348,7 @@ def test_queries_do_not_wait_for_withdrawn_commands(asker: Asker) -> None:
 def test_queries_do_not_wait_for_commands_of_an_ended_session(asker: Asker) -> None:
     asker.ask("a", after=4)
     assert asker.sent() == []
-    asker.queries.reset_sequences()
+    asker.queries.resend_in_new_session()
     assert asker.sent() == [(1, 0, 0, SERIALIZABLE, ["a"])]
 
 
@@ -376,10 +376,10 @@ def test_dropping_abandoned_queries_releases_the_results_held_behind_them() -> N
     client.ask("r", LEASE)
     client.frames()
     assert client.hear(answer(2, 5, "R")) == []
-    assert client.session.drop_queries({"q"}.__contains__, client.now) == [
+    assert client.session.drop_finished_queries({"q"}.__contains__, client.now) == [
         ResultsReady(["r"], ["R"], are_commands=False)
     ]
-    assert client.session.floor == 5
+    assert client.session.highest_seen_index == 5
 
 
 def test_take_all_removes_every_pending_query(asker: Asker) -> None:
@@ -458,7 +458,7 @@ def test_inbox_requests_missing_events_immediately_after_a_gap() -> None:
     asked = inbox.build_resend_request(SESSION, 10.0)
     assert HEADER_EVENTS_AFTER.unpack(asked) == (Tag.EVENTS_AFTER, SESSION, 0)
     assert inbox.resend_request_at == pytest.approx(
-        10.0 + EVENT_TIMEOUT_SECONDS
+        10.0 + MISSING_EVENT_TIMEOUT_SECONDS
     )  # and again, should the answer be lost
     assert indices(inbox.receive(frame(kept, 0))) == [3, 5, 9]
     assert inbox.resend_request_at == float("inf")
@@ -467,12 +467,12 @@ def test_inbox_requests_missing_events_immediately_after_a_gap() -> None:
 def test_inbox_requests_an_awaited_event_after_a_delay() -> None:
     inbox, kept = EventInbox(), queue(3)
 
-    assert not inbox.must_wait_for(0, 10.0)
-    assert inbox.must_wait_for(3, 10.0)
-    assert inbox.must_wait_for(3, 10.05)
-    assert inbox.resend_request_at == pytest.approx(10.0 + EVENT_TIMEOUT_SECONDS)
+    assert not inbox.request_if_missing(0, 10.0)
+    assert inbox.request_if_missing(3, 10.0)
+    assert inbox.request_if_missing(3, 10.05)
+    assert inbox.resend_request_at == pytest.approx(10.0 + MISSING_EVENT_TIMEOUT_SECONDS)
     inbox.receive(frame(kept, 0))
-    assert not inbox.must_wait_for(3, 10.06)
+    assert not inbox.request_if_missing(3, 10.06)
 
 
 @pytest.mark.parametrize(("limit", "value"), [("UNACKNOWLEDGED_EVENTS_MAX", 3), ("UNACKNOWLEDGED_EVENT_BYTES_MAX", 50)])
@@ -536,7 +536,7 @@ def test_split_event_batch_is_delivered_incrementally_and_acknowledged_when_comp
 
     assert inbox.receive(part(kept, 5, 0, 2)) == [[5, [3, 1, 9, 5], [3, 1, 9, 5]]]
     assert (inbox.last_seen_index, inbox.acknowledge()) == (5, 3)
-    assert inbox.must_wait_for(5, NOW)
+    assert inbox.request_if_missing(5, NOW)
     assert inbox.resend_request_at == NOW + EVENT_PART_TIMEOUT_SECONDS  # on a slow link the rest takes a while
     assert (
         inbox.build_resend_request(SESSION, NOW) == HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, SESSION, 3) + b"\2\0\0\0"
@@ -708,7 +708,7 @@ def test_a_read_after_an_event_is_not_older_than_the_event(client: Client) -> No
     client.ask("q")
 
     ((_, _, _, floor, _, _),) = client.sent()
-    assert (floor, client.session.floor) == (8, 8)
+    assert (floor, client.session.highest_seen_index) == (8, 8)
 
 
 def test_read_after_a_partial_event_batch_waits_for_the_rest_of_the_batch(client: Client) -> None:
@@ -735,7 +735,7 @@ def test_query_response_overtaken_by_events_is_retried_only_once(client: Client)
 
     _, released = client.hear(frame(queue(3, 8, 9), 8), answer_after(request, 3, "Q"))
     assert isinstance(released, ResultsReady)
-    assert client.session.floor == 9
+    assert client.session.highest_seen_index == 9
 
 
 def test_events_of_an_earlier_session_are_not_delivered(client: Client) -> None:

@@ -7,7 +7,7 @@ import pytest
 from copycat.errors import ProtocolError
 from copycat.raft.client import session as session_module
 from copycat.raft.client.in_flight import KeepAliveConfirmed, RegistrationRefused, ResultsReady, SessionEndReport
-from copycat.raft.client.session import LOST_TIMEOUT_FRACTION, UNKNOWN_SESSION_MESSAGE, KeepAlive
+from copycat.raft.client.session import SESSION_LOST_AFTER_FRACTION, UNKNOWN_SESSION_MESSAGE, KeepAlive
 from copycat.raft.protocol.entries import SESSION_WINDOW, SessionEndReason
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import HEADER_KEEP_ALIVE_ACK, KEEP_ALIVE_ACK_ENTRY, Reason, Tag
@@ -125,7 +125,7 @@ def test_results_are_matched_with_their_call_tokens(client: Client) -> None:
     client.call("a", "b")
     client.frames()
     assert client.hear(results(1, "A", "B")) == [resolved("a", "b")]
-    assert client.session.floor == 2
+    assert client.session.highest_seen_index == 2
 
 
 def test_none_is_a_valid_command_result(client: Client) -> None:
@@ -141,7 +141,7 @@ def test_out_of_order_results_are_delivered_in_call_order(client: Client) -> Non
     assert client.hear(results(3, "C"), results(2, "B")) == []
     assert client.session.ack == 0
     assert client.hear(results(1, "A")) == [resolved("a"), resolved("b"), resolved("c")]
-    assert (client.session.ack, client.session.floor) == (3, 3)
+    assert (client.session.ack, client.session.highest_seen_index) == (3, 3)
 
 
 def test_duplicate_results_are_delivered_once(client: Client) -> None:
@@ -306,7 +306,7 @@ def test_session_end_classifies_commands_as_resolved_sent_or_unsent(client: Clie
     client.hear(rejected(2, Reason.OVERLOADED))  # so that d stays
     assert client.hear(ended(SessionEndReason.EXPIRED)) == [
         resolved("c"),
-        SessionEndReport(why="expired", sent=["b"], unsent=["d"], refused=[]),
+        SessionEndReport(why="expired", commands_in_doubt=["b"], unapplied_commands=["d"], refused_commands=[]),
     ]
 
 
@@ -316,7 +316,7 @@ def test_results_delivered_at_session_end_raise_the_minimum_read_index(client: C
         client.frames()
     client.hear(results(2, "B", index=50))
     client.hear(ended())
-    assert client.session.floor == 50
+    assert client.session.highest_seen_index == 50
 
 
 def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(client: Client) -> None:
@@ -328,7 +328,7 @@ def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(
     client.call("lost")
     client.frames()
     client.hear(ended())
-    assert (client.session.id, client.session.floor, client.is_bound()) == (0, 30, False)
+    assert (client.session.id, client.session.highest_seen_index, client.is_bound()) == (0, 30, False)
     client.call("b")
     nonce = client.nonce()
     assert nonce != first_nonce.nonce()
@@ -342,7 +342,9 @@ def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(
 def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(client: Client) -> None:
     client.session.suspend()
     (outcome,) = client.session.end("the test says so")
-    assert outcome == SessionEndReport(why="the test says so", sent=[], unsent=[], refused=[])
+    assert outcome == SessionEndReport(
+        why="the test says so", commands_in_doubt=[], unapplied_commands=[], refused_commands=[]
+    )
     assert client.frames() == []
     client.hear(leader())
     client.register(9)
@@ -362,7 +364,9 @@ def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(c
 def test_session_ends_when_the_server_does_not_recognize_it(client: Client, frame: bytes, why: str) -> None:
     client.call("a")
     client.frames()
-    assert client.hear(frame) == [SessionEndReport(why=why, sent=["a"], unsent=[], refused=[])]
+    assert client.hear(frame) == [
+        SessionEndReport(why=why, commands_in_doubt=["a"], unapplied_commands=[], refused_commands=[])
+    ]
 
 
 def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(client: Client) -> None:
@@ -371,7 +375,7 @@ def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(cli
     client.frames()
     assert client.hear(query_refused(9, Reason.UNKNOWN_SESSION)) == []
     assert client.hear(query_refused(1, Reason.UNKNOWN_SESSION, "session 7 has ended")) == [
-        SessionEndReport(why="session 7 has ended", sent=["a"], unsent=[], refused=[])
+        SessionEndReport(why="session 7 has ended", commands_in_doubt=["a"], unapplied_commands=[], refused_commands=[])
     ]
     client.register(9)
     assert client.sent() == [("QUERY", 2, 0, 0, SERIALIZABLE, ["q"])]
@@ -387,7 +391,13 @@ def test_permanently_rejected_batch_ends_the_session_and_later_commands_count_as
     client.session.suspend()
     client.call("d")
     assert client.hear(rejected(2, reason, "too much")) == [
-        SessionEndReport(why="too much", sent=["a"], refused=["b"], unsent=["c", "d"], reason=reason)
+        SessionEndReport(
+            why="too much",
+            commands_in_doubt=["a"],
+            refused_commands=["b"],
+            unapplied_commands=["c", "d"],
+            reason=reason,
+        )
     ]
 
 
@@ -404,7 +414,7 @@ def test_leave_unregisters_after_sent_commands_and_sends_no_new_commands(client:
     assert client.is_waiting()
     assert client.hear(results(1, "A"), ended(SessionEndReason.UNREGISTERED)) == [
         resolved("a"),
-        SessionEndReport(why="unregistered", sent=[], unsent=["b"], refused=[]),
+        SessionEndReport(why="unregistered", commands_in_doubt=[], unapplied_commands=["b"], refused_commands=[]),
     ]
     client.hear(leader("c", 3))
     assert client.frames() == []
@@ -495,26 +505,26 @@ def test_more_results_than_commands_raises_protocol_error(halfway: Client) -> No
 
 def test_keep_alive_is_due_a_third_of_the_timeout_after_the_last_activity() -> None:
     times = KeepAlive(3.0)
-    times.confirm(10.0)
+    times.record_frame_delivered(10.0)
     assert times.next_send_at == 11.0
     times.record_sent(11.0)
     assert times.next_send_at == 12.0
-    times.confirm(11.5)
+    times.record_frame_delivered(11.5)
     assert times.next_send_at == 12.5
 
 
 def test_session_is_lost_95_percent_of_a_timeout_after_the_last_confirmed_send() -> None:
     times = KeepAlive(10.0)
-    times.confirm(100.0)
+    times.record_frame_delivered(100.0)
     stamp = times.record_sent(103.0)
-    assert times.lost_at == pytest.approx(109.5)
+    assert times.session_lost_at == pytest.approx(109.5)
     times.record_response(stamp)
-    assert times.lost_at == pytest.approx(112.5)
-    assert LOST_TIMEOUT_FRACTION < 1
+    assert times.session_lost_at == pytest.approx(112.5)
+    assert SESSION_LOST_AFTER_FRACTION < 1
 
 
 def test_unconfirmed_session_counts_as_lost() -> None:
-    assert KeepAlive(10.0).lost_at == -inf
+    assert KeepAlive(10.0).session_lost_at == -inf
 
 
 def test_response_to_an_earlier_keep_alive_confirms_only_its_own_send_time() -> None:
@@ -529,7 +539,7 @@ def test_response_to_an_earlier_keep_alive_confirms_only_its_own_send_time() -> 
 @pytest.mark.parametrize("stamp", [0, 2**63])
 def test_keep_alive_response_cannot_confirm_a_time_later_than_the_last_send(stamp: int) -> None:
     times = KeepAlive(10.0)
-    times.confirm(50.0)
+    times.record_frame_delivered(50.0)
     times.record_sent(100.0)
     times.record_response(stamp)
 
@@ -538,8 +548,8 @@ def test_keep_alive_response_cannot_confirm_a_time_later_than_the_last_send(stam
 
 def test_out_of_order_confirmation_does_not_move_the_confirmed_time_back() -> None:
     times = KeepAlive(10.0)
-    times.confirm(100.0)
-    times.confirm(90.0)
+    times.record_frame_delivered(100.0)
+    times.record_frame_delivered(90.0)
 
     assert times.confirmed_at == 100.0
 
@@ -590,7 +600,7 @@ def test_unanswered_requests_do_not_extend_the_session_deadline() -> None:
     client.call("a")
     client.frames()
 
-    assert client.session.keep_alive.lost_at == pytest.approx(100.0 + 3 * LOST_TIMEOUT_FRACTION)
+    assert client.session.keep_alive.session_lost_at == pytest.approx(100.0 + 3 * SESSION_LOST_AFTER_FRACTION)
 
 
 def test_session_uses_only_its_own_timestamp_from_a_keep_alive_response() -> None:

@@ -161,7 +161,10 @@ class World:
                 for word in tokens:
                     self.settle(word, "never")
             case SessionEndReport():
-                for fate, tokens in (("unknown", outcome.sent), ("never", outcome.unsent + outcome.refused)):
+                for fate, tokens in (
+                    ("unknown", outcome.commands_in_doubt),
+                    ("never", outcome.unapplied_commands + outcome.refused_commands),
+                ):
                     for word in tokens:
                         self.settle(word, fate)
 

@@ -44,7 +44,7 @@ def blocks_of(*terms: int, after: Sequence[FakeBlock] = (), count: int = 1, body
 def snapshot_at(log: LogView) -> SnapshotId:
     """The snapshot that a log begins behind."""
     return SnapshotId(
-        index=log.base_index, term=log.base_term, chain=log.base_chain, time=log.base_index * 10, size=100
+        index=log.base_index, term=log.base_term, chain=log.base_checksum, time=log.base_index * 10, size=100
     )
 
 
@@ -170,7 +170,7 @@ class Member:
         """`member` has taken in what it was sent: all of the log and the newest round, if not told otherwise."""
         response = AppendResponse(
             term=self.raft.term,
-            round=self.leading.round if round is None else round,
+            round=self.leading.heartbeat_round if round is None else round,
             accepted=True,
             match_index=self.raft.log.last_index if match is None else match,
             hint_index=0,
@@ -182,7 +182,7 @@ class Member:
         """`member` agrees with the log up to `hint` at most."""
         response = AppendResponse(
             term=self.raft.term,
-            round=self.leading.round,
+            round=self.leading.heartbeat_round,
             accepted=False,
             match_index=0,
             hint_index=hint,

@@ -161,12 +161,12 @@ def test_flushes_slower_than_the_election_timeout_cause_no_election(size: int) -
     for node in cluster.nodes.values():
         node.flush_ms = (600, 2_000)
     leader = cluster.elect()
-    term = cluster.cluster_checker.completeness_checked_up_to[0]
+    term = cluster.cluster_checker.last_leader_completeness_check[0]
     for number in range(20):
         cluster.propose(leader, b"%d" % number)
         cluster.run(700)
     cluster.run(5_000)
-    assert cluster.cluster_checker.completeness_checked_up_to[0] == term
+    assert cluster.cluster_checker.last_leader_completeness_check[0] == term
     assert cluster.nodes[leader].applied_bodies[-20:] == [b"%d" % number for number in range(20)]
 
 

@@ -230,7 +230,7 @@ def test_follower_truncates_its_log_at_a_conflicting_block() -> None:
     news = blocks_of(2, 3, after=held[:1])
     effects = member.hear("b", append_to(held[:1], news, term=3))
     assert effects[:2] == [Truncate(1), AppendReceivedBlocks(news)]
-    assert (member.raft.log.last_index, member.raft.log.last_chain) == (3, news[-1].chain)
+    assert (member.raft.log.last_index, member.raft.log.last_checksum) == (3, news[-1].chain)
     assert member.raft.durable_index == 1
     (answer,) = answers(member.flush())
     assert answer.match_index == 3

@@ -73,7 +73,7 @@ def says_full(member: Member, name: str) -> None:
         name,
         AppendResponse(
             term=member.raft.term,
-            round=member.leading.round,
+            round=member.leading.heartbeat_round,
             accepted=True,
             match_index=member.leading.members[name].match_index,
             hint_index=member.leading.members[name].match_index + 1,

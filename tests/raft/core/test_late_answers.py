@@ -15,7 +15,7 @@ def answer(
     """What a member says that has taken in all of the log with the newest round."""
     return AppendResponse(
         term=member.raft.term if term is None else term,
-        round=member.leading.round if round is None else round,
+        round=member.leading.heartbeat_round if round is None else round,
         accepted=accepted,
         match_index=member.raft.log.last_index if accepted else 0,
         hint_index=0,

@@ -15,7 +15,7 @@ from copycat.raft.core.events import (
     Received,
     Unreachable,
 )
-from copycat.raft.core.leader import ROUNDS_PER_TERM, has_quorum_contact, leader_lease_deadline, quorum_contact_ms
+from copycat.raft.core.leader import ROUNDS_PER_TERM, has_quorum_contact, last_quorum_contact_ms, leader_lease_deadline
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.messages import AppendResponse, PreVoteRequest, TimeoutNow
 from tests.raft.core.member import (
@@ -56,7 +56,7 @@ def test_new_leader_appends_and_broadcasts_an_initial_entry() -> None:
     assert (stored.first_index, stored.count, stored.term) == (3, 1, 3)
     assert (stored.kind, stored.body) == (BlockKind.INITIALIZE, CONFIGURATION)
     assert stored.chain_before == HISTORY[-1].chain
-    assert member.raft.log.chain_at(3) == stored.chain
+    assert member.raft.log.checksum_at(3) == stored.chain
     assert appends(effects) == [
         Replicate(
             member=name,
@@ -210,10 +210,10 @@ def test_appends_with_only_commands_request_no_confirmation() -> None:
 
 def test_each_step_that_sends_appends_starts_a_new_round() -> None:
     member = ready()
-    before = member.leading.round
+    before = member.leading.heartbeat_round
     assert {append.round for append in propose(member, after=1)} == {before + 1}
     assert member.step() == []
-    assert member.leading.round == before + 1
+    assert member.leading.heartbeat_round == before + 1
     assert rounds(member)[-1] == (before + 1, member.now)
 
 
@@ -221,31 +221,33 @@ def test_quorum_contact_time_is_the_send_time_of_the_acknowledged_round() -> Non
     member = ready()
     member.step(LeaseRequested(), after=100)
     sent = member.now
-    number = member.leading.round
+    number = member.leading.heartbeat_round
     member.step(after=100)
     member.answer("b", round=number, after=40)
-    assert quorum_contact_ms(member.raft, member.leading) == sent
+    assert last_quorum_contact_ms(member.raft, member.leading) == sent
     assert leader_lease_deadline(member.raft, member.leading) == sent + 200
     member.answer("c", round=number - 1)
-    assert quorum_contact_ms(member.raft, member.leading) == sent
+    assert last_quorum_contact_ms(member.raft, member.leading) == sent
     member.answer("b", round=number + 1)
-    assert quorum_contact_ms(member.raft, member.leading) == sent + 100
+    assert last_quorum_contact_ms(member.raft, member.leading) == sent + 100
     member.answer("b", round=number)
-    assert quorum_contact_ms(member.raft, member.leading) == sent + 100
+    assert last_quorum_contact_ms(member.raft, member.leading) == sent + 100
 
 
 def test_leader_lease_is_shorter_than_the_followers_vote_lockout() -> None:
     member = ready(lease_ms=400)
     member.step(LeaseRequested(), after=100)
     member.answer("b")
-    assert leader_lease_deadline(member.raft, member.leading) == quorum_contact_ms(member.raft, member.leading) + 320
+    assert (
+        leader_lease_deadline(member.raft, member.leading) == last_quorum_contact_ms(member.raft, member.leading) + 320
+    )
 
 
 def test_leader_lease_counts_only_rounds_that_requested_a_lease() -> None:
     member = ready(size=5)
     assert leader_lease_deadline(member.raft, member.leading) == 0
     member.step(after=100)
-    unasked = member.leading.round
+    unasked = member.leading.heartbeat_round
     member.step(LeaseRequested())
     member.answer("b", round=unasked)
     member.answer("c", round=unasked)
@@ -271,12 +273,12 @@ def test_leader_stops_requesting_leases_long_after_the_last_lease_read() -> None
 
 def test_response_to_a_forgotten_round_does_not_update_the_contact_time() -> None:
     member = ready()
-    begun = quorum_contact_ms(member.raft, member.leading)
+    begun = last_quorum_contact_ms(member.raft, member.leading)
     for _ in range(7):
         member.answer("b", after=100)
         member.step()
     assert rounds(member)[0][1] == member.now - 500
-    assert quorum_contact_ms(member.raft, member.leading) > begun
+    assert last_quorum_contact_ms(member.raft, member.leading) > begun
     member.leading.members["c"].acknowledged_round = 0
     member.leading.members["c"].acknowledged_round_sent_ms = begun
     member.answer("c", round=1)
@@ -306,7 +308,7 @@ def test_leader_stays_while_one_of_two_followers_responds() -> None:
 
 def test_stalled_leader_ignores_queued_responses_and_reconfirms_before_a_read() -> None:
     member = ready()
-    before = member.leading.round
+    before = member.leading.heartbeat_round
     waited = [Received(other, answer_to(member, before)) for other in ("b", "c")]
     effects = member.step(*waited, ReadRequested("r"), after=3_000)
     assert not any(isinstance(effect, ReadReady) for effect in effects)
@@ -404,7 +406,7 @@ def test_concurrent_reads_share_one_confirmation_round() -> None:
     member.flush()
     effects = member.step(ReadRequested("one"), ReadRequested("two"))
     assert [(a.member, a.confirm) for a in appends(effects)] == [("b", True), ("c", True)]
-    number = member.leading.round
+    number = member.leading.heartbeat_round
     assert not any(isinstance(e, ReadReady) for e in member.answer("b", round=number - 1))
     assert ReadReady(["one", "two"], 3) in member.answer("c", round=number)
     assert member.leading.new_reads == []
@@ -416,7 +418,7 @@ def test_read_index_is_the_commit_index_at_the_time_of_the_request() -> None:
     member.step(ReadRequested("early"))
     propose(member)
     member.flush()
-    effects = member.answer("b", round=member.leading.round - 2)
+    effects = member.answer("b", round=member.leading.heartbeat_round - 2)
     assert committed(effects) == [4]
     assert [e for e in member.answer("b") if isinstance(e, ReadReady)] == [ReadReady(["early"], 3)]
 
@@ -424,7 +426,7 @@ def test_read_index_is_the_commit_index_at_the_time_of_the_request() -> None:
 def test_each_read_waits_for_its_own_confirmation_round() -> None:
     member = ready()
     member.step(ReadRequested("one"))
-    first = member.leading.round
+    first = member.leading.heartbeat_round
     member.step(ReadRequested("two"))
     assert [e for e in member.answer("b", round=first) if isinstance(e, ReadReady)] == [ReadReady(["one"], 3)]
     assert [e for e in member.answer("b") if isinstance(e, ReadReady)] == [ReadReady(["two"], 3)]
@@ -443,7 +445,7 @@ def test_a_single_member_answers_reads_at_once() -> None:
 
 def test_isolated_leader_steps_down_on_time_even_while_sending_a_large_block() -> None:
     leader = ready()
-    first = leader.leading.round
+    first = leader.leading.heartbeat_round
     for _ in range(4):
         leader.step(after=100)
     leader.answer("b", round=first)  # its link seems slow
@@ -458,22 +460,22 @@ def test_isolated_leader_steps_down_on_time_even_while_sending_a_large_block() -
 
 def test_responses_to_old_rounds_prevent_step_down_but_do_not_confirm_leadership() -> None:
     leader = ready()
-    first, contact = leader.leading.round, quorum_contact_ms(leader.raft, leader.leading)
+    first, contact = leader.leading.heartbeat_round, last_quorum_contact_ms(leader.raft, leader.leading)
     for _ in range(20):
         leader.answer("b", round=first, after=250)
     assert leader.raft.is_leader
-    assert quorum_contact_ms(leader.raft, leader.leading) == contact
+    assert last_quorum_contact_ms(leader.raft, leader.leading) == contact
     assert not has_quorum_contact(leader.raft, leader.leading, leader.now)
 
 
 @pytest.mark.parametrize("sign", [PeerActivity("b"), Received("b", PreVoteRequest(term=0, last_index=0, last_term=0))])
 def test_peer_activity_prevents_step_down_but_does_not_extend_the_lease(sign: Event) -> None:
     leader = ready()
-    contact = quorum_contact_ms(leader.raft, leader.leading)
+    contact = last_quorum_contact_ms(leader.raft, leader.leading)
     for _ in range(20):
         leader.step(sign, after=250)
         assert leader.raft.is_leader
-    assert quorum_contact_ms(leader.raft, leader.leading) == contact
+    assert last_quorum_contact_ms(leader.raft, leader.leading) == contact
     assert leader_lease_deadline(leader.raft, leader.leading) < leader.now
     leader.step(after=501)
     assert not leader.raft.is_leader

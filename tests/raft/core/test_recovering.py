@@ -118,7 +118,7 @@ def test_new_leader_resets_the_catch_up_target_and_verified_index(hurt: Member) 
     hurt.hear("c", append_to(HISTORY[:1], term=3, round=1, settled=False))
     role = passive(hurt)
     assert role.target_index is None
-    assert (role.verified_index, role.reported_match_index, role.round) == (1, 0, 1)
+    assert (role.verified_index, role.reported_match_index, role.heartbeat_round) == (1, 0, 1)
     (answer,) = answers(hurt.step(Persisted(3, "")))
     assert (answer.term, answer.match_index, answer.round) == (3, 1, 1)
 
@@ -223,7 +223,7 @@ def test_leader_echoes_a_rolled_back_members_timestamp_only_after_a_quorum_confi
     assert echo() == 0
     leader.answer("b", sent_ms=-8)
     assert echo() == 0
-    leader.answer("c", round=leader.leading.round)
+    leader.answer("c", round=leader.leading.heartbeat_round)
     assert echo() == -8
 
 

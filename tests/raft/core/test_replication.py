@@ -66,7 +66,7 @@ def test_rejected_probe_jumps_back_to_the_hint() -> None:
     effects = member.refuse("b", 2)
     (append,) = appends(effects, "b")
     assert (append.previous_index, append.previous_term, append.first_index, append.last_index) == (2, 1, 3, 7)
-    assert append.previous_chain == member.raft.log.chain_at(2)
+    assert append.previous_chain == member.raft.log.checksum_at(2)
 
 
 def test_invalid_rejection_hint_is_rounded_down_to_a_block_boundary() -> None:
@@ -117,7 +117,7 @@ def test_append_carries_the_previous_index_term_and_checksum() -> None:
     propose(member, count=3)
     (append,) = [a for a in propose(member) if a.member == "b"]
     assert (append.previous_index, append.previous_term) == (6, 3)
-    assert append.previous_chain == member.raft.log.chain_at(6)
+    assert append.previous_chain == member.raft.log.checksum_at(6)
     assert append.leader_last_index == 7
 
 
@@ -166,7 +166,13 @@ def test_responses_from_non_members_and_earlier_terms_are_ignored() -> None:
     propose(member)
     member.flush()
     old = AppendResponse(
-        term=2, round=member.leading.round, accepted=True, match_index=4, hint_index=0, sent_ms=5, is_recovering=True
+        term=2,
+        round=member.leading.heartbeat_round,
+        accepted=True,
+        match_index=4,
+        hint_index=0,
+        sent_ms=5,
+        is_recovering=True,
     )
     assert member.hear("b", old) == []
     assert (progress_of(member, "b").match_index, progress_of(member, "b").is_recovering) == (3, False)

@@ -93,7 +93,7 @@ def leading() -> Member:
 
 def taken(member: Member, size: int = 100) -> SnapshotId:
     log = member.raft.log
-    return SnapshotId(index=log.last_index, term=log.last_term, chain=log.last_chain, time=0, size=size)
+    return SnapshotId(index=log.last_index, term=log.last_term, chain=log.last_checksum, time=0, size=size)
 
 
 def transferring() -> tuple[Member, SnapshotId]:
@@ -313,7 +313,7 @@ def test_stuck_transfer_retries_with_backoff_and_does_not_block_compaction() -> 
         effects = member.step(after=100)
         tries += [(member.now, length) for _, _, _, length in sent(effects) if length]
         member.answer("b")
-        while transfer.inflight:
+        while transfer.inflight_chunks:
             tries += [(member.now, length) for _, _, _, length in sent(respond(member, transfer.serial, 0)) if length]
     pauses = [later - earlier for (earlier, _), (later, _) in pairwise(tries)]
     assert pauses == sorted(pauses)
@@ -352,7 +352,7 @@ def test_snapshot_transfer_completes_whether_followers_buffer_or_drop_chunks(
             if role.incoming_snapshot is not None and role.incoming_snapshot.is_storing:
                 role.incoming_snapshot.serial = max(role.incoming_snapshot.serial, request.serial)
             else:
-                snapshot_transfer.on_install(raft, role, name, request)
+                snapshot_transfer.on_snapshot_chunk(raft, role, name, request)
 
         monkeypatch.setitem(follower.HANDLERS, Install, on_install)
     cluster = CoreCluster(3, seed=round_trip_ms, config=RaftConfig(notice_ms=0, install_bytes_max=100))
@@ -457,7 +457,7 @@ def test_complete_snapshot_replaces_log_and_state_atomically() -> None:
     assert (installed.snapshot, installed.state) == (FAR, "state")
     assert told(effects) == [(20, 1, 100)]
     raft = member.raft
-    assert (raft.log.base_index, raft.log.base_term, raft.log.base_chain) == (20, 2, 200)
+    assert (raft.log.base_index, raft.log.base_term, raft.log.base_checksum) == (20, 2, 200)
     assert (raft.commit_index, raft.applied_index, raft.durable_index) == (20, 20, 20)
     assert raft.log_time == FAR.time
     assert raft.snapshot == FAR

@@ -396,7 +396,7 @@ def test_timer_with_a_non_positive_delay_fails_the_command(replica: Replica, del
 
 
 def test_timer_callback_must_be_a_method_of_its_state_machine(replica: Replica) -> None:
-    replica.context.applying = True
+    replica.context.is_applying = True
     with pytest.raises(ConfigurationError, match="a method of its own state machine"):
         ledger(replica).executor.schedule(5, lambda: None)
 

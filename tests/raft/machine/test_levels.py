@@ -14,7 +14,7 @@ from copycat.raft.machine.executor import LevelsRaised, Results, SessionRegister
 from copycat.raft.machine.sessions import EVENTS_COUNT_MAX
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol import levels
-from copycat.raft.protocol.entries import CLIENT_LEVEL, NAME_BYTES_MAX, REGISTER, ItemKind, pack_types
+from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, SESSION_NAME_BYTES_MAX, ItemKind, pack_types
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import Command, OperationFailure
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
@@ -101,7 +101,7 @@ def test_snapshot_with_an_unsupported_feature_level_is_not_restored(monkeypatch:
         restore(Replica(Notebook).executor, records)
 
 
-@pytest.mark.parametrize("name", ["", "billing", "größe", "n" * NAME_BYTES_MAX])
+@pytest.mark.parametrize("name", ["", "billing", "größe", "n" * SESSION_NAME_BYTES_MAX])
 @pytest.mark.parametrize("has_missed", [False, True])
 def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(levels, "NEWEST_LEVEL", Level.SESSION_NAMES)
@@ -111,7 +111,7 @@ def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monk
     (outcome,) = replica.apply(internal(ItemKind.REGISTER, blob=REGISTER.pack(b"n" * 16, b"s" * 16, 5000) + said))
     assert isinstance(outcome, SessionRegistered)
     if has_missed:
-        outcome.session.create_event_queue().record_dropped(replica.executor.applied_index, b"gap")
+        outcome.session.create_event_queue().record_dropped_event(replica.executor.applied_index, b"gap")
     records = list(capture(replica.executor))
     restored = Replica(Notebook)
     restore(restored.executor, records)

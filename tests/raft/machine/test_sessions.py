@@ -175,7 +175,7 @@ def test_one_large_event_batch_does_not_overflow_a_queue_that_supports_splitting
     monkeypatch.setattr(event_queues, "EVENTS_BYTES_MAX", 160)
     for size in (1, 100):  # too many, and too large
         events = EventQueue(Level.EVENTS_IN_PARTS)
-        for index in range(1, event_queues.GUARANTEED_BATCH_COUNT + 1):
+        for index in range(1, event_queues.EVENT_BATCHES_THAT_ALWAYS_FIT + 1):
             for _ in range(50):
                 events.add(index, bytes(size))
                 assert not events.exceeds_limits
@@ -225,8 +225,8 @@ def test_event_queue_matches_a_list_model(steps: list[tuple[str, int]], in_parts
     level = Level.EVENTS_IN_PARTS if in_parts else Level.FIRST
     model: list[tuple[int, bytes]] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(event_queues, "EVENTS_COUNT_MAX", 2 * event_queues.GUARANTEED_BATCH_COUNT)
-        patch.setattr(event_queues, "EVENTS_BYTES_MAX", 3 * event_queues.GUARANTEED_BATCH_COUNT)
+        patch.setattr(event_queues, "EVENTS_COUNT_MAX", 2 * event_queues.EVENT_BATCHES_THAT_ALWAYS_FIT)
+        patch.setattr(event_queues, "EVENTS_BYTES_MAX", 3 * event_queues.EVENT_BATCHES_THAT_ALWAYS_FIT)
         events, index, ack = EventQueue(level), 0, 0
         for number, (verb, argument) in enumerate(steps):
             if verb == "add":

@@ -188,7 +188,7 @@ def test_restore_requires_a_new_executor() -> None:
 
 def test_snapshot_cannot_be_taken_while_a_block_is_being_applied() -> None:
     driven = Driven()
-    driven.replica.context.applying = True
+    driven.replica.context.is_applying = True
     with pytest.raises(InvariantError, match="between two blocks"):
         capture(driven.replica.executor)
 

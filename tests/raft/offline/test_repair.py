@@ -65,7 +65,7 @@ async def test_repair_from_a_majority_of_intact_directories_loses_nothing(tmp_pa
 
     salvage = judged(tmp_path, *names)
 
-    assert salvage.losses == []
+    assert salvage.possible_losses == []
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
@@ -75,11 +75,11 @@ async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_p
 
     salvage = judged(tmp_path, "b")
 
-    assert "2 of their directories must be intact" in salvage.losses[0]
-    assert f"after index {salvage.best_candidate.log_end.index} are lost" in salvage.losses[0]
+    assert "2 of their directories must be intact" in salvage.possible_losses[0]
+    assert f"after index {salvage.best_candidate.log_end.index} are lost" in salvage.possible_losses[0]
     assert saved(salvage, tmp_path / "backup").total == 10
     twice = judged(tmp_path, "b", "b")
-    assert len(twice.losses) == 1  # a copy is no second vote
+    assert len(twice.possible_losses) == 1  # a copy is no second vote
 
 
 def found_to_differ(directory: Path, name: str, *, by_file_only: bool = False) -> None:
@@ -104,13 +104,13 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
     for names in ("ab", "ba", "abc", "cab"):  # its log counts all the same
         salvage = judged(tmp_path, *names)
         assert salvage.best_candidate.member != "a"
-        assert salvage.losses == []
+        assert salvage.possible_losses == []
     alone = judged(tmp_path, "a")
-    assert "at index 7 the state of this member differed from the other members' states" in alone.losses[0]
+    assert "at index 7 the state of this member differed from the other members' states" in alone.possible_losses[0]
 
     for name in "bc":
         found_to_differ(tmp_path, name)
-    assert "pass only the directory with the correct one" in judged(tmp_path, *"abc").losses[0]
+    assert "pass only the directory with the correct one" in judged(tmp_path, *"abc").possible_losses[0]
 
 
 async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:
@@ -127,7 +127,7 @@ async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_p
     salvage = judged(tmp_path, behind, differs)
 
     assert salvage.best_candidate.member == behind
-    (loss,) = salvage.losses
+    (loss,) = salvage.possible_losses
     assert f"{tmp_path / differs}: its log continues to index" in loss
     assert "may have been acknowledged" in loss
 
@@ -148,7 +148,7 @@ async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(
     for names in ([behind, *ahead], [*ahead, behind], [behind, ahead[0]]):
         salvage = judged(tmp_path, *names)
         assert salvage.best_candidate.member != behind
-        assert salvage.losses == []
+        assert salvage.possible_losses == []
         assert saved(salvage, tmp_path / f"backup-{'-'.join(names)}").total == 7
 
 
@@ -163,7 +163,7 @@ async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(
     fault = salvage.best_candidate.inspection.faulty_from
     assert fault is not None
     assert salvage.best_candidate.log_end.index == fault - 1
-    (loss,) = salvage.losses
+    (loss,) = salvage.possible_losses
     assert f"indices {fault} to " in loss
     assert 0 <= saved(salvage, tmp_path / "backup").total < 40
 
@@ -172,10 +172,10 @@ async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: P
     await written(tmp_path, 3, 40)
     rot(tmp_path, "a", 0.4)
 
-    assert judged(tmp_path, "a", "b", "c").losses == []
+    assert judged(tmp_path, "a", "b", "c").possible_losses == []
     partial = judged(tmp_path, "a", "b")
     assert partial.best_candidate.member == "b"
-    assert "found 1" in partial.losses[-1]
+    assert "found 1" in partial.possible_losses[-1]
     assert saved(partial, tmp_path / "backup").total == 40
 
 
@@ -197,7 +197,7 @@ async def test_repair_saves_a_single_member_with_corrupt_metadata(tmp_path: Path
 
     salvage = judged(tmp_path, "a")
 
-    assert salvage.losses == []
+    assert salvage.possible_losses == []
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
@@ -210,7 +210,7 @@ async def test_corrupt_snapshot_newer_than_the_log_is_reported_as_a_loss(
 
     salvage = judged(tmp_path, "a")
 
-    assert len(salvage.losses) == 1
+    assert len(salvage.possible_losses) == 1
     assert saved(salvage, tmp_path / "backup").total == 10
 
 
@@ -248,5 +248,5 @@ async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_
 
     salvage = judged(tmp_path, *left)
 
-    assert salvage.losses == [], f"seed {seed}"
+    assert salvage.possible_losses == [], f"seed {seed}"
     assert saved(salvage, tmp_path / "backup").total >= acknowledged, f"seed {seed}"

@@ -14,7 +14,7 @@ from copycat.io.serializer import Serializer
 from copycat.io.storage import Storage
 from copycat.io.storage.disk import OsDisk
 from copycat.raft.core.events import ChangeProposed
-from copycat.raft.offline.restore import read_backup, write_directory
+from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.members import Change, decode_configuration, parse_members
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.offline.test_repair import found_in, judged, saved, written
@@ -46,7 +46,7 @@ def play(scenario: Callable[[SimulatedCluster], Awaitable[None]], members: int, 
 
 
 def losses(directory: Path, *names: str) -> str:
-    return "\n".join(judged(directory, *names).losses)
+    return "\n".join(judged(directory, *names).possible_losses)
 
 
 async def join(cluster: SimulatedCluster, name: str, *, vote: bool) -> None:
@@ -56,7 +56,7 @@ async def join(cluster: SimulatedCluster, name: str, *, vote: bool) -> None:
 
 
 async def change(cluster: SimulatedCluster, kind: Change, name: str) -> None:
-    cluster.membership.ask(kind, name)
+    cluster.membership.request_change_if_safe(kind, name)
     await asyncio.sleep(5)
 
 
@@ -176,7 +176,7 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
     salvage = judged(tmp_path, "alone/a", "b", "c")
 
     assert salvage.best_candidate.member == "b"
-    assert "has continued alone" in salvage.losses[0]
+    assert "has continued alone" in salvage.possible_losses[0]
 
 
 @pytest.mark.parametrize(
@@ -214,7 +214,9 @@ async def test_restored_directory_cannot_be_combined_with_directories_of_the_old
     restored = read_backup(OsDisk(), str(tmp_path / "backup"), machines(), Serializer(), 0)
     members = parse_members("a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3")
     for member in members:
-        write_directory(Storage(tmp_path / f"new-{member.id}"), restored, member, members, random.Random(member.id))
+        write_restored_directory(
+            Storage(tmp_path / f"new-{member.id}"), restored, member, members, random.Random(member.id)
+        )
 
     with pytest.raises(ConfigurationError, match="new-c was restored from a backup for a different cluster"):
         judged(tmp_path, "a", "b", "new-c")

@@ -26,14 +26,14 @@ from copycat.io.storage.storage import Storage
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.offline.restore import (
     DAY_MS,
-    EPOCH_MS,
-    INDEX_GAP_TERM_COUNT,
+    INDEX_EPOCH_UNIX_MS,
+    TERMS_RESERVED_FOR_INDEX_GAP,
     IndexGap,
     RestoredState,
     make_index_gap,
     read_backup,
     restored_state_index,
-    write_directory,
+    write_restored_directory,
 )
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.state_machine import Executor, StateMachine
@@ -52,7 +52,7 @@ def machines(kind: type[StateMachine] = Notebook) -> MakeMachines:
     return lambda context, codec: SingleMachine(kind(), context, codec)
 
 
-def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = EPOCH_MS) -> RestoredState:
+def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = INDEX_EPOCH_UNIX_MS) -> RestoredState:
     return read_backup(OsDisk(), str(path), machines(kind), Serializer(), now_ms)
 
 
@@ -72,7 +72,9 @@ async def backed_up(path: Path, *, total: int = 3) -> int:
 def restored_cluster(restored: RestoredState, size: int = 3, *, names: str = "abc") -> Cluster:
     cluster = Cluster(size, faulty=True)
     for name in names:
-        write_directory(cluster.storage(name), restored, cluster.members[name], list(cluster.members.values()), CHANCE)
+        write_restored_directory(
+            cluster.storage(name), restored, cluster.members[name], list(cluster.members.values()), CHANCE
+        )
     return cluster
 
 
@@ -231,7 +233,9 @@ async def used(restored: dict[str, RestoredState], path: Path | None = None) -> 
     """The first and the last index that this new cluster hands out. Of each member, what it is restored from."""
     cluster = Cluster(len(restored), faulty=True)
     for name, each in restored.items():
-        write_directory(cluster.storage(name), each, cluster.members[name], list(cluster.members.values()), CHANCE)
+        write_restored_directory(
+            cluster.storage(name), each, cluster.members[name], list(cluster.members.values()), CHANCE
+        )
     async with cluster:
         client = await cluster.client()
         first = client.session_id
@@ -283,7 +287,7 @@ async def test_restore_tolerates_a_slow_clock_and_rejects_a_clock_far_ahead(tmp_
     assert (await used({"a": read(tmp_path / "again", now_ms=0)}))[0] > last + 10**7
 
     with pytest.raises(ConfigurationError, match=r"the clock of this host is \d+ years ahead: set it"):
-        read(tmp_path / "backup", now_ms=EPOCH_MS * 4)
+        read(tmp_path / "backup", now_ms=INDEX_EPOCH_UNIX_MS * 4)
 
 
 # -- what it refuses ---------------------------------------------------------------------------------------------------
@@ -310,7 +314,7 @@ async def test_members_with_different_restored_states_do_not_form_a_cluster(tmp_
     assert "restore every member from the same backup" in reasons
 
     mixed = restored_cluster(one, names="ab")
-    write_directory(mixed.storage("c"), other, mixed.members["c"], list(mixed.members.values()), CHANCE)
+    write_restored_directory(mixed.storage("c"), other, mixed.members["c"], list(mixed.members.values()), CHANCE)
     reasons = await refused(mixed)
     assert f"c begins with the restored state {other.digest.hex()[:8]}, but a with" in reasons
 
@@ -362,21 +366,21 @@ async def test_restore_writes_only_to_an_unused_directory(tmp_path: Path) -> Non
     directory.mkdir()
     (directory / "mine").write_text("mine")
     with pytest.raises(ConfigurationError, match="is not empty, it holds mine"):
-        write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
+        write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
     (directory / "mine").unlink()
     holder = Storage(directory)
     holder.lock()
     with pytest.raises(DirectoryInUseError):
-        write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
+        write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
     holder.close()
-    write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
-    write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)  # no cluster was formed with it
+    write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
+    write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)  # no cluster was formed with it
     keeper = Storage(directory).open_metadata()
     metadata = keeper.load()
     assert metadata is not None
     keeper.save(structs.replace(metadata, cluster_id=bytes(range(16))))
     with pytest.raises(ConfigurationError, match="is not empty"):
-        write_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
+        write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
 async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path) -> None:
@@ -385,10 +389,10 @@ async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path)
     disk = FaultyDisk()
     disk.free_bytes = 4700
     with pytest.raises(StorageError, match="the disk is full"):
-        write_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
+        write_restored_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
     assert [name for name in disk.list("a") if name != "lock"] == []
     disk.free_bytes = None
-    write_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
+    write_restored_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
 async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_path: Path) -> None:
@@ -403,7 +407,7 @@ async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_
         assert isinstance(disk, FaultyDisk)
         disk.stop_after = operation
         try:
-            write_directory(storage, restored, cluster.members["a"], list(cluster.members.values()), CHANCE)
+            write_restored_directory(storage, restored, cluster.members["a"], list(cluster.members.values()), CHANCE)
             whole += 1
         except PowerFailure:
             pass
@@ -446,7 +450,7 @@ def _exchange(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> No
     for name in disk.list("a"):
         disk.remove(f"a/{name}")
     other = replace(restored, digest=bytes(16))
-    write_directory(cluster.storage("a"), other, cluster.members["a"], list(cluster.members.values()), CHANCE)
+    write_restored_directory(cluster.storage("a"), other, cluster.members["a"], list(cluster.members.values()), CHANCE)
 
 
 # -- the indices that are left out -------------------------------------------------------------------------------------
@@ -454,7 +458,7 @@ def _exchange(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> No
 # What a restored member's log leaves out: see `copycat.raft.offline.restore`. Protocol §8.8.
 
 
-WRITTEN_MS = EPOCH_MS + 50 * DAY_MS + 123
+WRITTEN_MS = INDEX_EPOCH_UNIX_MS + 50 * DAY_MS + 123
 BASE = LogBase(restored_state_index(77, WRITTEN_MS), 9, 1234, 5678)
 
 
@@ -482,7 +486,7 @@ def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed:
         for block in blocks:
             assert known.setdefault((block.last_index, block.term), block.chain) == block.chain
         assert blocks[-1].last_index == gap.last_index
-        assert gap.term == BASE.term + INDEX_GAP_TERM_COUNT
+        assert gap.term == BASE.term + TERMS_RESERVED_FOR_INDEX_GAP
         ends.append(gap.last_index)
     assert all(later - earlier >= 1000 for earlier, later in pairwise(ends))
 
@@ -505,7 +509,7 @@ def test_index_gap_flags_a_slow_clock_and_rejects_a_clock_far_ahead() -> None:
     assert behind.last_index > BASE.index
     assert not make_index_gap(BASE, WRITTEN_MS + 1).is_clock_behind
     with pytest.raises(ConfigurationError, match="years ahead: set it, and restore again"):
-        make_index_gap(BASE, EPOCH_MS * 4)
+        make_index_gap(BASE, INDEX_EPOCH_UNIX_MS * 4)
 
 
 def test_restore_index_exceeds_the_state_index_and_stays_below_the_safe_integer_limit() -> None:

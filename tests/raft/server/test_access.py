@@ -30,7 +30,7 @@ from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller, format_rights
-from copycat.raft.protocol.wire import HEADER_ENDED, Tag
+from copycat.raft.protocol.wire import HEADER_SESSION_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
 from tests.io.transport.support import wait_until
 from tests.raft.server import caller
@@ -222,7 +222,7 @@ async def test_new_leader_reports_why_session_ended_after_right_was_revoked(clus
     await wait_until(lambda: cluster.leader() not in (None, leader))
     ann.send(caller.keep_alive(session, secret))
     why = b"user/ann has lost a right, or permissions were turned on"
-    assert await ann.answer(Tag.ENDED) == HEADER_ENDED.pack(Tag.ENDED, session, SessionEndReason.UNKNOWN) + why
+    assert await ann.answer(Tag.ENDED) == HEADER_SESSION_ENDED.pack(Tag.ENDED, session, SessionEndReason.UNKNOWN) + why
 
 
 async def test_metrics_right_grants_no_access_to_resources_or_administration(cluster: ClusterOfUsers) -> None:
@@ -268,7 +268,7 @@ async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: st
                 for name in cluster.members:
                     rights = access_of(cluster, name).rights_of(caller_of(principal))
                     may = rights is None or any(rights.has_rights(right, "etcd") for right in (Right.READ, Right.WRITE))
-                    if may or cluster.server(name).authorizer.runs_etcd_calls_as_member(principal):
+                    if may or cluster.server(name).authorizer.etcd_caller_gets_member_rights(principal):
                         found.add((user, name))
             return found
 

@@ -16,8 +16,8 @@ from copycat.raft.protocol.entries import (
     CLIENT_LEVEL,
     ITEM_HEADER_BYTES,
     KEEP_ALIVE,
-    NAME_BYTES_MAX,
     REGISTER,
+    SESSION_NAME_BYTES_MAX,
     SESSION_WINDOW,
     ItemKind,
     SessionEndReason,
@@ -27,12 +27,12 @@ from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.rights import UNKNOWN_CALLER
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
-    HEADER_ENDED,
     HEADER_KEEP_ALIVE,
     HEADER_REGISTER,
     HEADER_REGISTER_REFUSED,
     HEADER_REJECTED,
     HEADER_RESULTS,
+    HEADER_SESSION_ENDED,
     HEADER_UNREGISTER,
     KEEP_ALIVE_ENTRY,
     Reason,
@@ -88,7 +88,7 @@ class Room(DiskSpace):
         self.problem = None
         self.little = False
 
-    def has_reserve_for_removals(self) -> bool:
+    def has_room_for_delete_commands(self) -> bool:
         return self.little
 
 
@@ -216,7 +216,9 @@ def test_session_accepts_batches_only_from_newest_authenticated_connection() -> 
 def test_wrong_secret_is_reported_as_unknown_session(send: Any) -> None:
     stage, stranger = Stage(), Wire()
     send(stage.admission, stranger)
-    assert [HEADER_ENDED.unpack(frame) for frame in stranger.take()] == [(Tag.ENDED, 5, SessionEndReason.UNKNOWN)]
+    assert [HEADER_SESSION_ENDED.unpack(frame) for frame in stranger.take()] == [
+        (Tag.ENDED, 5, SessionEndReason.UNKNOWN)
+    ]
     assert stage.items() == []
     assert stage.admission.origin_of_session(5) is stage.wire
 
@@ -224,7 +226,9 @@ def test_wrong_secret_is_reported_as_unknown_session(send: Any) -> None:
 def test_batch_for_unknown_session_gets_session_ended_response() -> None:
     stage = Stage()
     stage.admission.admit_batch(stage.wire, batch(6, 1))
-    assert [HEADER_ENDED.unpack(frame) for frame in stage.wire.take()] == [(Tag.ENDED, 6, SessionEndReason.UNKNOWN)]
+    assert [HEADER_SESSION_ENDED.unpack(frame) for frame in stage.wire.take()] == [
+        (Tag.ENDED, 6, SessionEndReason.UNKNOWN)
+    ]
 
 
 def refusal_of(stage: Stage, frame: bytes) -> tuple[Reason, str]:
@@ -552,7 +556,7 @@ def test_session_name_is_logged_only_if_all_members_support_names(in_force: Leve
 
 def test_overlong_session_name_is_refused() -> None:
     stage = Stage(level=Level.SESSION_NAMES)
-    said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + b"n" * (NAME_BYTES_MAX + 1)
+    said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + b"n" * (SESSION_NAME_BYTES_MAX + 1)
     stage.admission.register(stage.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + said)
 
     assert stage.admission.take_proposals() == []

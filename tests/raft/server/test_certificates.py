@@ -61,8 +61,10 @@ async def test_member_presenting_another_identitys_certificate_is_refused(
     async with opening(a, b, c):
         # On a busy host, the first reason may be that there was no answer in time.
         await wait_until(lambda: [each[: len(reason)] for each in c.status().unreachable.values()] == [reason] * 2)
-        await wait_until(lambda: a.identity.formation_hellos and "not allowed: " in a.status().unreachable.get("c", ""))
-        assert {hello.member_id for hello in a.identity.formation_hellos} == {"b"}
+        await wait_until(
+            lambda: a.identity.hellos_before_formation and "not allowed: " in a.status().unreachable.get("c", "")
+        )
+        assert {hello.member_id for hello in a.identity.hellos_before_formation} == {"b"}
         assert a.status().role == "forming"
     await impostor.close()
 
@@ -76,7 +78,7 @@ async def test_connection_is_closed_if_member_later_claims_another_id(certificat
         link = there.watch(await transport.connect(a.address, encode_hello(b), there.handle))
         link.send(bytes([Tag.IDENTITY]) + encode_hello(c))
         await wait_until(lambda: there.closed)
-        assert a.identity.formation_hellos == ()
+        assert a.identity.hellos_before_formation == ()
     await transport.close()
 
 

@@ -17,13 +17,13 @@ from copycat.raft.protocol.message_wire import decode_message
 from copycat.raft.protocol.messages import PreVoteRequest
 from copycat.raft.protocol.wire import (
     HEADER_ANSWER,
-    HEADER_ENDED,
     HEADER_EVENTS,
     HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY,
     HEADER_QUERY_REFUSED,
     HEADER_REJECTED,
     HEADER_RESULTS,
+    HEADER_SESSION_ENDED,
     REQUEST_BITS,
     Reason,
     Tag,
@@ -43,7 +43,7 @@ from copycat.raft.server.connections import (
     MemberConnections,
     RelayedClient,
 )
-from copycat.raft.server.directory import next_start_record
+from copycat.raft.server.directory import new_process_start_record
 from copycat.testing.simulator.loop import Host, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.util.address import Address
@@ -307,15 +307,15 @@ def test_different_member_is_not_treated_as_duplicate_process() -> None:
 def test_connections_from_earlier_starts_of_a_member_are_closed() -> None:
     callers = MemberConnections()
     earlier, renewed = connected(callers), connected(callers, MemberStart(2, TWIN.mark))
-    callers.disconnect_superseded({"b": TWIN})
+    callers.disconnect_superseded_processes({"b": TWIN})
     assert earlier.is_closed
     assert not renewed.is_closed  # it is that very process
 
 
 def test_next_start_increments_counter_and_draws_new_random_mark() -> None:
     chance = random.Random(1)
-    first = next_start_record(None, chance)
-    second = next_start_record(first, chance)
+    first = new_process_start_record(None, chance)
+    second = new_process_start_record(first, chance)
     assert (first.number, second.number) == (1, 2)
     assert len({first.mark, second.mark}) == 2
 
@@ -400,7 +400,7 @@ def drain(client: ClientConnection, pipe: Any) -> list[bytes]:
 
 def test_relayed_clients_are_served_round_robin_in_per_client_order() -> None:
     client, pipe = full()
-    first = [answer(0), results(5), answer(0), HEADER_ENDED.pack(Tag.ENDED, 5, 0)]
+    first = [answer(0), results(5), answer(0), HEADER_SESSION_ENDED.pack(Tag.ENDED, 5, 0)]
     second = [results(6), answer(1)]
     client.send_responses(first)
     client.send_responses(second)

@@ -71,7 +71,9 @@ def form(identity: Identity, directory: Directory, told: Told) -> None:
     told.incarnation = identity.incarnation
     if not identity.is_formed:
         ready = cluster_id_of({"a": identity.incarnation, "b": b"b" * 16})
-        identity.formation_hellos = [Hello(role="member", member_id="b", incarnation=b"b" * 16, would_form=ready)]
+        identity.hellos_before_formation = [
+            Hello(role="member", member_id="b", incarnation=b"b" * 16, would_form=ready)
+        ]
         assert identity.form_cluster_if_all_agree()
         directory.save_formed_cluster(identity)
     told.cluster_id = identity.cluster_id

@@ -16,7 +16,7 @@ from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import (
     HEADER_ACCESS,
     HEADER_BATCH,
-    HEADER_CHANGE,
+    HEADER_CHANGE_MEMBERS,
     HEADER_QUERY,
     HEADER_UNREGISTER,
     Tag,
@@ -70,7 +70,7 @@ async def ask(cluster: SimulatedCluster, name: str, frame: bytes) -> list[Tag]:
 
 
 def change(kind: Change, member: str) -> bytes:
-    return HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, 1) + encode_msgpack(ChangeRequest(kind, member))
+    return HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, 1) + encode_msgpack(ChangeRequest(kind, member))
 
 
 def act(kind: AdminCommand, *arguments: str | int) -> bytes:

@@ -19,8 +19,8 @@ from copycat.raft.core.events import DiskSpaceChanged, Event, Flushed
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.disk import (
     BACKGROUND_FLUSHES_AFTER_STALL,
-    FLUSH_AVERAGE_WINDOW,
     FLUSH_STALL_SECONDS,
+    FLUSHES_IN_MOVING_AVERAGE,
     INLINE_FLUSH_BYTES_MAX,
     INLINE_FLUSH_SECONDS_MAX,
     DiskSpace,
@@ -117,7 +117,7 @@ async def test_large_flush_or_flush_with_other_work_pending_runs_on_thread(stage
 
 async def test_single_slow_flush_does_not_move_later_flushes_to_thread(stage: Stage) -> None:
     stage.warm_up()
-    for _ in range(4 * FLUSH_AVERAGE_WINDOW):
+    for _ in range(4 * FLUSHES_IN_MOVING_AVERAGE):
         stage.flush()
 
     stage.seconds = 2 * INLINE_FLUSH_SECONDS_MAX
@@ -133,7 +133,7 @@ async def test_flushes_run_on_thread_if_disk_is_slow_on_average(stage: Stage) ->
     stage.seconds = 2 * INLINE_FLUSH_SECONDS_MAX
     on_loop = next(number for number in range(100) if stage.flush())
 
-    assert on_loop <= FLUSH_AVERAGE_WINDOW
+    assert on_loop <= FLUSHES_IN_MOVING_AVERAGE
     assert [stage.flush() for _ in range(BACKGROUND_FLUSHES_AFTER_STALL - 1)] == [True] * (
         BACKGROUND_FLUSHES_AFTER_STALL - 1
     )
@@ -143,7 +143,7 @@ async def test_flushes_run_on_thread_if_disk_is_slow_on_average(stage: Stage) ->
 
 async def test_single_stalled_flush_moves_next_flush_to_thread(stage: Stage) -> None:
     stage.warm_up()
-    for _ in range(4 * FLUSH_AVERAGE_WINDOW):
+    for _ in range(4 * FLUSHES_IN_MOVING_AVERAGE):
         stage.flush()
 
     stage.seconds = 1.1 * FLUSH_STALL_SECONDS

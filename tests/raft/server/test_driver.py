@@ -18,7 +18,7 @@ from copycat.raft.protocol.messages import AppendResponse
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server import driver
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.driver import CONSECUTIVE_FAST_APPLIES_MIN, Driver, Observer, UnappliedBlockCache
+from copycat.raft.server.driver import APPLIES_UNTIL_ASSUMED_FAST, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, put
@@ -82,7 +82,7 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
             await put(client, "before", 0)
         for driver in drivers:
             driver._consecutive_fast_applies = (
-                CONSECUTIVE_FAST_APPLIES_MIN  # as after many commands, none of which took long
+                APPLIES_UNTIL_ASSUMED_FAST  # as after many commands, none of which took long
             )
         turns = [Turns(driver) for driver in drivers]
         for number in range(PUTS):
@@ -120,7 +120,9 @@ async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() ->
         level = role.members[member]
         await wait_until(
             lambda: (
-                level.match_index == driver.raft.log.last_index and not driver._inbox and not driver._is_turn_scheduled
+                level.match_index == driver.raft.log.last_index
+                and not driver._pending_events
+                and not driver._is_turn_scheduled
             )
         )
 

@@ -236,7 +236,7 @@ async def test_single_member_survives_being_temporarily_unable_to_open_files(
         futures = [put(client, key, value) for key in range(1, 30)]
         driver = cluster.servers["a"].driver
         assert driver is not None
-        await wait_until(lambda: driver.flusher.is_blocked)
+        await wait_until(lambda: driver.flusher.is_blocked_by_transient_error)
         assert "cannot be written" in (cluster.status("a").space_problem or "")
         assert not futures[-1].done()
         assert await get(reader, 0) == value
@@ -264,13 +264,13 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
             assert await put(client, "k", value) == value - 1
         driver = cluster.servers[hurt].driver
         assert driver is not None
-        await wait_until(lambda: driver.flusher.is_blocked)
+        await wait_until(lambda: driver.flusher.is_blocked_by_transient_error)
         durable = cluster.status(hurt).durable_index
         assert durable < cluster.status(hurt).last_index
         assert not cluster.fatal[hurt]
         cluster.disks[hurt].heal()
         await wait_until(lambda: cluster.status(hurt).durable_index == cluster.status(hurt).last_index)
-        assert not driver.flusher.is_blocked
+        assert not driver.flusher.is_blocked_by_transient_error
         await cluster.level()
         await cluster.stop(hurt)
         await cluster.start(hurt)
@@ -288,7 +288,7 @@ async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
             fill(disk)
         future = put(client, "k", 1)
         drivers = [server.driver for server in cluster.servers.values() if server.driver is not None]
-        await wait_until(lambda: sum(driver.flusher.is_blocked for driver in drivers) >= 2)
+        await wait_until(lambda: sum(driver.flusher.is_blocked_by_transient_error for driver in drivers) >= 2)
         assert not future.done()
         for disk in cluster.disks.values():
             disk.heal()

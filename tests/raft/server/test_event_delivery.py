@@ -14,10 +14,10 @@ from copycat.raft.protocol.entries import ItemKind, iterate_items
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.wire import (
     COMBINED_FRAME_BYTES_MAX,
+    HEADER_COMBINED_FRAME,
     HEADER_EVENTS,
     HEADER_KEEP_ALIVE,
     HEADER_KEEP_ALIVE_ACK,
-    HEADER_MANY,
     KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
     Tag,
@@ -29,10 +29,10 @@ from copycat.raft.protocol.wire import (
     unpack,
 )
 from copycat.raft.server import event_delivery
-from copycat.raft.server.connections import UNKNOWN_CLIENT, ClientConnection
+from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
 from copycat.raft.server.event_delivery import (
-    BATCHED_SESSION_TIMEOUT_MS_MIN,
     KEEP_ALIVE_DELAY_SECONDS,
+    SESSION_TIMEOUT_MS_MIN_FOR_BATCHING,
     SESSIONS_PER_KEEP_ALIVE_MAX,
     EventDelivery,
     KeepAliveBatcher,
@@ -407,7 +407,7 @@ class Gate:
         self.passed += [(client.route_id, frame) for client, frame in waiting]
 
     def waits(self, client: ClientConnection, frame: bytes) -> bool:
-        return self.keep_alives.buffer_non_urgent(client, frame) is None
+        return self.keep_alives.buffer_delayable_keep_alives(client, frame) is None
 
     def client(self, session_id: int, timeout_ms: int = 5000) -> ClientConnection:
         nothing: Any = None
@@ -417,7 +417,7 @@ class Gate:
 
     def settle(self, client: ClientConnection, session_id: int, timeout_ms: int = 5000) -> None:
         self.sessions.add(ServerSession(session_id, session_id.to_bytes(16, "big"), b"s" * 16, timeout_ms))
-        client.client_number_by_session[session_id] = UNKNOWN_CLIENT
+        client.client_number_by_session[session_id] = UNKNOWN_CLIENT_NUMBER
         client.leader_confirmed_sessions.add(session_id)
 
 
@@ -527,8 +527,8 @@ async def test_keep_alive_that_acknowledges_new_events_is_not_delayed() -> None:
 @virtual
 async def test_keep_alive_of_session_with_short_timeout_is_not_delayed() -> None:
     gate = Gate()
-    assert not gate.waits(gate.client(4, BATCHED_SESSION_TIMEOUT_MS_MIN - 1), keep_alive(4))
-    assert gate.waits(gate.client(5, BATCHED_SESSION_TIMEOUT_MS_MIN), keep_alive(5))
+    assert not gate.waits(gate.client(4, SESSION_TIMEOUT_MS_MIN_FOR_BATCHING - 1), keep_alive(4))
+    assert gate.waits(gate.client(5, SESSION_TIMEOUT_MS_MIN_FOR_BATCHING), keep_alive(5))
 
 
 @virtual
@@ -541,7 +541,7 @@ async def test_multi_session_keep_alive_is_split_into_urgent_and_delayed_parts()
     assert newest is not None
     (newest.events or newest.create_event_queue()).add(9, b"event")
     said = keep_alive(1, 7, 2, 8, event_ack=9)
-    assert gate.keep_alives.buffer_non_urgent(first, said) == keep_alive(7, 2, event_ack=9)
+    assert gate.keep_alives.buffer_delayable_keep_alives(first, said) == keep_alive(7, 2, event_ack=9)
     await elapse()
     assert gate.passed == [(1, keep_alive(1, 8, event_ack=9))]
 
@@ -551,7 +551,7 @@ async def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
     gate = Gate()
     for nonsense in (keep_alive(1)[:-1], keep_alive(1) + b"?", bytes([Tag.KEEP_ALIVE])):
         with pytest.raises(ProtocolError):
-            gate.keep_alives.buffer_non_urgent(gate.clients[0], nonsense)
+            gate.keep_alives.buffer_delayable_keep_alives(gate.clients[0], nonsense)
 
 
 async def test_keep_alives_and_their_responses_are_batched_between_follower_and_leader() -> None:
@@ -615,7 +615,9 @@ def test_encode_many_groups_frames_by_size_into_bounded_messages() -> None:
         frames
     )
     assert max(len(list(decode_combined_frame(each))) for each in many) == 7  # the short ones, as one
-    assert sum(len(each) > COMBINED_FRAME_BYTES_MAX + HEADER_MANY.size for each in many) == 1  # the one that is larger
+    assert (
+        sum(len(each) > COMBINED_FRAME_BYTES_MAX + HEADER_COMBINED_FRAME.size for each in many) == 1
+    )  # the one that is larger
 
 
 def test_pending_keep_alives_do_not_delay_read_on_single_member(monkeypatch: pytest.MonkeyPatch) -> None:

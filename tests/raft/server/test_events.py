@@ -109,7 +109,7 @@ async def test_events_and_responses_are_sent_together_before_disk_flush() -> Non
         flush, kick = driver.requests.flush, driver.flusher.start_flush
 
         def flushing() -> None:
-            turns.append(f"{len(driver.requests.unflushed_origins)} told")
+            turns.append(f"{len(driver.requests.unflushed_connections)} told")
             flush()
 
         def kicking(*, in_background: bool) -> None:

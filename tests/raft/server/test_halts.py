@@ -25,7 +25,7 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import HEADER_BATCH, Tag, decode_results, encode_msgpack
 from copycat.raft.server import driver
-from copycat.raft.server.membership import apply_change
+from copycat.raft.server.membership import apply_membership_change
 from copycat.resource import StateMachine, command, query
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.operations import CATALOG, CREATE
@@ -182,7 +182,7 @@ def test_adding_member_is_refused_if_configuration_would_outgrow_metadata() -> N
     configuration = Configuration(cluster_id=bytes(16), members=["a=host:1"], passive=learners)
 
     with pytest.raises(ConfigurationError, match="remove members first"):
-        apply_change(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
+        apply_membership_change(configuration, ChangeRequest(Change.ADD, "d=host:2", bytes(16)))
 
 
 @pytest.mark.long

@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from copycat.access import Right
-from copycat.cli.etcd import check_etcd_admits_everyone
+from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
 from copycat.handle import Copycat
@@ -31,7 +31,7 @@ from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.network import LinkRule
-from copycat.testing.simulator.node import DISK_JOB_SECONDS
+from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE
 
 MIB = 1 << 20
 MEMORY_LIMIT = 100 * MIB
@@ -97,7 +97,7 @@ async def slow_disk(cluster: SimulatedCluster, leader: str) -> AsyncIterator[Non
     cluster.nodes[leader].disk_job_seconds_range = (0.15, 0.2)
     await write(cluster, 30)
     yield
-    cluster.nodes[leader].disk_job_seconds_range = DISK_JOB_SECONDS
+    cluster.nodes[leader].disk_job_seconds_range = DEFAULT_DISK_LATENCY_RANGE
     await write(cluster, 300, pause=0.1)
 
 
@@ -195,7 +195,7 @@ async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
 async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat) -> None:
     """As it was below the level at which the state keeps that there was one."""
     for name in cluster.nodes:
-        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_admits_everyone
+        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_left_unprotected
     await client.access.grant("patroni", "etcd", Right.READ)
     await client.access.revoke("patroni", "etcd")
     await client.access.set_mode("on")
@@ -507,7 +507,7 @@ def test_halted_member_reports_only_the_halted_problem() -> None:
         await asyncio.sleep(5)
         (problem,) = server.status().problems
         assert (problem.name, problem.text) == ("halted", f"{server.member.id} has halted: an invariant is broken")
-        assert server.health.why_not_live() == problem.text
+        assert server.health.why_liveness_check_fails() == problem.text
         server.failure = None
 
     simulate(scenario)

@@ -54,7 +54,7 @@ def listen(one: Identity, *hellos: Hello) -> bool:
     for hello in hellos:
         one.process_hello(hello)
     if not one.is_formed:
-        one.formation_hellos = hellos
+        one.hellos_before_formation = hellos
         one.form_cluster_if_all_agree()
     return one.is_formed
 

@@ -75,9 +75,9 @@ async def replace_by_d(cluster: SimulatedCluster, name: str, reach: Callable[[st
     await cluster.until(lambda: "d" in [each.id for each in cluster.membership.members], 10, "d as a member")
     await asyncio.sleep(1)
     reach("its vote")
-    cluster.membership.ask(Change.PROMOTE, "d")
+    cluster.membership.request_change_if_safe(Change.PROMOTE, "d")
     await cluster.until(lambda: "d" in [each.id for each in cluster.membership.voters], 10, "the vote of d")
-    cluster.membership.ask(Change.REMOVE, name)
+    cluster.membership.request_change_if_safe(Change.REMOVE, name)
     await cluster.until(lambda: cluster.membership.has_left(name), 10, f"the removal of {name}")
     return "d"
 

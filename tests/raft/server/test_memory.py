@@ -23,8 +23,8 @@ from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.protocol.levels import Level
 from copycat.raft.server.memory import (
     COMMAND_BYTES_BETWEEN_POLLS,
+    MALLOC_TRIM_INTERVAL_SECONDS,
     MEBIBYTE,
-    TRIM_INTERVAL_SECONDS,
     MemoryMonitor,
     default_memory_limit,
 )
@@ -287,7 +287,7 @@ def test_unused_pages_are_returned_to_os_when_they_exceed_the_limit() -> None:
     memory.count = 100
     watch.poll(4)
     assert (memory.returned, watch.problem is None) == (1, False)  # that takes time, and is not done all the time
-    watch.poll(2 + TRIM_INTERVAL_SECONDS)
+    watch.poll(2 + MALLOC_TRIM_INTERVAL_SECONDS)
     assert (memory.returned, watch.problem) == (2, None)
 
 

@@ -33,17 +33,17 @@ from copycat.raft.protocol.wire import (
     HEADER_BACKUP_READ,
     HEADER_BACKUP_REFUSED,
     HEADER_BATCH,
-    HEADER_CHANGE,
-    HEADER_ENDED,
+    HEADER_CHANGE_MEMBERS,
     HEADER_EVENTS_AFTER,
     HEADER_QUERY,
     HEADER_REGISTER,
+    HEADER_SESSION_ENDED,
     HEADER_STATUS,
     HEADER_UNREGISTER,
     Reason,
     Tag,
     decode_results,
-    encode_caller,
+    encode_caller_prefix,
     encode_msgpack,
     encode_operations,
 )
@@ -98,7 +98,7 @@ async def shop() -> AsyncIterator[Shop]:
 
 async def refuses_session(eve: Caller, shop: Shop) -> None:
     frame = await eve.answer(Tag.ENDED)
-    assert HEADER_ENDED.unpack(frame) == (Tag.ENDED, shop.session[0], SessionEndReason.UNKNOWN)
+    assert HEADER_SESSION_ENDED.unpack(frame) == (Tag.ENDED, shop.session[0], SessionEndReason.UNKNOWN)
 
 
 async def says_nothing(eve: Caller, shop: Shop) -> None:
@@ -183,13 +183,13 @@ FRAMES: dict[Tag, tuple[Callable[[Shop], bytes], Callable[[Caller, Shop], Any]]]
     ),
     Tag.EVENTS_AFTER: (lambda shop: HEADER_EVENTS_AFTER.pack(Tag.EVENTS_AFTER, shop.session[0], 0), says_nothing),
     Tag.CHANGE_MEMBERS: (
-        lambda _: HEADER_CHANGE.pack(Tag.CHANGE_MEMBERS, 1) + encode_msgpack(ChangeRequest(Change.REMOVE, "c")),
+        lambda _: HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, 1) + encode_msgpack(ChangeRequest(Change.REMOVE, "c")),
         does_not_allow(Tag.MEMBERS_CHANGED),
     ),
     Tag.BACKUP: (lambda _: HEADER_BACKUP.pack(Tag.BACKUP, 1), takes_no_backup),
     Tag.BACKUP_READ: (lambda _: HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, 1, 0, 100), hangs_up),
     Tag.AS: (
-        lambda shop: encode_caller(Who("user/admin", "1")) + keep_alive(*shop.session),
+        lambda shop: encode_caller_prefix(Who("user/admin", "1")) + keep_alive(*shop.session),
         hangs_up,
     ),
     Tag.ACCESS: (

@@ -11,7 +11,7 @@ import pytest
 from copycat.errors import ConfigurationError
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SessionEndReason
-from copycat.raft.protocol.wire import HEADER_ENDED, HEADER_RESULTS, HEADER_UNREGISTER, Tag
+from copycat.raft.protocol.wire import HEADER_RESULTS, HEADER_SESSION_ENDED, HEADER_UNREGISTER, Tag
 from copycat.raft.server.options import ServerLimits
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.io.transport.support import wait_until
@@ -156,7 +156,11 @@ async def test_using_a_session_requires_its_secret() -> None:
         session, secret = await owner.register()
         for frame in (keep_alive(session, b"?" * 16), HEADER_UNREGISTER.pack(Tag.UNREGISTER, session, b"?" * 16)):
             thief.send(frame)
-            assert HEADER_ENDED.unpack(await thief.answer(Tag.ENDED)) == (Tag.ENDED, session, SessionEndReason.UNKNOWN)
+            assert HEADER_SESSION_ENDED.unpack(await thief.answer(Tag.ENDED)) == (
+                Tag.ENDED,
+                session,
+                SessionEndReason.UNKNOWN,
+            )
         thief.send(batch(session, 1, amount=1000))
         owner.send(batch(session, 1))
         assert HEADER_RESULTS.unpack_from(await owner.answer(Tag.RESULTS))[1:4] == (session, 1, 1)
@@ -166,7 +170,7 @@ async def test_using_a_session_requires_its_secret() -> None:
         await thief.answer(Tag.RESULTS)
         owner.send(batch(session, 3))
         owner.send(HEADER_UNREGISTER.pack(Tag.UNREGISTER, session, secret))
-        why = HEADER_ENDED.unpack(await owner.answer(Tag.ENDED))
+        why = HEADER_SESSION_ENDED.unpack(await owner.answer(Tag.ENDED))
         assert why == (Tag.ENDED, session, SessionEndReason.UNREGISTERED)
         assert cluster.machines[await cluster.elected()].total == 2
 

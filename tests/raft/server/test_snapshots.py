@@ -364,7 +364,7 @@ def test_newest_snapshot_wins_when_local_and_received_snapshots_race(is_slow: bo
             cluster.crash(behind)
             cluster.start(behind)
             await cluster.level()
-        cluster.membership.ask(Change.TRANSFER, behind)
+        cluster.membership.request_change_if_safe(Change.TRANSFER, behind)
         await cluster.until(lambda: cluster.leader() == behind, 60, "the transfer")
         cluster.join("d")
         await cluster.until(lambda: not cluster.membership.is_changing, 60, "a member that joined")

@@ -29,7 +29,7 @@ from copycat.raft.server import state_checks
 from copycat.raft.server.machines import new_executor
 from copycat.raft.server.options import STATE_CHECK_INTERVAL_SECONDS
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.state_checks import RETAINED_CHECKS_MAX, StateHasher, compare, differing_sections
+from copycat.raft.server.state_checks import RETAINED_CHECKS_MAX, StateHasher, compare_state_hashes, differing_sections
 from copycat.raft.server.status import Status
 from copycat.replica import CopycatReplica
 from copycat.resource import Command, Commit, Executor, Query, Resource, StateMachine, command
@@ -342,7 +342,7 @@ def test_replacement_for_diverged_member_passes_state_check() -> None:
         await box.roll(**{wrong: 6})
         await halted(cluster, wrong)
         cluster.crash(wrong)
-        cluster.membership.ask(Change.REMOVE, wrong)
+        cluster.membership.request_change_if_safe(Change.REMOVE, wrong)
         await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
         cluster.join("d")
         await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
@@ -506,24 +506,24 @@ def state(*digests: str, first: int = 0) -> SectionHashes:
 
 
 def test_compare_reports_agreement_once_majority_has_equal_states() -> None:
-    early = compare({"a": state("x"), "b": state("x")}, "abc")
+    early = compare_state_hashes({"a": state("x"), "b": state("x")}, "abc")
     assert (early.agreeing_quorum, early.differing_hashes_by_member, early.is_quorum_impossible) == (
         ["a", "b"],
         {},
         False,
     )
-    late = compare({"a": state("x"), "b": state("x"), "c": state("x")}, "abc")
+    late = compare_state_hashes({"a": state("x"), "b": state("x"), "c": state("x")}, "abc")
     assert late.agreeing_quorum == ["a", "b", "c"]
 
 
 def test_compare_is_undecided_with_a_single_report() -> None:
-    found = compare({"a": state("x")}, "abc")
+    found = compare_state_hashes({"a": state("x")}, "abc")
     assert (found.agreeing_quorum, found.is_quorum_impossible) == ((), False)
 
 
 def test_compare_reports_differing_section_and_majority_hash_for_minority() -> None:
     reports = {"a": state("x", "y", "z"), "b": state("x", "!", "z"), "c": state("x", "y", "z")}
-    found = compare(reports, "abc")
+    found = compare_state_hashes(reports, "abc")
     assert found.agreeing_quorum == ["a", "c"]
     assert found.differing_hashes_by_member == {"b": [(1, b"y")]}
     assert differing_sections(reports) == [1]
@@ -531,12 +531,14 @@ def test_compare_reports_differing_section_and_majority_hash_for_minority() -> N
 
 def test_compare_reports_each_minority_members_difference_separately() -> None:
     right = state("x", "y")
-    found = compare({"a": state("!", "y"), "b": right, "c": right, "d": state("x", "?"), "e": right}, "abcde")
+    found = compare_state_hashes(
+        {"a": state("!", "y"), "b": right, "c": right, "d": state("x", "?"), "e": right}, "abcde"
+    )
     assert found.differing_hashes_by_member == {"a": [(0, b"x")], "d": [(1, b"y")]}
 
 
 def test_compare_treats_missing_or_extra_resource_as_difference() -> None:
-    found = compare({"a": state("x"), "b": state("x"), "c": state("x", "more"), "d": []}, "abc")
+    found = compare_state_hashes({"a": state("x"), "b": state("x"), "c": state("x", "more"), "d": []}, "abc")
     assert found.differing_hashes_by_member == {"c": [(1, NOT_HASHED)], "d": [(0, b"x")]}
 
 
@@ -553,23 +555,23 @@ def test_compare_treats_missing_or_extra_resource_as_difference() -> None:
     ],
 )
 def test_compare_detects_when_missing_reports_cannot_form_a_majority(voters: str, said: str, is_hopeless: bool) -> None:
-    found = compare({member: state(digest) for member, digest in zip(voters, said, strict=False)}, voters)
+    found = compare_state_hashes({member: state(digest) for member, digest in zip(voters, said, strict=False)}, voters)
     assert (found.agreeing_quorum, found.is_quorum_impossible) == ((), is_hopeless)
 
 
 def test_compare_checks_learners_but_excludes_them_from_majority() -> None:
     reports = {"a": state("x"), "b": state("x"), "p": state("!"), "q": state("!"), "r": state("!")}
-    assert list(compare(reports, "abc").differing_hashes_by_member) == ["p", "q", "r"]
-    undecided = compare({"a": state("x"), "p": state("x")}, "abc")
+    assert list(compare_state_hashes(reports, "abc").differing_hashes_by_member) == ["p", "q", "r"]
+    undecided = compare_state_hashes({"a": state("x"), "p": state("x")}, "abc")
     assert (undecided.agreeing_quorum, undecided.is_quorum_impossible) == ((), False)
 
 
 def test_compare_skips_section_that_any_member_cannot_hash() -> None:
     reports = {"a": state("x", "y"), "b": state("x", "-"), "c": state("x", "?")}
-    assert compare(reports, "abc").agreeing_quorum == ["a", "b", "c"]
+    assert compare_state_hashes(reports, "abc").agreeing_quorum == ["a", "b", "c"]
     assert differing_sections(reports) == []
     reports["c"] = state("!", "?")
-    assert compare(reports, "abc").differing_hashes_by_member == {"c": [(0, b"x")]}
+    assert compare_state_hashes(reports, "abc").differing_hashes_by_member == {"c": [(0, b"x")]}
 
 
 # -- state hashes ------------------------------------------------------------------------------------------------------

@@ -9,7 +9,7 @@ import pytest
 from copycat.raft.server.status import (
     CHECK_RESULT_UNKNOWN,
     KINDS,
-    LATENCY_BUCKET_BOUNDS_LOG2_NS,
+    LATENCY_BUCKET_EXPONENTS,
     RESOLVE_AFTER_SECONDS,
     RESOLVE_AFTER_SECONDS_MAX,
     SAMPLE_INTERVAL_SECONDS,
@@ -110,14 +110,14 @@ def test_latency_quantile_is_accurate_within_factor_of_two(nanoseconds: int) -> 
     durations = Histogram()
     for _ in range(100):
         durations.record(nanoseconds)
-    counts = durations.cumulative_counts(LATENCY_BUCKET_BOUNDS_LOG2_NS)
+    counts = durations.cumulative_counts(LATENCY_BUCKET_EXPONENTS)
     if not counts[-1]:
         assert quantile_ms(counts, 0.99) is None  # longer than an election takes: such a block is another leader's
         return
     found = quantile_ms(counts, 0.99)
 
     assert found is not None
-    assert found <= max(1 << LATENCY_BUCKET_BOUNDS_LOG2_NS.start, 2 * nanoseconds) / 1e6
+    assert found <= max(1 << LATENCY_BUCKET_EXPONENTS.start, 2 * nanoseconds) / 1e6
     assert found * 1e6 * 2 >= nanoseconds
 
 

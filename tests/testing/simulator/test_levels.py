@@ -243,7 +243,7 @@ def test_simulator_detects_a_member_that_raises_its_feature_level_too_early(monk
             if kind == ItemKind.LEVEL and "acme.bank" in dict(unpack_types(blob)) and executor in (early or [executor]):
                 early.append(executor)
                 now = executor.context.levels
-                executor._raise_levels(unpack_types(blob), block.first_index, [])
+                executor._raise_feature_levels(unpack_types(blob), block.first_index, [])
                 executor.context.levels = now  # so that nothing tells but what the machines do
         return apply(executor, block)
 

@@ -58,12 +58,12 @@ def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
         if itself:
             cluster.membership.leave_if_safe("b")
         else:
-            cluster.membership.ask(Change.REMOVE, "b")
+            cluster.membership.request_change_if_safe(Change.REMOVE, "b")
         await is_certain(cluster)
         await cluster.until(lambda: cluster.nodes["b"].has_left, 20, "b to end")
         assert not cluster.nodes["b"].is_up
         assert not cluster.nodes["b"].may_start
-        assert not cluster.membership.may_lose_disks("a")  # of two
+        assert not cluster.membership.can_survive_disk_loss("a")  # of two
         await write(cluster)
 
     simulate(scenario, seed=3)
@@ -78,7 +78,7 @@ def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: boo
         leader = await cluster.elected()
         gone = next(name for name in cluster.nodes if name != leader)
         mend = cluster.isolate(gone)
-        cluster.membership.ask(Change.REMOVE, gone)
+        cluster.membership.request_change_if_safe(Change.REMOVE, gone)
         await is_certain(cluster)
         if is_restarted:
             cluster.crash(gone)
@@ -103,7 +103,7 @@ def test_uncommitted_removal_does_not_stop_the_member() -> None:
         leader = await cluster.elected()
         other, *rest = (name for name in cluster.nodes if name != leader)
         mend = cluster.partition([leader, other], rest)
-        cluster.membership.ask(Change.REMOVE, other)
+        cluster.membership.request_change_if_safe(Change.REMOVE, other)
         end = cluster.loop.now + 0.2  # the leader is one still
         await cluster.until(lambda: cluster.loop.now >= end, 10, "the removal to be appended")
         assert cluster.membership.is_changing
@@ -141,7 +141,7 @@ def test_member_with_only_corrupt_snapshots_recovers_from_the_leader_snapshot() 
 def test_simulator_disallows_membership_changes_and_losses_that_break_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
-        may_change, may_lose = cluster.membership.may_change, cluster.membership.may_lose_disks
+        may_change, may_lose = cluster.membership.is_change_safe, cluster.membership.can_survive_disk_loss
         assert may_lose("c")
         assert may_change(Change.REMOVE, "c")
         assert may_change(Change.DEMOTE, "a")
@@ -175,9 +175,9 @@ def test_returning_member_catches_up_from_a_leader_that_joined_in_its_absence() 
         cluster.crash("c")
         cluster.join("d")
         await is_certain(cluster)
-        cluster.membership.ask(Change.TRANSFER, "d")
+        cluster.membership.request_change_if_safe(Change.TRANSFER, "d")
         await cluster.until(lambda: cluster.leader() == "d", 20, "d to lead")
-        cluster.membership.ask(Change.REMOVE, "a")
+        cluster.membership.request_change_if_safe(Change.REMOVE, "a")
         await is_certain(cluster)
         cluster.isolate("b")
         cluster.start("c")

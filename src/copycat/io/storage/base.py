@@ -192,7 +192,7 @@ class LogBase(msgspec.Struct, frozen=True):
 EMPTY_LOG_BASE = LogBase(0, 0, 0, 0)
 
 
-class Flush:
+class FlushJob:
     """A job that makes the log durable up to `last_index`.
 
     Call `run` on any thread, and then `BaseLog.complete_flush` on the event-loop thread.
@@ -230,7 +230,7 @@ class BaseLog:
         "_committed_index",
         "_flush_in_flight",
         "_flush_target_index",
-        "_must_flush",
+        "_is_flush_forced",
         "_term_by_index",
         "base",
         "durable_index",
@@ -251,11 +251,11 @@ class BaseLog:
         self.durable_index = base.index
         self.faulty_from: int | None = None
         self.unflushed_bytes = 0
-        self._must_flush = False  # a flush is needed even if nothing was appended
+        self._is_flush_forced = False  # a flush is needed even if nothing was appended
         self._committed_index = base.index
         self._cache = RecordCache(cache_bytes)
         self._term_by_index = IndexRangeMap()
-        self._flush_in_flight: Flush | None = None
+        self._flush_in_flight: FlushJob | None = None
         self._flush_target_index = 0  # the highest index that the flush in flight can make durable
 
     @property
@@ -275,7 +275,7 @@ class BaseLog:
     @property
     def needs_flush(self) -> bool:
         """Whether the log has changes that have not yet been passed to a flush job."""
-        return self._must_flush or self.unflushed_bytes > 0
+        return self._is_flush_forced or self.unflushed_bytes > 0
 
     def append(self, block: Block) -> None:
         """Append `block` to the log. It can be read immediately, and becomes durable with the next flush.
@@ -293,7 +293,7 @@ class BaseLog:
             # Recovery would treat this block as torn or corrupt, and an acknowledged block would be lost.
             raise LogError(f"block {block.first_index} has a checksum that does not match its body")
         record = encode_record(block, self.durable_index)
-        self._plan_append(block.first_index, record)
+        self._queue_disk_append(block.first_index, record)
         self.unflushed_bytes += len(record)
         self._add_to_memory(block, record)
 
@@ -306,7 +306,10 @@ class BaseLog:
             CorruptionError: If a block is corrupt on disk.
             LogError: If `first_index` has been compacted.
         """
-        return [decode_trusted_block(record) for record in self._select_records(first_index, last_index, max_bytes)]
+        return [
+            decode_trusted_block(record)
+            for record in self._read_records_within_limit(first_index, last_index, max_bytes)
+        ]
 
     def read_records(self, first_index: int, last_index: int, max_bytes: int) -> tuple[bytes, int]:
         """Read blocks like `read`, but return them as concatenated encoded records, ready to be sent.
@@ -317,7 +320,7 @@ class BaseLog:
         """
         if last_index == self.last_index and (newest := self._cache.last_record_if_starts_at(first_index)) is not None:
             return newest, last_index  # the common case
-        records = self._select_records(first_index, last_index, max_bytes)
+        records = self._read_records_within_limit(first_index, last_index, max_bytes)
         if not records:
             return b"", first_index - 1
         return b"".join(records), decode_header(records[-1], 0, BODY_BYTES_MAX).last_index
@@ -386,7 +389,7 @@ class BaseLog:
         self.last_chain_checksum = last.chain
         self.durable_index = min(self.durable_index, index)
         self._flush_target_index = min(self._flush_target_index, index)
-        self._plan_truncation(index)
+        self._queue_disk_truncation(index)
 
     def roll_segment(self) -> None:
         """Make the next record start a new segment file, so that the current file can be deleted after a snapshot."""
@@ -436,19 +439,19 @@ class BaseLog:
         self.unflushed_bytes = 0
         if self.faulty_from is not None:
             self.faulty_from = max(self.faulty_from, self.first_index)
-        self._plan_reset()
+        self._queue_disk_reset()
 
-    def take_flush_job(self) -> Flush | None:
+    def take_flush_job(self) -> FlushJob | None:
         """Return a job that writes all pending changes, or None if there are none or a flush is already in flight."""
-        if self._flush_in_flight is not None or not (self.unflushed_bytes or self._must_flush):
+        if self._flush_in_flight is not None or not (self.unflushed_bytes or self._is_flush_forced):
             return None
-        flush = self._make_flush()
+        flush = self._make_flush_job()
         self._flush_in_flight = flush
         self._flush_target_index = flush.last_index
         self.unflushed_bytes = 0
         return flush
 
-    def complete_flush(self, flush: Flush) -> tuple[int, int]:
+    def complete_flush(self, flush: FlushJob) -> tuple[int, int]:
         """Record that `flush` has finished, and return the new durable index and its term for the Raft core."""
         if flush is not self._flush_in_flight:
             raise broken("the completed flush is the flush in progress")
@@ -482,7 +485,7 @@ class BaseLog:
         self.last_time = block.time
         self.last_chain_checksum = block.chain
 
-    def _select_records(self, first_index: int, last_index: int, max_bytes: int) -> list[bytes]:
+    def _read_records_within_limit(self, first_index: int, last_index: int, max_bytes: int) -> list[bytes]:
         check(first_index >= 1, "reading starts within the log", first_index)
         if first_index < self.first_index:
             raise self._out_of_range_error(first_index)
@@ -530,21 +533,21 @@ class BaseLog:
             return LogError(f"index {index} was compacted: the log begins at {self.first_index}, after a snapshot")
         return LogError(f"index {index} is outside the log, which ends at {self.last_index}")
 
-    def _plan_append(self, first_index: int, record: bytes) -> None:
+    def _queue_disk_append(self, first_index: int, record: bytes) -> None:
         """Assign a new record its location on disk. The base implementation does nothing."""
 
-    def _plan_truncation(self, index: int) -> None:
+    def _queue_disk_truncation(self, index: int) -> None:
         """Queue the file changes for a truncation after `index`. The base implementation does nothing."""
 
     def _discard_storage_before(self, index: int) -> LogBase:
         """Discard as much of the log before `index` as possible, and return the position just before what remains."""
         raise NotImplementedError
 
-    def _plan_reset(self) -> None:
+    def _queue_disk_reset(self) -> None:
         """Queue the file changes for a reset of the log. The base implementation does nothing."""
 
-    def _make_flush(self) -> Flush:
-        return Flush(self.last_index)
+    def _make_flush_job(self) -> FlushJob:
+        return FlushJob(self.last_index)
 
     def _read_evicted_headers(self, stop_index: int) -> Iterator[Header]:
         """Yield the headers of the records before `stop_index`, which have been evicted from the cache."""

@@ -186,7 +186,7 @@ class OsDisk:
     """
 
     def __init__(self, group: str | int | None = None) -> None:
-        self._group = None if group is None else resolve_group_id(group)
+        self._group_id = None if group is None else resolve_group_id(group)
         self._pinned_directory: PinnedDirectory | None = None
 
     def pin_directory(self, path: str) -> None:
@@ -202,8 +202,8 @@ class OsDisk:
             self.make_directory(path)
             with contextlib.ExitStack() as undo:
                 directory = undo.enter_context(contextlib.closing(PinnedDirectory(path)))
-                if self._group is not None:
-                    directory.share_with_group(self._group)
+                if self._group_id is not None:
+                    directory.share_with_group(self._group_id)
                 undo.pop_all()
             self._pinned_directory = directory
 
@@ -259,7 +259,7 @@ class OsDisk:
             created.append(missing)
             missing = missing.parent
         for directory in reversed(created):
-            make_directory(str(directory), self._group, is_ancestor=directory != created[0])
+            make_directory(str(directory), self._group_id, is_ancestor=directory != created[0])
             self.sync_directory(str(directory.parent))
         if not stat.S_ISDIR(os.stat(path).st_mode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)

@@ -487,10 +487,10 @@ def _find_usable_and_lost_entries(
         why = reading.fault_reason
     else:
         found.lost_through_index = None
-    _add_advice(base, problems, why, found)
+    _add_repair_advice(base, problems, why, found)
 
 
-def _add_advice(base: LogBase, problems: dict[str, str], why: str, found: Inspection) -> None:
+def _add_repair_advice(base: LogBase, problems: dict[str, str], why: str, found: Inspection) -> None:
     for damage in found.damages:
         if not damage.advice:
             damage.advice = _advice_for_corrupt_snapshot(found)

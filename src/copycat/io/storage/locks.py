@@ -28,7 +28,7 @@ from copycat.errors import ClosedError, ConfigurationError, DirectoryGoneError, 
 from copycat.util.loop_thread import Gate, ManagedThread
 from copycat.util.open_files import (
     GROUP_MARKER_FILE,
-    KEEP_OWNER_ID,
+    UNCHANGED_ID,
     Owner,
     ThreadPrivateFile,
     open_protected_from_forks,
@@ -151,7 +151,7 @@ class PinnedDirectory:
         group's other users cannot open.
         """
         if not owner.grants_group_access:
-            return _set_owner_closing_on_error(os.open(name, flags, 0o600, dir_fd=dir_fd), owner)
+            return _set_owner_or_close(os.open(name, flags, 0o600, dir_fd=dir_fd), owner)
         temporary_name = _new_temporary_name()
         descriptor = os.open(temporary_name, flags, 0o600, dir_fd=self.descriptor)
         try:
@@ -186,20 +186,20 @@ class PinnedDirectory:
         """
         status = os.fstat(self.descriptor)
         owner = owner_for_new_files(self.descriptor)
-        wanted = Owner(KEEP_OWNER_ID, group, True)
+        wanted = Owner(UNCHANGED_ID, group, True)
         if owner is not None and owner.grants_group_access and owner.group != group:
-            raise _cannot_share_error(
+            raise _group_sharing_error(
                 self.path, group, f"it is already shared with group {owner.group}. Pass that group, or use `chgrp -R`"
             )
         if status.st_mode & stat.S_ISVTX:
-            raise _cannot_share_error(
+            raise _group_sharing_error(
                 self.path,
                 group,
                 "it has the sticky bit, so only a file's owner may remove the file. Choose a subdirectory",
             )
         if status.st_gid != group or status.st_mode & stat.S_IRWXG != stat.S_IRWXG:
             if os.geteuid() not in (0, status.st_uid):
-                raise _cannot_share_error(
+                raise _group_sharing_error(
                     self.path, group, f"it belongs to user {status.st_uid}. That user must share it first"
                 )
             wanted.apply_to(self.descriptor)
@@ -233,7 +233,7 @@ def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = F
         if group is None or is_ancestor:
             _make_directory(name, dir_fd, 0o700 if group is None else 0o755)
         else:
-            user = (owner_for_new_files(dir_fd) or Owner(KEEP_OWNER_ID, group)).user
+            user = (owner_for_new_files(dir_fd) or Owner(UNCHANGED_ID, group)).user
             _make_group_directory(name, dir_fd, Owner(user, group, grants_group_access=True), is_marked=True)
     finally:
         os.close(dir_fd)
@@ -243,9 +243,7 @@ def _make_directory(name: str, dir_fd: int, mode: int = 0o700) -> None:
     with contextlib.suppress(FileExistsError):
         os.mkdir(name, mode, dir_fd=dir_fd)
         if (owner := owner_for_new_files(dir_fd)) is not None:
-            os.close(
-                _set_owner_closing_on_error(os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner)
-            )
+            os.close(_set_owner_or_close(os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner))
 
 
 def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bool = False) -> None:
@@ -260,9 +258,7 @@ def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bo
     temporary_name = _new_temporary_name()
     os.mkdir(temporary_name, 0o700, dir_fd=dir_fd)
     try:
-        made = _set_owner_closing_on_error(
-            os.open(temporary_name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner
-        )
+        made = _set_owner_or_close(os.open(temporary_name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner)
         try:
             if is_marked:
                 _write_group_marker(made, owner)
@@ -290,9 +286,7 @@ def _write_group_marker(directory: int, owner: Owner) -> None:
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with contextlib.suppress(FileExistsError):
         os.close(
-            _set_owner_closing_on_error(
-                os.open(GROUP_MARKER_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner
-            )
+            _set_owner_or_close(os.open(GROUP_MARKER_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner)
         )
         with suppress_unsupported_errors():
             os.fsync(directory)
@@ -333,7 +327,7 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
             elif not is_directory:
                 set_owner_by_name(name, directory, owner)
             else:
-                inner = _set_owner_closing_on_error(
+                inner = _set_owner_or_close(
                     os.open(name, _OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=directory), owner
                 )
                 try:
@@ -342,11 +336,11 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
                     os.close(inner)
 
 
-def _cannot_share_error(directory: str, group: int, reason: str) -> ConfigurationError:
+def _group_sharing_error(directory: str, group: int, reason: str) -> ConfigurationError:
     return ConfigurationError(f"{directory} cannot be given to group {group}: {reason}", option="group")
 
 
-def _set_owner_closing_on_error(descriptor: int, owner: Owner) -> int:
+def _set_owner_or_close(descriptor: int, owner: Owner) -> int:
     try:
         # Mounts that map every file to one user refuse chown, and do not need it.
         if owner.grants_group_access or os.fstat(descriptor).st_uid != owner.user:
@@ -459,10 +453,10 @@ class FileLock:
             try:
                 self._thread_private_file = ThreadPrivateFile(self._descriptor)
             except OSError:
-                _close(twin)
+                _close_descriptor(twin)
                 raise
             visible, self._descriptor = self._descriptor, twin
-            _close(visible)
+            _close_descriptor(visible)
 
     def write(self, text: str) -> None:
         """Replace the contents of the locked file with `text`."""
@@ -484,12 +478,12 @@ class FileLock:
             with contextlib.suppress(OSError):
                 # Unlock explicitly, because a child that was just forked may still have the descriptor open.
                 fcntl.flock(descriptor, fcntl.LOCK_UN)
-            _close(descriptor)
+            _close_descriptor(descriptor)
         if self._thread_private_file is not None:
             self._thread_private_file.close()
 
 
-def _close(descriptor: int) -> None:
+def _close_descriptor(descriptor: int) -> None:
     unprotect_descriptor(descriptor)
     os.close(descriptor)
 
@@ -538,13 +532,13 @@ class OsDirectoryLock:
         self._on_close = on_close
         self._path = f"{directory.path}/{LOCK_FILE}"
         self._lock_file_lines = [describe_process(), *notes, f"lock {os.urandom(8).hex()}"]
-        self._lines_to_inherit = inherited
+        self._lines_kept_from_previous_holder = inherited
         self._file_mutex = threading.Lock()  # one thread checks the file while another may update it
         self._passed_check_count = 0  # checks that found this process's own text
         self._last_conflict_text: str | None = None  # the other process's text that was last overwritten
         self._check_count_at_last_conflict = 0  # the value of `_passed_check_count` at that time
         self._unreliable_file_system = detect_unreliable_file_system(directory.path)
-        self._watcher: ManagedThread | None = None
+        self._watcher_thread: ManagedThread | None = None
         self._closed = Gate()
         self._confirmation_done = Gate()  # the lock is confirmed, lost or closed
         self._watcher_error: Exception | None = None  # the error that stopped the watcher thread
@@ -575,7 +569,7 @@ class OsDirectoryLock:
             return
         watcher = ManagedThread(self._watch_lock_file, "copycat-lock", request_stop=self._closed.open)
         watcher.start()
-        self._watcher = watcher
+        self._watcher_thread = watcher
 
     def _watch_lock_file(self) -> None:
         while self._watcher_error is None and not self._closed.wait(LOCK_CHECK_INTERVAL_SECONDS):
@@ -594,7 +588,7 @@ class OsDirectoryLock:
         """Whether the period in which other processes may dispute this lock is over."""
         return self._confirmation_done.is_open
 
-    def wait_until_undisputed(self) -> None:
+    def wait_until_confirmed(self) -> None:
         """Block until any other process that uses the directory has had time to object by rewriting the lock file.
 
         Raises:
@@ -621,7 +615,7 @@ class OsDirectoryLock:
         try:
             if self._file_lock is None:
                 left = file.read().splitlines()
-                self._lock_file_lines += [line for line in self._lines_to_inherit if line in left]
+                self._lock_file_lines += [line for line in self._lines_kept_from_previous_holder if line in left]
             self._write_lock_file(file)
             file.prevent_fork_inheritance()
         except BaseException:
@@ -724,8 +718,8 @@ class OsDirectoryLock:
     def close(self) -> None:
         """Release the lock. It is safe to call this twice."""
         self._closed.open()
-        if self._watcher is not None:
-            self._watcher.join()  # the thread must not use a closed descriptor
+        if self._watcher_thread is not None:
+            self._watcher_thread.join()  # the thread must not use a closed descriptor
         if self._file_lock is not None:
             self._file_lock.close()
         self._directory_lock.close()

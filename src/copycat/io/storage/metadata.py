@@ -111,8 +111,8 @@ class MetadataStore:
         self._directory = directory
         self._paths = [f"{directory}/{name}" for name in FILE_NAMES]
         self._sequence_by_copy = [0, 0]  # 0 marks a missing or corrupt copy, which is written first
-        self._loaded = False
-        self._failed = False
+        self._is_loaded = False
+        self._has_write_failed = False
 
     def load(self) -> Metadata | None:
         """Return the newest valid copy of the metadata, or None if none was ever saved.
@@ -134,7 +134,7 @@ class MetadataStore:
                 "member and join again under a new id with an empty directory; if it is the only member, save the "
                 "data in its log with `copycat repair`"
             )
-        self._loaded = True
+        self._is_loaded = True
         if not valid:
             return None
         newest = max(valid, key=lambda copy: copy.sequence)
@@ -148,9 +148,9 @@ class MetadataStore:
             OSError: If a write fails. After a transient error, the save may be retried. After any other error, the
                 store refuses all further saves, because a failed sync must never be retried.
         """
-        check(self._loaded, "metadata is loaded before it is saved")
+        check(self._is_loaded, "metadata is loaded before it is saved")
         check(len(metadata.incarnation) == 16, "an incarnation has 16 bytes", metadata.incarnation)
-        if self._failed:
+        if self._has_write_failed:
             raise LogError(f"{self._directory}: an earlier save of the metadata failed")
         saved = msgspec.structs.replace(metadata, sequence=max(self._sequence_by_copy) + 1)
         self._write_both_copies(saved)
@@ -163,7 +163,7 @@ class MetadataStore:
                 self._write(self._paths[position], record)
             except BaseException as error:
                 self._sequence_by_copy[position] = 0  # so that the next save writes this copy first
-                self._failed = not is_transient_error(error)
+                self._has_write_failed = not is_transient_error(error)
                 raise
             self._sequence_by_copy[position] = metadata.sequence
 

@@ -278,7 +278,7 @@ class _SegmentScanner:
                 return LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=position.last_index + 1)
         tail = read_last_segment(self._disk, segment, position, self._accept_record)
         for header, _ in tail.records:
-            self._track_snapshot_end_block(header)
+            self._remember_if_last_in_snapshot(header)
         return tail
 
     def continues_snapshot(self) -> bool:
@@ -311,10 +311,10 @@ class _SegmentScanner:
         return agrees
 
     def _accept_record(self, header: Header, position: int, record: bytes) -> None:
-        self._track_snapshot_end_block(header)
+        self._remember_if_last_in_snapshot(header)
         self._on_durable_record(header, position, record)
 
-    def _track_snapshot_end_block(self, header: Header) -> None:
+    def _remember_if_last_in_snapshot(self, header: Header) -> None:
         if header.first_index <= self._snapshot.index <= header.last_index:
             self._last_snapshot_block_header = header
 
@@ -323,7 +323,7 @@ def read_sealed_segment(
     disk: Disk, segment: SegmentFileInfo, position: ScanPosition, stop_index: int, accept: RecordCallback
 ) -> bool:
     """Read a segment other than the log's last, and return whether all its records up to `stop_index` are valid."""
-    if not _segment_follows(segment.header, position):
+    if not _segment_continues_log(segment.header, position):
         return False
     data = read_entire_file(disk, segment.path)
     offset = SEGMENT_HEADER_BYTES
@@ -349,7 +349,7 @@ def read_last_segment(disk: Disk, segment: SegmentFileInfo, position: ScanPositi
         corrupt. In that case there are no remaining records, because all records before a durable record are durable
         too.
     """
-    if segment.header is None or not _segment_follows(segment.header, position):
+    if segment.header is None or not _segment_continues_log(segment.header, position):
         return LogTail(synced_index=0, records=[], torn_bytes=b"", faulty_from=position.last_index + 1)
     data = read_entire_file(disk, segment.path)
     offset = SEGMENT_HEADER_BYTES
@@ -395,7 +395,7 @@ def save_torn_write(disk: Disk, directory: str, segment: SegmentFileInfo, torn: 
     return path
 
 
-def _segment_follows(header: SegmentHeader | None, position: ScanPosition) -> bool:
+def _segment_continues_log(header: SegmentHeader | None, position: ScanPosition) -> bool:
     return (
         header is not None
         and header.first_index == position.last_index + 1

@@ -223,7 +223,7 @@ class Segment:
                     return
                 file = self._disk.open(self.path)
             try:
-                while self._preallocate_step(file, target):
+                while self._preallocate_next_chunk(file, target):
                     pass
             finally:
                 file.close()
@@ -231,7 +231,7 @@ class Segment:
             if not is_transient_error(error):
                 raise
 
-    def _preallocate_step(self, file: File, target: int) -> bool:
+    def _preallocate_next_chunk(self, file: File, target: int) -> bool:
         """Write and sync the next chunk of zeros, and return whether more may remain to be written."""
         with self._lock:
             size = min(PREALLOCATION_STEP_BYTES, target - self._written_end_offset)

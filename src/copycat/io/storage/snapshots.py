@@ -91,13 +91,13 @@ class Snapshots:
         return tuple(file.header.index for file in reversed(self._retained_files))
 
     @property
-    def newest_size(self) -> int:
+    def newest_size_bytes(self) -> int:
         """The size of the newest snapshot file in bytes, or 0 if there is none."""
         kept = self._retained_files
         return kept[0].size if kept else 0
 
     @property
-    def discardable_index(self) -> int:
+    def discardable_log_index(self) -> int:
         """The index up to which the log may be discarded: the last index of the second-newest snapshot.
 
         This is 0 while there are fewer than two snapshots.
@@ -129,7 +129,7 @@ class Snapshots:
             if bad:
                 self._quarantine_files(bad, file)
             with self._lock:
-                self._prune()
+                self._delete_old_snapshots()
             return file
         if bad:
             raise CorruptionError(
@@ -237,7 +237,7 @@ class Snapshots:
             self._corrupt_files.pop(path, None)
             published = SnapshotFile(self._disk, path, header, partial_file.size)
             self._retained_files = sorted([*others, published], key=lambda file: file.header.index, reverse=True)
-            self._prune()
+            self._delete_old_snapshots()
             return published
 
     def _scan_directory(self) -> None:
@@ -305,7 +305,7 @@ class Snapshots:
             self._corrupt_files.clear()
             self._retained_files = [file for file in self._retained_files if file.path not in bad]
 
-    def _prune(self) -> None:
+    def _delete_old_snapshots(self) -> None:
         """Delete all but the two newest snapshots, oldest first."""
         surplus = self._retained_files[SNAPSHOTS_RETAINED:]
         self._retained_files = self._retained_files[:SNAPSHOTS_RETAINED]
@@ -530,7 +530,7 @@ class BackupFile:
     def __init__(self, disk: Disk, path: str, *, force: bool) -> None:
         self.path = path
         self._disk = disk
-        self._force = force
+        self._may_overwrite = force
         self._directory = os.path.dirname(path) or "."
         self._check_target_path()
         self._partial_file = PartialFile(disk, path + PARTIAL_BACKUP_SUFFIX)
@@ -577,5 +577,5 @@ class BackupFile:
             raise ConfigurationError(f"{self.path} is a directory: name the file to write")
         if not self._disk.exists(self._directory):
             raise ConfigurationError(f"there is no directory {self._directory}: make it first")
-        if not self._force and self._disk.exists(self.path):
+        if not self._may_overwrite and self._disk.exists(self.path):
             raise ConfigurationError(f"{self.path} is there already: choose another name, or give force=True")

@@ -23,7 +23,7 @@ from copycat.errors import ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import encode_frame, encode_pong
 from copycat.io.transport.tls import TlsLayer
-from copycat.util.loop_thread import original_before_gevent
+from copycat.util.loop_thread import get_unpatched_attribute
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 
 SOCKET_READ_BYTES: Final = 64 * 1024
@@ -70,7 +70,7 @@ class BorrowedSocket:
             # The loop may close its descriptor at any time.
             self._descriptor = _open_with_cleanup(files, lambda: os.dup(theirs.fileno()))
             self._wakeup_eventfd = _open_with_cleanup(files, lambda: os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
-            self._epoll = files.enter_context(original_before_gevent("select", "epoll")())
+            self._epoll = files.enter_context(get_unpatched_attribute("select", "epoll")())
             self._socket = _socket.socket(fileno=self._descriptor)
             files.callback(self._socket.detach)
             self._socket.setblocking(False)
@@ -82,7 +82,7 @@ class BorrowedSocket:
     # -- on the event loop ---------------------------------------------------------------------------------------------
 
     @property
-    def can_lend(self) -> bool:
+    def can_lend_to_threads(self) -> bool:
         """Whether the socket can be lent to threads: the connection is idle, and no thread is still using it."""
         connection = self._connection
         window = self._connection.window
@@ -110,7 +110,7 @@ class BorrowedSocket:
         if self._on_reclaim_needed is not None:
             self._on_reclaim_needed()
 
-    def reclaim(self, frames: list[bytes]) -> None:
+    def return_to_event_loop(self, frames: list[bytes]) -> None:
         """Return the socket to the event loop, finish any partial write, and wake a thread that waits on the socket.
 
         Args:
@@ -128,11 +128,11 @@ class BorrowedSocket:
             self._socket_transport.write(self._unsent_data)
         self._unsent_data = b""
         if frames:  # deliver them later: the loop may be in the middle of a call
-            self._loop.call_soon(self._deliver_and_resume, frames)
+            self._loop.call_soon(self._deliver_frames_and_resume_reading, frames)
         else:
             self._connection.resume_reading()
 
-    def _deliver_and_resume(self, frames: list[bytes]) -> None:
+    def _deliver_frames_and_resume_reading(self, frames: list[bytes]) -> None:
         if not self._connection.is_closed:
             self._connection.deliver_frames(frames)
             self._connection.resume_reading()
@@ -221,6 +221,6 @@ class BorrowedSocket:
 
 def _open_with_cleanup(files: ExitStack, opening: Callable[[], int]) -> int:
     descriptor = open_protected_from_forks(opening)
-    files.callback(original_before_gevent("os", "close"), descriptor)
+    files.callback(get_unpatched_attribute("os", "close"), descriptor)
     files.callback(unprotect_descriptor, descriptor)
     return descriptor

@@ -1,7 +1,7 @@
 """The connection class that all transports share: handshake, batching, back-pressure and shutdown.
 
 `FramedConnection` is an asyncio protocol, so the same code runs over a socket, over TLS, and over an in-process pipe
-between two event loops. A connection goes through stages, and `_current_handler` is the frame handler of the current
+between two event loops. A connection goes through stages, and `_current_frame_handler` is the frame handler of the current
 stage. `_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames until
 `connect` has returned. After that, the user's own handler is called directly, so a batch of frames on an open
 connection costs only one decoding pass and one call.
@@ -64,11 +64,11 @@ This target is lower than QUEUE_DELAY_TARGET_SECONDS, because each small request
 in flight. On a high-latency link, the target rises to a third of the link's base round-trip time.
 """
 
-DRAIN_INTERVAL_ROUND_TRIPS, DRAIN_WINDOW_FRACTION = 10, 0.7
+ROUND_TRIPS_BETWEEN_RTT_PROBES, RTT_PROBE_WINDOW_FRACTION = 10, 0.7
 """How often, and how far, the send window is shrunk to empty the network's buffers and remeasure the round-trip time.
 
-This happens only while small frames compete with a bulk transfer: every DRAIN_INTERVAL_ROUND_TRIPS round trips, and at
-most once per WINDOW_IDLE_RESET_SECONDS. For one round trip, the window is DRAIN_WINDOW_FRACTION of the size that keeps
+This happens only while small frames compete with a bulk transfer: every ROUND_TRIPS_BETWEEN_RTT_PROBES round trips, and at
+most once per WINDOW_IDLE_RESET_SECONDS. For one round trip, the window is RTT_PROBE_WINDOW_FRACTION of the size that keeps
 the link busy.
 """
 
@@ -117,11 +117,11 @@ class CongestionWindow:
         "_last_ping_number",
         "_last_pong_at",
         "_low_latency_until",
-        "_next_drain_at",
+        "_next_rtt_probe_at",
         "_ping_interval_bytes",
         "_pings_in_flight",
         "_written_bytes",
-        "_written_bytes_at_last_drain",
+        "_written_bytes_at_last_rtt_probe",
         "_written_bytes_at_last_ping",
         "acknowledged_bytes",
         "has_small_frame_bypassed_queue",
@@ -142,8 +142,8 @@ class CongestionWindow:
         # The round-trip time of a ping on an idle link, or any shorter time that was measured since.
         self._base_round_trip_seconds = inf
         self.has_small_frame_bypassed_queue = False
-        self._low_latency_until = self._next_drain_at = -inf
-        self._written_bytes_at_last_drain = -1  # `_written_bytes` when the window was last drained
+        self._low_latency_until = self._next_rtt_probe_at = -inf
+        self._written_bytes_at_last_rtt_probe = -1  # `_written_bytes` when the window was last drained
 
     @property
     def is_open(self) -> bool:
@@ -191,8 +191,8 @@ class CongestionWindow:
         self.acknowledged_bytes = written
         self._last_pong_at = now
         self.round_trip_seconds = rtt = max(now - sent_at, 1e-6)
-        if rtt < (1 + DRAIN_WINDOW_FRACTION) / 2 * self._base_round_trip_seconds:
-            self._next_drain_at = now  # the base round-trip time may be lower still, so drain again
+        if rtt < (1 + RTT_PROBE_WINDOW_FRACTION) / 2 * self._base_round_trip_seconds:
+            self._next_rtt_probe_at = now  # the base round-trip time may be lower still, so drain again
         if in_flight < 2 * PING_INTERVAL_BYTES_MIN or rtt < self._base_round_trip_seconds:
             self._base_round_trip_seconds = rtt
         if self.has_small_frame_bypassed_queue:
@@ -206,21 +206,21 @@ class CongestionWindow:
         )
         allowed = self._base_round_trip_seconds + delay
         carried = int(in_flight * allowed / rtt)  # bytes that the link carries in `allowed` seconds
-        if written <= self._written_bytes_at_last_drain:
+        if written <= self._written_bytes_at_last_rtt_probe:
             return  # the ping was sent before the last drain
         if (
             is_low_latency
-            and now >= self._next_drain_at
+            and now >= self._next_rtt_probe_at
             and self._base_round_trip_seconds > LOW_LATENCY_DELAY_TARGET_SECONDS
         ):
-            self._next_drain_at, self._written_bytes_at_last_drain = (
-                now + max(WINDOW_IDLE_RESET_SECONDS, DRAIN_INTERVAL_ROUND_TRIPS * allowed),
+            self._next_rtt_probe_at, self._written_bytes_at_last_rtt_probe = (
+                now + max(WINDOW_IDLE_RESET_SECONDS, ROUND_TRIPS_BETWEEN_RTT_PROBES * allowed),
                 self._written_bytes,
             )
             self._resize(
                 max(
                     WINDOW_BYTES_MIN,
-                    int(DRAIN_WINDOW_FRACTION * min(self.size, self.size * self._base_round_trip_seconds / rtt)),
+                    int(RTT_PROBE_WINDOW_FRACTION * min(self.size, self.size * self._base_round_trip_seconds / rtt)),
                 )
             )
         elif rtt > allowed and in_flight >= PING_INTERVAL_BYTES_MIN:
@@ -270,7 +270,7 @@ class FramedConnection(asyncio.Protocol):
         self._group = group
         self._loop = group.loop
         self._handler = handler
-        self._current_handler: FrameHandler = self._handle_handshake
+        self._current_frame_handler: FrameHandler = self._handle_handshake
         self._accept_callback = accept
         self._hello = hello
         self.max_frame = group.limits.max_frame  # in bytes
@@ -572,7 +572,7 @@ class FramedConnection(asyncio.Protocol):
             except Exception:
                 _log.exception("on_close callback failed for %s", self.remote, extra={"remote": self.remote})
         # The owner may keep a closed connection for a long time, so drop the references that it holds.
-        self._current_handler = self._handler = _ignore_frames
+        self._current_frame_handler = self._handler = _ignore_frames
         self._accept_callback = None
         self._transport = None
 
@@ -603,10 +603,10 @@ class FramedConnection(asyncio.Protocol):
         self._write_handshake(HANDSHAKE_ACCEPTED + answer)
         self.is_established = True
         self._group.accepted_count += 1
-        self._current_handler = self._handler
+        self._current_frame_handler = self._handler
         self.flush()
         if len(frames) > 1:
-            self._current_handler(self, frames[1:])
+            self._current_frame_handler(self, frames[1:])
 
     def _on_handshake_response(self, frames: list[bytes]) -> None:
         status = frames[0][:1]
@@ -620,7 +620,7 @@ class FramedConnection(asyncio.Protocol):
         self.is_established = True
         self._group.dialled_count += 1
         self._undelivered_frames = frames[1:]
-        self._current_handler = self._buffer_frames
+        self._current_frame_handler = self._buffer_frames
         if self._handshake_done is not None and not self._handshake_done.done():
             self._handshake_done.set_result(None)
 
@@ -628,8 +628,8 @@ class FramedConnection(asyncio.Protocol):
         self._undelivered_frames += frames
 
     def _deliver_buffered_frames(self) -> None:
-        if self.is_established and not self.is_closed and self._current_handler == self._buffer_frames:
-            self._current_handler = self._handler
+        if self.is_established and not self.is_closed and self._current_frame_handler == self._buffer_frames:
+            self._current_frame_handler = self._handler
             held, self._undelivered_frames = self._undelivered_frames, []
             if held:
                 self.deliver_frames(held)
@@ -637,7 +637,7 @@ class FramedConnection(asyncio.Protocol):
     def deliver_frames(self, frames: list[bytes]) -> None:
         """Pass received frames to the current handler, and close the connection if the handler raises."""
         try:
-            self._current_handler(self, frames)
+            self._current_frame_handler(self, frames)
         except ProtocolError as error:
             self._on_protocol_error(error)
         except Exception as error:
@@ -757,7 +757,7 @@ A larger frame is still sent whole. Its sender then skips rounds until it has ma
 QUEUE_BYPASS_BYTES_PER_SENDER = 16 * 1024
 """The number of bytes that each sender may write without waiting in the `FairQueue` of a congested connection."""
 
-QUEUE_BYPASS_BUFFER_BYTES_MAX = 4 * 1024 * 1024
+BUFFERED_BYTES_MAX_FOR_BYPASS = 4 * 1024 * 1024
 """The size of the connection's write buffer above which no sender may bypass the fair queue."""
 
 FRAGMENT_BYTES = 16 * 1024
@@ -797,21 +797,21 @@ class FairQueue:
         sender_queues: The queue of each sender that has frames waiting. It is empty while the connection is writable.
     """
 
-    def __init__(self, connection: Connection, *, flush_bytes: int) -> None:
+    def __init__(self, connection: Connection, *, flush_threshold_bytes: int) -> None:
         self.sender_queues: OrderedDict[Hashable, SenderQueue] = OrderedDict()
         self._connection = connection
         self._connection_for_fragments: FramedConnection | None = None
         self._window: CongestionWindow | None = None
         self._bytes_per_round = SENDER_BYTES_PER_ROUND
         self._unfragmented_bytes_max = inf
-        self._bypass_buffer_bytes_max = QUEUE_BYPASS_BUFFER_BYTES_MAX
+        self._bypass_buffer_bytes_max = BUFFERED_BYTES_MAX_FOR_BYPASS
         if isinstance(connection, FramedConnection) and connection.window is not None:
             self._connection_for_fragments = connection
             self._window = connection.window
             self._bytes_per_round = self._unfragmented_bytes_max = self._bypass_buffer_bytes_max = (
                 UNFRAGMENTED_BYTES_MAX
             )
-        self.flush_threshold_bytes = min(flush_bytes, self._bytes_per_round)
+        self.flush_threshold_bytes = min(flush_threshold_bytes, self._bytes_per_round)
         self._queue_with_partly_sent_frame: SenderQueue | None = None  # the queue whose first frame is partly sent
         self._bypass_bytes_by_sender: dict[Hashable, int] = {}
 

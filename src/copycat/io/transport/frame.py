@@ -63,7 +63,7 @@ send per round of a `FairQueue`.
 
 FRAGMENT_BYTES_MAX: Final = 1 << 20  # keeps the wait short for frames behind a fragment
 
-OVERSIZED_PREFIX_BYTES: Final = 64
+OVERSIZED_FRAME_BYTES_KEPT: Final = 64
 """The number of leading bytes that are retained from an oversized frame while the rest is skipped."""
 
 OversizedFrameHandler = Callable[[bytes, int, int], bytes | None]
@@ -258,8 +258,8 @@ class FrameDecoder:
         else:
             if self.on_oversized_frame is None or self._fragment_total_bytes > MAX_FRAME:
                 raise ProtocolError(f"sent a frame of {self._fragment_total_bytes} bytes or more; the limit is {limit}")
-            begun += part[:OVERSIZED_PREFIX_BYTES]
-            del begun[OVERSIZED_PREFIX_BYTES:]
+            begun += part[:OVERSIZED_FRAME_BYTES_KEPT]
+            del begun[OVERSIZED_FRAME_BYTES_KEPT:]
         if is_last:
             frames.append(
                 bytes(begun)
@@ -286,7 +286,7 @@ class FrameDecoder:
     def _skip_oversized_frame(self, excess: "_OversizedFrame", data: bytes, offset: int, frames: list[bytes]) -> int:
         """Skip the bytes of an oversized frame in `data`, starting at `offset`, and return the offset after them."""
         part = data[offset : offset + excess.remaining_bytes]
-        excess.prefix += part[: OVERSIZED_PREFIX_BYTES - len(excess.prefix)]
+        excess.prefix += part[: OVERSIZED_FRAME_BYTES_KEPT - len(excess.prefix)]
         excess.remaining_bytes -= len(part)
         excess.running_crc = zlib.crc32(part, excess.running_crc)
         if not excess.remaining_bytes:

@@ -24,7 +24,7 @@ DROPPED_CONNECTION_LOG_INTERVAL_SECONDS = 60.0
 WARNED_HOSTS_MAX = 1024
 
 FRAME_TIMEOUT_SECONDS = 30.0
-FRAME_TIMEOUT_RESET_BYTES = 16 << 10
+BYTES_TO_RESET_FRAME_TIMEOUT = 16 << 10
 """The timeout for receiving a whole frame restarts each time this many bytes of the frame have arrived."""
 
 OUT_OF_FILES_MESSAGE = (
@@ -84,7 +84,7 @@ class ConnectionGroup:
 
     def __init__(self, limits: Limits, extra_descriptors: int = 0) -> None:
         self.limits = limits
-        self._usable_reserved_descriptors = extra_descriptors
+        self._extra_descriptor_allowance = extra_descriptors
         self.too_many_connections_message = f"too many connections (limit {limits.max_connections})"
         self.loop = asyncio.get_running_loop()
         self.connections: dict[GroupedConnection, None] = {}  # ordered, so that closing is deterministic
@@ -119,7 +119,7 @@ class ConnectionGroup:
         count = len(self.connections)
         if count > self.limits.max_connections:
             return self.too_many_connections_message
-        extra = self._usable_reserved_descriptors
+        extra = self._extra_descriptor_allowance
         return OUT_OF_FILES_MESSAGE if is_short_of_descriptors(descriptor - extra, count - 1) else None
 
     def update_frame_deadline(self, connection: GroupedConnection, *, has_completed_frame: bool) -> None:
@@ -130,7 +130,7 @@ class ConnectionGroup:
             self._cancel_frame_deadline(connection)
         if connection.is_receiving:
             timer = self.loop.call_later(FRAME_TIMEOUT_SECONDS, self._on_frame_deadline, connection)
-            self.frame_deadlines[connection] = (timer, connection.received_bytes + FRAME_TIMEOUT_RESET_BYTES)
+            self.frame_deadlines[connection] = (timer, connection.received_bytes + BYTES_TO_RESET_FRAME_TIMEOUT)
 
     def _on_frame_deadline(self, connection: GroupedConnection) -> None:
         connection.close_with_error(ProtocolError(f"did not finish a frame within {FRAME_TIMEOUT_SECONDS:g} s"))
@@ -139,17 +139,17 @@ class ConnectionGroup:
         if (deadline := self.frame_deadlines.pop(connection, None)) is not None:
             deadline[0].cancel()
 
-    def count_unauthenticated(self, connection: Connection) -> None:
+    def track_unauthenticated_connection(self, connection: Connection) -> None:
         """Include a connection that has no certificate in `unauthenticated_count` until the connection closes.
 
         Such connections are allowed only while TLS is optional.
         """
 
-        def uncount(_connection: Connection, _error: Exception | None) -> None:
+        def decrement_count(_connection: Connection, _error: Exception | None) -> None:
             self.unauthenticated_count -= 1
 
         self.unauthenticated_count += 1
-        connection.on_close.append(uncount)
+        connection.on_close.append(decrement_count)
 
     def flush_soon(self, connection: GroupedConnection) -> None:
         """Schedule `connection` to be flushed at the end of this event-loop iteration, along with all others."""

@@ -227,10 +227,10 @@ class TcpTransport(GroupedTransport, Buildable):
         elif self._is_exposed_without_tls(address):
             _log.warning("listening on %s without TLS", address, extra={"address": str(address)})
         loop = asyncio.get_running_loop()
-        limit = cap_connections_to_descriptors(self._limits.max_connections)
+        limit = cap_by_file_descriptor_limit(self._limits.max_connections)
         make_connection: Callable[[], asyncio.Protocol]
         if (context := self._server_context_provider()) is None:
-            group = create_listener_group(self._limits)
+            group = create_incoming_connection_group(self._limits)
             make_connection = partial(_TcpConnection, group, handler, accept=accept)
         else:
             group = ConnectionGroup(
@@ -254,7 +254,7 @@ class TcpTransport(GroupedTransport, Buildable):
                 hosts.append("0.0.0.0")  # listen on all IPv4 addresses too
             listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_PER_ITERATION_MAX)
         except (OSError, UnicodeError, OverflowError) as error:
-            raise listen_error(address, error) from error
+            raise make_listen_error(address, error) from error
         raise_listen_backlog(listener)
         port = int(listener.sockets[0].getsockname()[1])
         server = TcpServer(self, Address(address.host, port), listener, group)
@@ -384,7 +384,7 @@ class _TlsAcceptor:
             raise HandshakeError(OUT_OF_FILES_MESSAGE)
         answer = self._accept(hello, connection)
         if principal is None and self._checks_certificate_identity:
-            self._group.count_unauthenticated(connection)
+            self._group.track_unauthenticated_connection(connection)
         return answer
 
 
@@ -489,7 +489,7 @@ class _ConnectAttempt:
             if not self._tls.is_optional:
                 raise
         connection = await self._open_plaintext(host, created)
-        self._group.count_unauthenticated(connection)
+        self._group.track_unauthenticated_connection(connection)
         return connection
 
     async def _open_plaintext(self, host: str, created: list[FramedConnection]) -> FramedConnection:
@@ -531,16 +531,16 @@ def raise_listen_backlog(listener: asyncio.Server) -> None:
             borrowed.detach()
 
 
-def create_listener_group(limits: Limits) -> ConnectionGroup:
+def create_incoming_connection_group(limits: Limits) -> ConnectionGroup:
     """Create a listener's connection group, with its connection limit capped by the available file descriptors."""
-    within = cap_connections_to_descriptors(limits.max_connections)
+    within = cap_by_file_descriptor_limit(limits.max_connections)
     group = ConnectionGroup(replace(limits, max_connections=within))
     if within < limits.max_connections:
         group.too_many_connections_message += ": let the process that listens open more files (ulimit -n)"
     return group
 
 
-def cap_connections_to_descriptors(wanted: int, share: float = 1.0) -> int:
+def cap_by_file_descriptor_limit(wanted: int, share: float = 1.0) -> int:
     """Return `wanted`, capped at the fraction `share` of the file descriptors that are available for connections."""
     return max(1, int(min(wanted, share * descriptors_for_connections())))
 
@@ -569,7 +569,7 @@ def enable_keep_alive(sock: socket.socket) -> None:
         pass  # the peer has disconnected, which the event loop will report
 
 
-def listen_error(address: Address, error: Exception) -> ConfigurationError:
+def make_listen_error(address: Address, error: Exception) -> ConfigurationError:
     """Convert an error from binding `address` to a ConfigurationError that explains how to fix it."""
     number = error.errno if isinstance(error, OSError) else None
     if type(error) is OSError and number is None:

@@ -32,7 +32,7 @@ from copycat.errors import (
 from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
 from copycat.io.transport.transport import PeerCertificate, Principal, Role, TlsSource, principal_from_certificate
 from copycat.util.clock import Clock, SystemClock
-from copycat.util.options import blame_errors_on_option
+from copycat.util.options import tag_errors_with_option
 
 log = logging.getLogger(__name__)
 
@@ -264,7 +264,7 @@ class Credentials:
         if isinstance(source, ssl.SSLContext):
             self.contexts = TlsContexts(client_context=source, server_context=source)
         else:
-            with blame_errors_on_option("tls"):
+            with tag_errors_with_option("tls"):
                 self._reloader = CertificateReloader(Path(source), _reload_contexts)
             self.contexts = self._reloader.last_loaded
 
@@ -496,7 +496,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._connection = connection
         self._checks_certificate_identity = uses_principals
         self.socket_transport: asyncio.Transport
-        self._tls: ssl.SSLObject | None = None
+        self._ssl_object: ssl.SSLObject | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._handle_incoming: Callable[[bytes], object] = (
@@ -506,24 +506,24 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     # Transport methods, called by the FramedConnection
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if self._tls is None:
+        if self._ssl_object is None:
             self._write_plain(data)
             return
         try:
             if len(data) <= ENCRYPT_CHUNK_BYTES:
-                self._tls.write(data)
+                self._ssl_object.write(data)
                 self.socket_transport.write(self._outgoing.read())
             else:
                 for start in range(0, len(data), ENCRYPT_CHUNK_BYTES):
-                    self._tls.write(memoryview(data)[start : start + ENCRYPT_CHUNK_BYTES])
+                    self._ssl_object.write(memoryview(data)[start : start + ENCRYPT_CHUNK_BYTES])
                     self.socket_transport.write(self._outgoing.read())
         except ssl.SSLError as error:
             self._close_with_error(error)
 
     def close(self) -> None:
-        if self._tls is not None and not self.socket_transport.is_closing():
+        if self._ssl_object is not None and not self.socket_transport.is_closing():
             try:
-                self._tls.unwrap()
+                self._ssl_object.unwrap()
             except ssl.SSLError:
                 pass  # close_notify was sent; do not wait for the peer's
             self._flush()
@@ -557,13 +557,13 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def encrypt(self, data: bytes) -> bytes:
         """Encrypt `data`, and return the TLS records to write to the socket."""
-        cast(ssl.SSLObject, self._tls).write(data)
+        cast(ssl.SSLObject, self._ssl_object).write(data)
         return self._outgoing.read()
 
     def decrypt(self, data: bytes) -> bytes:
         """Consume bytes read from the socket, and return the plaintext of all TLS records that are now complete."""
         self._incoming.write(data)
-        read = cast(ssl.SSLObject, self._tls).read
+        read = cast(ssl.SSLObject, self._ssl_object).read
         parts = []
         with suppress(ssl.SSLWantReadError):
             while self._incoming.pending and (part := read(TLS_RECORD_BYTES)):  # empty after the peer's close_notify
@@ -597,7 +597,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _advance_handshake(self) -> None:
         """Advance the TLS handshake as far as the received data allows."""
-        tls = cast(ssl.SSLObject, self._tls)
+        tls = cast(ssl.SSLObject, self._ssl_object)
         try:
             tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -621,7 +621,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
 
     def _deliver_plaintext(self) -> None:
         """Decrypt all complete TLS records, and pass their plaintext to the connection in a single call."""
-        read = cast(ssl.SSLObject, self._tls).read
+        read = cast(ssl.SSLObject, self._ssl_object).read
         incoming = self._incoming
         parts = []
         try:
@@ -672,7 +672,7 @@ class ClientTlsLayer(TlsLayer):
     ) -> None:
         super().__init__(connection, uses_principals=uses_principals)
         self.handshake_done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        self._ssl_object = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         # Whether `connection_made` has been called on the FramedConnection.
         self._is_connection_started = False
         self._has_received_data = False
@@ -780,7 +780,7 @@ class ServerTlsLayer(TlsLayer):
         application's own SSL context, TLS is always required.
         """
         if data[:1] == TLS_HANDSHAKE_FIRST_BYTE or not self._checks_certificate_identity:
-            self._tls = self._get_ssl_context().wrap_bio(self._incoming, self._outgoing, server_side=True)
+            self._ssl_object = self._get_ssl_context().wrap_bio(self._incoming, self._outgoing, server_side=True)
             self._handle_incoming = self._on_handshake_data
         else:
             self._is_plaintext = True

@@ -121,7 +121,7 @@ class _BackupFetcher(Struct):
     force: bool
     timeout: float
     disk: Disk
-    run_job: DiskJobRunner
+    run_disk_job: DiskJobRunner
     failure_by_address: dict[str, str] = {}
     address_by_member: dict[str, str] = {}  # for the members that have responded
     leader_address: str | None = None  # from the most recent leader notice
@@ -203,7 +203,7 @@ class _BackupFetcher(Struct):
         """Request a snapshot, wait until it is ready, and return its log index and size."""
         term = 0
         while True:
-            frame = await answers.next(self.timeout if term else min(LEADER_NOTICE_TIMEOUT_SECONDS, self.timeout))
+            frame = await answers.next_frame(self.timeout if term else min(LEADER_NOTICE_TIMEOUT_SECONDS, self.timeout))
             if frame[0] == Tag.LEADER:
                 heard = self._handle_leader_notice(frame, member)
                 if heard > term:  # a leader forgets the requests of earlier terms
@@ -244,13 +244,13 @@ class _BackupFetcher(Struct):
                     HEADER_BACKUP_READ.pack(Tag.BACKUP_READ, answers.last_request_number, file.size, length)
                 )
                 data = await self._receive_chunk(answers, file.size, length)
-                await self.run_job(partial(file.append, data))
-            await self.run_job(partial(file.finish, index))
+                await self.run_disk_job(partial(file.append, data))
+            await self.run_disk_job(partial(file.finish, index))
         except (_ServerUnusableError, ProtocolError) as lost:
-            await self.run_job(file.remove)
+            await self.run_disk_job(file.remove)
             raise _ServerUnusableError(str(lost), transfer_started=True) from None
         except OSError as error:
-            await self.run_job(file.remove)
+            await self.run_disk_job(file.remove)
             raise StorageError(
                 f"{self.path} cannot be written: {error.strerror or error}; no partial file was left behind"
             ) from error
@@ -261,7 +261,7 @@ class _BackupFetcher(Struct):
 
     async def _receive_chunk(self, answers: "_ResponseQueue", offset: int, length: int) -> bytes:
         while True:
-            frame = await answers.next(self.timeout)
+            frame = await answers.next_frame(self.timeout)
             if frame[0] == Tag.BACKUP_REFUSED:
                 raise _refusal_error(frame)
             if frame[0] == Tag.BACKUP_PIECE:
@@ -302,7 +302,7 @@ class _ResponseQueue:
             _ServerUnusableError(connection_error_reason(error, self._address) if error else "closed the connection")
         )
 
-    async def next(self, timeout: float) -> bytes:
+    async def next_frame(self, timeout: float) -> bytes:
         """Return the next frame.
 
         Raises:

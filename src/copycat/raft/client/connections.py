@@ -67,7 +67,7 @@ _REGISTER = int(Tag.REGISTER)
 _UNREGISTER = int(Tag.UNREGISTER)
 _LEADER_TAG = bytes([Tag.LEADER])
 _KEEP_ALIVE_ACK_TAG = bytes([Tag.KEPT])
-_TAGS_THAT_UPDATE_ROUTER = frozenset({_LEADER_TAG, bytes([Tag.REGISTERED])})
+_TAGS_THAT_CHANGE_ROUTING_STATE = frozenset({_LEADER_TAG, bytes([Tag.REGISTERED])})
 _SINGLE_KEEP_ALIVE_ACK_HEADER = HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1)
 _SINGLE_KEEP_ALIVE_ACK_BYTES = HEADER_KEEP_ALIVE_ACK.size + KEEP_ALIVE_ACK_ENTRY.size
 _TAGS_ROUTED_BY_SESSION = frozenset({Tag.RESULTS, Tag.REJECTED, Tag.ENDED, Tag.EVENTS, Tag.EVENTS_PART})
@@ -159,7 +159,7 @@ class Channel(Struct, eq=False):
             self.is_closed = True
             self.shared.remove_channel(self)
 
-    def abandon(self) -> None:
+    def close_and_mark_suspect(self) -> None:
         """Close the channel, and mark the connection as possibly dead, so that no new client uses it."""
         self.shared.may_be_dead = True
         self.close()
@@ -195,7 +195,7 @@ class SharedConnection:
             if _supports_frame_parts(connection):
                 connection.enable_flow_control()
                 self._heartbeat = Heartbeat(connection, self._reclaim_socket)
-        self.queue = FairQueue(connection, flush_bytes=COALESCE_BYTES_MAX)
+        self.queue = FairQueue(connection, flush_threshold_bytes=COALESCE_BYTES_MAX)
         connection.on_close.append(self._on_closed)
         connection.on_writable.append(self._on_writable)
 
@@ -232,7 +232,7 @@ class SharedConnection:
         is_alone = len(self._channels) == 1 and not (self._deferred_keep_alives or self.queue.sender_queues)
         return (
             self._borrowed_socket
-            if is_alone and self._borrowed_socket is not None and self._borrowed_socket.can_lend
+            if is_alone and self._borrowed_socket is not None and self._borrowed_socket.can_lend_to_threads
             else None
         )
 
@@ -333,7 +333,7 @@ class SharedConnection:
     def on_frames(self, _connection: Connection, frames: list[bytes]) -> None:
         """Route incoming frames to their channels, calling each channel's handler once with all of its frames."""
         channels = self._channels
-        if len(channels) == 1 and _TAGS_THAT_UPDATE_ROUTER.isdisjoint([frame[:1] for frame in frames]):
+        if len(channels) == 1 and _TAGS_THAT_CHANGE_ROUTING_STATE.isdisjoint([frame[:1] for frame in frames]):
             (alone,) = channels.values()
             alone.handler(frames)
             return
@@ -440,7 +440,7 @@ class ConnectionPool:
         self._owns_transport = is_owned
         self._loop = asyncio.get_running_loop()
         self.iteration_end_scheduler = IterationEndScheduler(self._loop)
-        self.contact_logger = ContactLogger()
+        self.contact_logger = ContactLossLogger()
         self._client_count = 0
         self._connections: dict[Address, SharedConnection] = {}
         self._pending_dials: dict[Address, asyncio.Future[CopycatError | None]] = {}
@@ -614,7 +614,7 @@ class Heartbeat:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._check_connection)
 
 
-class ContactLogger:
+class ContactLossLogger:
     """Logs when contact with the cluster is lost and when it is restored, once for all clients of a pool.
 
     Times are in seconds, on the event loop's clock.

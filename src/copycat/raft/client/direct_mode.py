@@ -29,7 +29,7 @@ from copycat.raft.client.in_flight import HEADER_BYTES_MAX, DirectSessionState, 
 from copycat.raft.protocol.operations import BatchResults, ResultConverter
 from copycat.util.clock import monotonic, wall_seconds
 from copycat.util.fail_fast import FailFast
-from copycat.util.loop_thread import original_before_gevent
+from copycat.util.loop_thread import get_unpatched_attribute
 
 DIRECT_OPERATION_BYTES_MAX: Final = UNFRAGMENTED_BYTES_MAX - HEADER_BYTES_MAX
 """The largest operation that a calling thread may write to the socket itself.
@@ -127,7 +127,7 @@ class DirectMode:
     __slots__ = (
         "_call_in_flight",
         "_current_caller",
-        "_frames_for_loop",
+        "_frames_left_for_event_loop",
         "_has_ended",
         "_is_io_in_progress",
         "_is_thread_waiting_for_loop",
@@ -146,11 +146,11 @@ class DirectMode:
         self._socket = tap
         # The calling thread and its call. This is a dict with at most one entry, because `setdefault` is atomic.
         self._current_caller: dict[None, tuple[int, PreparedCall]] = {}
-        self._lock = original_before_gevent("_thread", "allocate_lock")()
+        self._lock = get_unpatched_attribute("_thread", "allocate_lock")()
         self._call_in_flight: tuple[PreparedCall, int, int] | None = (
             None  # the unanswered call, and the sequence and request numbers before it
         )
-        self._frames_for_loop: list[bytes] = []
+        self._frames_left_for_event_loop: list[bytes] = []
         # Whether a thread has started to write or read, and has not finished.
         self._is_io_in_progress = False
         # Whether that thread cannot finish, because a signal handler on it is waiting for the event loop.
@@ -203,7 +203,7 @@ class DirectMode:
                 return False
             tap.begin_thread_use()
             self._is_io_in_progress = True
-            self._call_in_flight = call, session.sequence, session.request
+            self._call_in_flight = call, session.last_command_sequence, session.request
             tap.write(session.build_frame(call.operation, call.consistency))
             self._is_io_in_progress = False
         return not tap.needs_event_loop
@@ -226,7 +226,7 @@ class DirectMode:
                 if frames and len(frames) == 1 and not tap.needs_event_loop:
                     results = session.accept_response(frames[0], call.consistency)
                 if results is None:
-                    self._frames_for_loop = frames or []
+                    self._frames_left_for_event_loop = frames or []
                 # The event loop stopped waiting for this thread, and does not know about the frame that was read.
                 elif self.was_connection_aborted:
                     return None
@@ -272,7 +272,7 @@ class DirectMode:
                 self._socket.shut_down("a thread was interrupted while it used the connection")
             # Read this after aborting the connection: a call that is recorded later cannot reach the server.
             sent = self._call_in_flight
-            self._socket.reclaim(self._frames_for_loop)
+            self._socket.return_to_event_loop(self._frames_left_for_event_loop)
         finally:
             if has_lock:
                 self._lock.release()

@@ -62,7 +62,7 @@ from copycat.raft.protocol.wire import (
     decode_operations,
     decode_results,
     encode_msgpack,
-    join_array,
+    join_msgpack_array,
     unpack,
 )
 from copycat.util.waiting import Backoff
@@ -151,9 +151,9 @@ class SessionEndReport(Struct, kw_only=True):
     """
 
     why: str
-    sent: list[CallToken]
-    unsent: list[CallToken]
-    refused: list[CallToken]
+    commands_in_doubt: list[CallToken]
+    unapplied_commands: list[CallToken]
+    refused_commands: list[CallToken]
     reason: Reason | None = None
 
 
@@ -200,7 +200,7 @@ def join_operations(operations: list[bytes]) -> bytes:
     """Join individually encoded operations, at most `BATCH_OPERATIONS_MAX` of them, into the payload of a batch."""
     count = len(operations)
     check(0 < count <= BATCH_OPERATIONS_MAX, "a batch has between 1 and BATCH_OPERATIONS_MAX operations", count)
-    return join_array(operations)
+    return join_msgpack_array(operations)
 
 
 def next_batch_operations_max(count_max: int, count: int, results_bytes: int) -> int:
@@ -246,8 +246,8 @@ class Batch(Struct, eq=False):
         partial_results: The results received so far, keyed by the first sequence number of each part.
     """
 
-    first: int
-    last: int
+    first_sequence: int
+    last_sequence: int
     frame: bytes
     tokens: list[CallToken]
     sent_at: float
@@ -257,21 +257,21 @@ class Batch(Struct, eq=False):
     original_operations: list[bytes] = []
     fails_without_retry: bool = False
     index: int = 0
-    event_index: int = 0
+    preceding_event_index: int = 0
     results: list[object] | None = None
     partial_results: dict[int, list[object]] = {}
 
     @property
     def last_received_sequence(self) -> int:
         """The highest sequence number up to which all partial results have arrived."""
-        at = self.first
+        at = self.first_sequence
         while at in self.partial_results:
             at += len(self.partial_results[at])
         return at - 1
 
-    def take_complete_results(self) -> list[object]:
+    def take_results_if_complete(self) -> list[object]:
         """Join and return the partial results if all of them have arrived. Otherwise, return an empty list."""
-        if self.last_received_sequence < self.last:
+        if self.last_received_sequence < self.last_sequence:
             return []
         parts, self.partial_results = self.partial_results, {}
         return [result for first in sorted(parts) for result in parts[first]]
@@ -287,7 +287,7 @@ class Batch(Struct, eq=False):
         size = len(self.frame)
         self.original_operations = self.operations()
         self.no_op_reason = why
-        self.frame = self.frame[: HEADER_BATCH.size] + join_array([NO_OP_COMMAND] * len(self.tokens))
+        self.frame = self.frame[: HEADER_BATCH.size] + join_msgpack_array([NO_OP_COMMAND] * len(self.tokens))
         return size - len(self.frame)
 
     def operations(self) -> list[bytes]:
@@ -329,7 +329,7 @@ def encode_operation(
     ):
         try:
             # Run the servers' check here, because a server would refuse the whole batch.
-            decode_operations(join_array([data]))
+            decode_operations(join_msgpack_array([data]))
         except ProtocolError:
             raise SerializationError(
                 f"{what}: the arguments cannot be sent: they are nested deeper than {DEPTH_MAX} levels"
@@ -439,7 +439,7 @@ def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> E
 
 # -- events ------------------------------------------------------------------------------------------------------------
 
-EVENT_TIMEOUT_SECONDS = 0.1
+MISSING_EVENT_TIMEOUT_SECONDS = 0.1
 """How long to wait for a missing event before asking the server to resend it. About one heartbeat interval.
 
 Each response states the log index of the last event that precedes it. That is how the client notices a missing event.
@@ -539,7 +539,7 @@ class EventInbox:
         self._unacknowledged_count = self._unacknowledged_bytes = 0
         return self.index
 
-    def must_wait_for(self, index: int, now: float) -> bool:
+    def request_if_missing(self, index: int, now: float) -> bool:
         """Return whether the event at `index` is still missing. If so, schedule a request to resend it."""
         if index <= self.index:
             return False
@@ -559,7 +559,9 @@ class EventInbox:
 
     @property
     def _timeout_seconds(self) -> float:
-        return EVENT_PART_TIMEOUT_SECONDS if self._events_delivered_from_partial_batch else EVENT_TIMEOUT_SECONDS
+        return (
+            EVENT_PART_TIMEOUT_SECONDS if self._events_delivered_from_partial_batch else MISSING_EVENT_TIMEOUT_SECONDS
+        )
 
 
 # -- queries -----------------------------------------------------------------------------------------------------------
@@ -591,10 +593,10 @@ class QueryGroup(Struct, eq=False):
     """
 
     consistency: int
-    sequence: int = 0
+    preceding_command_sequence: int = 0
     operations: list[bytes] = []
     tokens: list[CallToken] = []
-    joined_operations: bytes = b""
+    request_payload: bytes = b""
     request: int = 0
     was_overtaken_by_events: bool = False
     response: tuple[int, int, list[object]] | None = None
@@ -619,7 +621,7 @@ class PendingQueries:
     def __init__(self, backoff: Backoff, bytes_max: int = ENTRY_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self.groups: deque[QueryGroup] = deque()  # in call order
-        self._open_group: QueryGroup | None = None  # the last group, until it is sent
+        self._group_being_filled: QueryGroup | None = None  # the last group, until it is sent
         self.groups_to_send: list[QueryGroup] = []
         self._groups_to_retry: list[QueryGroup] = []  # refused by a busy server; resent at `retry_at`
         self._groups_by_request: dict[int, QueryGroup] = {}
@@ -644,12 +646,12 @@ class PendingQueries:
 
     def add(self, operation: bytes, token: CallToken, consistency: int, sequence: int) -> None:
         """Queue a query that must observe all commands up to the sequence number `sequence`."""
-        group = self._open_group
+        group = self._group_being_filled
         if group is None or group.consistency != consistency:
-            group = self._open_group = QueryGroup(consistency)
+            group = self._group_being_filled = QueryGroup(consistency)
             self.groups.append(group)
             self.groups_to_send.append(group)
-        group.sequence = sequence
+        group.preceding_command_sequence = sequence
         group.operations.append(operation)
         group.tokens.append(token)
 
@@ -661,7 +663,7 @@ class PendingQueries:
             self.retry_at = inf
         if not self.groups_to_send:
             return []
-        groups, self.groups_to_send, self._open_group = self.groups_to_send, [], None
+        groups, self.groups_to_send, self._group_being_filled = self.groups_to_send, [], None
         capacity = inf  # how many more queries may be in flight
         if self.expected_result_bytes > LARGE_RESULT_THRESHOLD_BYTES:
             capacity = QUERY_RESPONSES_BYTES_TARGET / self.expected_result_bytes - sum(
@@ -672,9 +674,11 @@ class PendingQueries:
         frames = []
         for group in groups:
             for part in (
-                (group,) if group.joined_operations or group.sequence > last_sent else self._split_to_fit(group)
+                (group,)
+                if group.request_payload or group.preceding_command_sequence > last_sent
+                else self._split_to_fit(group)
             ):
-                if part.sequence > last_sent or (capacity <= 0 and part is not self.groups[0]):
+                if part.preceding_command_sequence > last_sent or (capacity <= 0 and part is not self.groups[0]):
                     self.groups_to_send.append(part)
                 else:
                     capacity -= len(part.tokens)
@@ -693,22 +697,30 @@ class PendingQueries:
 
     def _split_at(self, group: QueryGroup, count: int) -> QueryGroup:
         """Move all but the first `count` queries of `group` into a new group after it, and return the new group."""
-        rest = QueryGroup(group.consistency, group.sequence, group.operations[count:], group.tokens[count:])
+        rest = QueryGroup(
+            group.consistency, group.preceding_command_sequence, group.operations[count:], group.tokens[count:]
+        )
         del group.operations[count:], group.tokens[count:]
         self.groups.insert(self.groups.index(group) + 1, rest)
         return rest
 
     def _build_frame(self, group: QueryGroup, session: int, floor: int) -> bytes:
-        if not group.joined_operations:
-            group.joined_operations = join_operations(group.operations)
+        if not group.request_payload:
+            group.request_payload = join_operations(group.operations)
         # Use a new number for each attempt, so that a response to an earlier attempt is ignored.
         self.last_request_number += 1
         group.request = self.last_request_number
         self._groups_by_request[group.request] = group
         header = HEADER_QUERY.pack(
-            Tag.QUERY, group.request, session, group.sequence, floor, group.consistency, len(group.tokens)
+            Tag.QUERY,
+            group.request,
+            session,
+            group.preceding_command_sequence,
+            floor,
+            group.consistency,
+            len(group.tokens),
         )
-        return header + group.joined_operations
+        return header + group.request_payload
 
     def handle_response(self, frame: bytes) -> None:
         """Store the results of an ANSWER frame in the query group that requested them.
@@ -742,14 +754,18 @@ class PendingQueries:
                 results of queries that were submitted after that command are held back.
         """
         released = []
-        while self.groups and self.groups[0].response is not None and self.groups[0].sequence < held_from:
+        while (
+            self.groups
+            and self.groups[0].response is not None
+            and self.groups[0].preceding_command_sequence < held_from
+        ):
             group = self.groups[0]
             index, event_index, results = group.response or (0, 0, [])
             if index < floor or (index < events.last_seen_index and not group.was_overtaken_by_events):
                 group.was_overtaken_by_events = index >= floor
                 self._retry_as_linearizable(group)
                 break
-            if events.must_wait_for(event_index, now):
+            if events.request_if_missing(event_index, now):
                 break
             floor = max(floor, index)
             self.groups.popleft()
@@ -787,7 +803,7 @@ class PendingQueries:
         half = len(group.tokens) // 2
         self._queries_per_group_max = max(1, min(self._queries_per_group_max, half))
         rest = self._split_at(group, half)
-        group.joined_operations, rest.joined_operations = (
+        group.request_payload, rest.request_payload = (
             join_operations(group.operations),
             join_operations(rest.operations),
         )
@@ -800,19 +816,19 @@ class PendingQueries:
         self._groups_to_retry = []
         self.retry_at = inf
 
-    def reset_sequences(self) -> None:
+    def resend_in_new_session(self) -> None:
         """Prepare the pending queries for a new session, and queue the unanswered queries for resending.
 
         The queries no longer wait for the commands and events of the old session.
         """
         for group in self.groups:
-            group.sequence = 0
+            group.preceding_command_sequence = 0
             if group.response is not None:
                 index, _, results = group.response
                 group.response = (index, 0, results)  # the old session's events will never arrive
         self.resend_unanswered()
 
-    def shift_sequences(self, first: float, shift: int) -> None:
+    def on_commands_renumbered(self, first: float, shift: int) -> None:
         """Update the queries after `shift` was added to the sequence numbers of all commands from `first` on.
 
         Each query carries the sequence number of the last command that it must observe. If that command was renumbered,
@@ -820,12 +836,12 @@ class PendingQueries:
         are then resent.
         """
         for group in self.groups:
-            if group.sequence >= first:
-                group.sequence += shift
+            if group.preceding_command_sequence >= first:
+                group.preceding_command_sequence += shift
                 group.response = None
         self.resend_unanswered()
 
-    def remove_sequences(self, sequences: list[int]) -> None:
+    def on_commands_withdrawn(self, sequences: list[int]) -> None:
         """Update the queries after some commands were withdrawn, and later commands were renumbered to close the gaps.
 
         Each query carries the sequence number of the last command that it must observe. If that number changes while
@@ -835,8 +851,8 @@ class PendingQueries:
             sequences: The sequence numbers of the withdrawn commands, in ascending order.
         """
         for group in self.groups:
-            fewer = bisect_right(sequences, group.sequence)
-            group.sequence -= fewer
+            fewer = bisect_right(sequences, group.preceding_command_sequence)
+            group.preceding_command_sequence -= fewer
             if fewer and self._groups_by_request.get(group.request) is group:
                 del self._groups_by_request[group.request]
                 self.groups_to_send.append(group)
@@ -857,8 +873,8 @@ class PendingQueries:
         gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
             self.groups.remove(group)
-            if group is self._open_group:
-                self._open_group = None
+            if group is self._group_being_filled:
+                self._group_being_filled = None
             self._groups_by_request.pop(group.request, None)
             for waiting in (self.groups_to_send, self._groups_to_retry):
                 if group in waiting:
@@ -868,7 +884,7 @@ class PendingQueries:
         """Remove all pending queries, and return their tokens (in practice, futures)."""
         tokens = [token for group in self.groups for token in group.tokens]
         self.groups.clear()
-        self._open_group = None
+        self._group_being_filled = None
         self.resend_unanswered()
         return tokens
 
@@ -892,18 +908,20 @@ class DirectSessionState(Struct):
     """
 
     id: int
-    sequence: int
+    last_command_sequence: int
     request: int
-    floor: int
+    highest_seen_index: int
     event_index: int
 
     def build_frame(self, operation: bytes, consistency: int | None) -> bytes:
         """Return the frame that `ClientSession` would send for this operation. `consistency` is None for a command."""
         if consistency is None:
-            header = HEADER_BATCH.pack(_BATCH, self.id, self.sequence + 1, self.sequence, 1)
+            header = HEADER_BATCH.pack(_BATCH, self.id, self.last_command_sequence + 1, self.last_command_sequence, 1)
         else:
-            header = HEADER_QUERY.pack(_QUERY, self.request + 1, self.id, self.sequence, self.floor, consistency, 1)
-        return header + join_array([operation])
+            header = HEADER_QUERY.pack(
+                _QUERY, self.request + 1, self.id, self.last_command_sequence, self.highest_seen_index, consistency, 1
+            )
+        return header + join_msgpack_array([operation])
 
     def accept_response(self, frame: bytes, consistency: int | None) -> BatchResults | None:
         """If `frame` is the response to the current call, advance the counters and return the result in a list.
@@ -914,24 +932,24 @@ class DirectSessionState(Struct):
         try:
             if consistency is None:
                 tag, session, first, count, index, event_index = HEADER_RESULTS.unpack_from(frame)
-                is_match = (tag, session, first, count) == (_RESULTS, self.id, self.sequence + 1, 1)
+                is_match = (tag, session, first, count) == (_RESULTS, self.id, self.last_command_sequence + 1, 1)
                 start = HEADER_RESULTS.size
             else:
                 tag, request, index, event_index = HEADER_ANSWER.unpack_from(frame)
-                is_match = tag == _ANSWER and request == self.request + 1 and index >= self.floor
+                is_match = tag == _ANSWER and request == self.request + 1 and index >= self.highest_seen_index
                 start = HEADER_ANSWER.size
             if not is_match or event_index > self.event_index or len(results := decode_results(frame[start:])) != 1:
                 return None
         except (StructError, ProtocolError):
             return None
-        if index > self.floor:
-            self.floor = index
+        if index > self.highest_seen_index:
+            self.highest_seen_index = index
         if consistency is None:
-            self.sequence += 1
+            self.last_command_sequence += 1
         else:
             self.request += 1
         return results
 
     def rewound_to(self, sequence: int, request: int) -> "DirectSessionState":
         """Return a copy whose counters are set back to the given values, so that the last call counts as unanswered."""
-        return DirectSessionState(self.id, sequence, request, self.floor, self.event_index)
+        return DirectSessionState(self.id, sequence, request, self.highest_seen_index, self.event_index)

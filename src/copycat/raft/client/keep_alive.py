@@ -11,7 +11,7 @@ counts from the later time at which the frame arrived. The client also leaves a 
 from math import inf
 
 KEEP_ALIVES_PER_TIMEOUT = 3
-LOST_TIMEOUT_FRACTION = 0.95
+SESSION_LOST_AFTER_FRACTION = 0.95
 """The fraction of the session timeout after which the client considers its session lost.
 
 The remainder allows for clock drift, and gives lock holders time to stop before the lock is granted to another client.
@@ -36,7 +36,7 @@ class KeepAlive:
         "_lost_after_seconds",
         "confirmed_at",
         "is_awaiting_response",
-        "lost_at",
+        "session_lost_at",
         "next_send_at",
         "oldest_unacked_event_at",
         "sent_at",
@@ -47,10 +47,10 @@ class KeepAlive:
         self._set_timeout(timeout)
         self.sent_at = self.confirmed_at = -inf
         self.oldest_unacked_event_at = inf
-        self.next_send_at = self.lost_at = -inf
+        self.next_send_at = self.session_lost_at = -inf
         self.is_awaiting_response = False
 
-    def record_events(self, now: float) -> None:
+    def record_events_received(self, now: float) -> None:
         """Record that events have arrived, which the next keep-alive must acknowledge."""
         if now < self.oldest_unacked_event_at:
             self.oldest_unacked_event_at = now
@@ -75,24 +75,24 @@ class KeepAlive:
         A timestamp of 0 means that the current leader has not received any keep-alive yet.
         """
         self.is_awaiting_response = False
-        self.confirm(min(stamp / 1e6, self.sent_at))
+        self.record_frame_delivered(min(stamp / 1e6, self.sent_at))
 
-    def confirm(self, sent_at: float) -> None:
+    def record_frame_delivered(self, sent_at: float) -> None:
         """Record that a frame that was sent at `sent_at` has reached the cluster."""
         if sent_at > self.confirmed_at:
             self.confirmed_at = sent_at
             if self.oldest_unacked_event_at == inf and sent_at > self.sent_at:  # the common case
                 self.next_send_at = sent_at + self._interval
-                self.lost_at = sent_at + self._lost_after_seconds
+                self.session_lost_at = sent_at + self._lost_after_seconds
             else:
                 self._update_deadlines()
 
     def _set_timeout(self, timeout: float) -> None:
         self.timeout = timeout
         self._interval = timeout / KEEP_ALIVES_PER_TIMEOUT
-        self._lost_after_seconds = timeout * LOST_TIMEOUT_FRACTION
+        self._lost_after_seconds = timeout * SESSION_LOST_AFTER_FRACTION
 
     def _update_deadlines(self) -> None:
         since = min(max(self.sent_at, self.confirmed_at), self.oldest_unacked_event_at)
         self.next_send_at = since + self._interval
-        self.lost_at = self.confirmed_at + self._lost_after_seconds
+        self.session_lost_at = self.confirmed_at + self._lost_after_seconds

@@ -81,10 +81,10 @@ class OutageDetector:
             started_at: When the call started to wait.
         """
         self._waiting_since = min(self._waiting_since, started_at)
-        due = self._check_silence(outage_timeout, now)
+        due = self._probe_silent_server(outage_timeout, now)
         return min(due, self._refused_at + outage_timeout) if self._is_blocked_by_refusal else due
 
-    def _check_silence(self, outage_timeout: float, now: float) -> float:
+    def _probe_silent_server(self, outage_timeout: float, now: float) -> float:
         since = self._silent_since
         connection = self._connector.connection
         if connection is not None and self._session.is_bound:

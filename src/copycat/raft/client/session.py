@@ -54,14 +54,13 @@ from copycat.raft.client.in_flight import (
     count_operations_that_fit,
     next_batch_operations_max,
 )
-from copycat.raft.client.keep_alive import LOST_TIMEOUT_FRACTION as LOST_TIMEOUT_FRACTION
+from copycat.raft.client.keep_alive import SESSION_LOST_AFTER_FRACTION as SESSION_LOST_AFTER_FRACTION
 from copycat.raft.client.keep_alive import KeepAlive
 from copycat.raft.protocol.entries import CLIENT_LEVEL, SESSION_WINDOW, SessionEndReason
 from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, RESULTS_TOO_LARGE, OperationFailure
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
-    HEADER_ENDED,
     HEADER_EVENTS,
     HEADER_KEEP_ALIVE,
     HEADER_KEEP_ALIVE_ACK,
@@ -71,6 +70,7 @@ from copycat.raft.protocol.wire import (
     HEADER_REGISTERED,
     HEADER_REJECTED,
     HEADER_RESULTS,
+    HEADER_SESSION_ENDED,
     HEADER_UNREGISTER,
     KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
@@ -80,7 +80,7 @@ from copycat.raft.protocol.wire import (
     Tag,
     decode_leader_notice,
     decode_results,
-    join_array,
+    join_msgpack_array,
     unpack,
 )
 from copycat.util.waiting import Backoff
@@ -95,7 +95,7 @@ Further batches wait until earlier ones are answered.
 # The timestamp in a keep-alive is rounded down by less than this.
 TIMESTAMP_ROUNDING_SECONDS = 2e-6
 # A session with a shorter timeout never defers a keep-alive.
-KEEP_ALIVE_DEFERRAL_SESSION_TIMEOUT_MIN = 1.0
+MIN_TIMEOUT_TO_DEFER_KEEP_ALIVE = 1.0
 
 UNKNOWN_SESSION_MESSAGE = (
     "the servers do not know it: it expired while this client was unreachable, or is another user's"
@@ -125,14 +125,14 @@ class ClientSession:
         "_batch_bytes_max",
         "_batch_operations_max",
         "_batches_replaced_by_no_ops",
-        "_carry_over_command_count",
+        "_commands_for_next_session_count",
         "_generate_nonce",
         "_highest_result_index",
         "_in_flight",
         "_in_flight_bytes",
         "_is_event_ack_urgent",
         "_name",
-        "_new_commands_carry_over",
+        "_new_commands_survive_expiry",
         "_nonce",
         "_outbox",
         "_possibly_expired_since",
@@ -144,7 +144,7 @@ class ClientSession:
         "_unsent_operations",
         "_unsent_tokens",
         "ack",
-        "before_commands_hook",
+        "before_queueing_commands",
         "events",
         "has_leader",
         "id",
@@ -188,11 +188,11 @@ class ClientSession:
         self.may_have_expired = False
         # A hook that runs once before each group of commands that are sent together. It may call
         # `mark_possibly_expired`.
-        self.before_commands_hook: Callable[[], object] = int
+        self.before_queueing_commands: Callable[[], object] = int
         self._possibly_expired_since = inf
-        self._new_commands_carry_over = False
+        self._new_commands_survive_expiry = False
         # The number of commands, at the end of the unsent ones, that move to the next session if this session ends.
-        self._carry_over_command_count = 0
+        self._commands_for_next_session_count = 0
         # The reason why the leader refused commands. It is cleared when a command is executed.
         self.refusal_reason = ""
         # A hook that decides whether a refused command should stop waiting for disk space.
@@ -224,7 +224,7 @@ class ClientSession:
         self._backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, random=random)
 
     @property
-    def floor(self) -> int:
+    def highest_seen_index(self) -> int:
         """The highest log index that this client has seen in a command result, a query result or an event."""
         return max(self._highest_result_index, self.events.last_seen_index)
 
@@ -233,11 +233,11 @@ class ClientSession:
     def add_command(self, operation: bytes, token: CallToken) -> None:
         """Queue a command for sending. `token` is returned with the command's result."""
         if not (self._unsent_operations and self.has_leader) or self.refusal_reason:
-            self.before_commands_hook()
+            self.before_queueing_commands()
         self._unsent_operations.append(operation)
         self._unsent_tokens.append(token)
-        if self._new_commands_carry_over:
-            self._carry_over_command_count += 1
+        if self._new_commands_survive_expiry:
+            self._commands_for_next_session_count += 1
 
     def add_query(self, operation: bytes, token: CallToken, consistency: int) -> None:
         """Queue a query for sending. `token` is returned with the query's result."""
@@ -252,14 +252,14 @@ class ClientSession:
         """
         self.may_have_expired = True
         self._possibly_expired_since = now
-        self._new_commands_carry_over = moves_commands
+        self._new_commands_survive_expiry = moves_commands
         if self.has_leader:
             self._outbox.append(self._build_keep_alive(now))
 
     def _clear_possibly_expired(self) -> None:
         self.may_have_expired = False
-        self._new_commands_carry_over = False
-        self._carry_over_command_count = 0
+        self._new_commands_survive_expiry = False
+        self._commands_for_next_session_count = 0
 
     def start_closing(self) -> None:
         """Close the session cleanly, after the commands that were already sent. Unsent commands are never sent."""
@@ -276,8 +276,8 @@ class ClientSession:
         """
         if not self.has_leader:
             return []
-        if now >= self._retry_at or (self.refusal_reason and self._next_command_stops_waiting_for_space):
-            self._retry(now)
+        if now >= self._retry_at or (self.refusal_reason and self._next_command_cannot_wait):
+            self._resend_after_backoff(now)
         frames, self._outbox = self._outbox, []
         if not self.id:
             self._register_sent_at = min(self._register_sent_at, now)
@@ -288,13 +288,13 @@ class ClientSession:
         if now >= self.events.resend_request_at:
             frames.append(self.events.build_resend_request(self.id, now))
         if self._unsent_operations and self._retry_at == inf and not (self.is_closing or self.may_have_expired):
-            frames += self.take_commands(now)
+            frames += self.take_command_frames(now)
         if self.queries.groups_to_send or now >= self.queries.retry_at:
-            frames += self.queries.take_frames(self.id, self.last_sent_sequence, self.floor, now)
+            frames += self.queries.take_frames(self.id, self.last_sent_sequence, self.highest_seen_index, now)
         return frames
 
     @property
-    def _next_command_stops_waiting_for_space(self) -> bool:
+    def _next_command_cannot_wait(self) -> bool:
         """Whether the oldest unsent command is unwilling to wait any longer for the leader to free disk space.
 
         Such a command is sent without the usual retry delay. If it is refused again, the calls behind it can proceed.
@@ -347,7 +347,7 @@ class ClientSession:
     def can_defer_keep_alive(self) -> bool:
         """Whether a keep-alive may be delayed briefly, so that it can share a frame with those of other clients."""
         is_urgent = self._is_event_ack_urgent or self.may_have_expired
-        return self.is_bound and not is_urgent and self.keep_alive.timeout >= KEEP_ALIVE_DEFERRAL_SESSION_TIMEOUT_MIN
+        return self.is_bound and not is_urgent and self.keep_alive.timeout >= MIN_TIMEOUT_TO_DEFER_KEEP_ALIVE
 
     @property
     def is_awaiting_response(self) -> bool:
@@ -366,7 +366,7 @@ class ClientSession:
         """Whether commands are in flight and the server has not asked the client to back off."""
         return bool(self._in_flight) and self._retry_at == inf
 
-    def take_commands(self, now: float) -> list[bytes]:
+    def take_command_frames(self, now: float) -> list[bytes]:
         """Pack unsent commands into batches, and return their frames in order.
 
         Do not call this while the session is backing off at a server's request.
@@ -390,7 +390,7 @@ class ClientSession:
             if self._unsent_tokens:
                 operations = operations[:count]
                 tokens = tokens[:count]
-            frame = HEADER_BATCH.pack(_BATCH, self.id, first, self.ack, count) + join_array(operations)
+            frame = HEADER_BATCH.pack(_BATCH, self.id, first, self.ack, count) + join_msgpack_array(operations)
             self.last_sent_sequence += count
             self._in_flight.append(Batch(first, self.last_sent_sequence, frame, tokens, now))
             self._in_flight_bytes += len(frame)
@@ -414,7 +414,7 @@ class ClientSession:
         """Encode the frame that ends the session."""
         return HEADER_UNREGISTER.pack(Tag.UNREGISTER, self.id, self._secret)
 
-    def _retry(self, now: float) -> None:
+    def _resend_after_backoff(self, now: float) -> None:
         """Resend the registration or the unanswered batches, now that the backoff delay is over."""
         self._retry_at = inf
         if not self.id:
@@ -464,7 +464,7 @@ class ClientSession:
         Raises:
             ProtocolError: If the frame is not one that servers send to clients.
         """
-        handler = HANDLERS.get(frame[0] if frame else 0)
+        handler = FRAME_HANDLERS_BY_TAG.get(frame[0] if frame else 0)
         if handler is None:
             raise ProtocolError(f"a server sent a frame with tag {frame[:1].hex() or 'none'}, unknown to clients")
         return handler(self, frame, now)
@@ -488,7 +488,7 @@ class ClientSession:
         self.id = session
         self._secret = secret
         self.keep_alive.set_granted_timeout(timeout_ms / 1000)
-        self.keep_alive.confirm(self._register_sent_at)
+        self.keep_alive.record_frame_delivered(self._register_sent_at)
         self.is_bound = True
         self._backoff.reset()
         return [SessionStarted()]
@@ -515,18 +515,18 @@ class ClientSession:
         _, session, first, count, index, event_index = unpack(HEADER_RESULTS, frame)
         in_flight = self._in_flight
         batch = in_flight[0] if in_flight else None
-        if batch is None or batch.first != first or session != self.id:
+        if batch is None or batch.first_sequence != first or session != self.id:
             batch = self._find_batch(first) if session == self.id else None
         if batch is None:
             return []  # a duplicate response to a batch that was resent
         results = decode_results(frame[HEADER_RESULTS.size :])
-        if first != batch.first or not count == len(results) == len(batch.tokens):
+        if first != batch.first_sequence or not count == len(results) == len(batch.tokens):
             self._add_partial_results(batch, first, count, results)
             index = max(index, batch.index)
-            event_index = max(event_index, batch.event_index)
-            results = batch.take_complete_results()
+            event_index = max(event_index, batch.preceding_event_index)
+            results = batch.take_results_if_complete()
         batch.index = index
-        batch.event_index = event_index
+        batch.preceding_event_index = event_index
         if not results:
             return []
         batch.results = results
@@ -539,7 +539,7 @@ class ClientSession:
                 1, min(self._batch_operations_max, count // 2)
             )  # the results of a smaller batch may fit
         self.is_bound = True
-        return self._release_results(now)
+        return self._take_ready_command_results(now)
 
     def _add_partial_results(self, batch: Batch, first: int, count: int, part: list[object]) -> None:
         """Store some of a batch's results, and acknowledge them if possible so that the servers can discard them.
@@ -547,10 +547,10 @@ class ClientSession:
         Raises:
             ProtocolError: If the results do not match the batch.
         """
-        if not (0 < count == len(part) and first + count - 1 <= batch.last):
+        if not (0 < count == len(part) and first + count - 1 <= batch.last_sequence):
             raise ProtocolError(
                 f"{len(batch.tokens)} commands were answered with {len(part)} results, starting at command "
-                f"{first - batch.first + 1}"
+                f"{first - batch.first_sequence + 1}"
             )
         self.is_bound = True
         batch.partial_results[first] = part
@@ -558,9 +558,11 @@ class ClientSession:
             self.ack = max(self.ack, batch.last_received_sequence)
 
     def _find_batch(self, sequence: int) -> Batch | None:
-        return next((batch for batch in self._in_flight if batch.first <= sequence <= batch.last), None)
+        return next(
+            (batch for batch in self._in_flight if batch.first_sequence <= sequence <= batch.last_sequence), None
+        )
 
-    def _release_results(self, now: float) -> list[SessionReport]:
+    def _take_ready_command_results(self, now: float) -> list[SessionReport]:
         """Return the reports of completed batches, in the order in which the batches were sent.
 
         A batch waits for all earlier batches, whose responses may have been lost, and for the events that precede its
@@ -571,14 +573,16 @@ class ClientSession:
         events = self.events
         obstacle = self.refusal_reason
         while in_flight and (results := (batch := in_flight[0]).results) is not None:
-            if batch.event_index > events.index and events.must_wait_for(batch.event_index, now):
+            if batch.preceding_event_index > events.index and events.request_if_missing(
+                batch.preceding_event_index, now
+            ):
                 break
             in_flight.popleft()
             self._in_flight_bytes -= len(batch.frame)
-            self.ack = batch.last
+            self.ack = batch.last_sequence
             if batch.index > self._highest_result_index:
                 self._highest_result_index = batch.index
-            self.keep_alive.confirm(batch.sent_at)
+            self.keep_alive.record_frame_delivered(batch.sent_at)
             if batch.no_op_reason:
                 if batch.fails_without_retry and not self._batches_replaced_by_no_ops:
                     released.append(_refusal_report(batch))
@@ -597,7 +601,7 @@ class ClientSession:
             self._backoff.reset()
         if obstacle:
             self._requeue_replaced_batches()
-            released += self._release_queries(now)
+            released += self._take_ready_query_results(now)
         return released
 
     def _requeue_replaced_batches(self) -> None:
@@ -608,12 +612,14 @@ class ClientSession:
         """
         if self._batches_replaced_by_no_ops and not self._in_flight:
             skipped, self._batches_replaced_by_no_ops = self._batches_replaced_by_no_ops, []
-            self.queries.shift_sequences(skipped[0].first, self.last_sent_sequence + 1 - skipped[0].first)
+            self.queries.on_commands_renumbered(
+                skipped[0].first_sequence, self.last_sent_sequence + 1 - skipped[0].first_sequence
+            )
             for batch in reversed(skipped):
-                self._requeue(batch)
+                self._requeue_batch(batch)
             self._retry_at = inf
 
-    def _requeue(self, batch: Batch) -> None:
+    def _requeue_batch(self, batch: Batch) -> None:
         self._unsent_operations = batch.operations() + self._unsent_operations
         self._unsent_tokens = batch.tokens + self._unsent_tokens
 
@@ -666,8 +672,8 @@ class ClientSession:
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
-            self.last_sent_sequence = batch.first - 1
-            self._requeue(batch)
+            self.last_sent_sequence = batch.first_sequence - 1
+            self._requeue_batch(batch)
         self._requeue_replaced_batches()
         if self._retry_at == inf:
             self._retry_at = now + self._backoff.next_delay()
@@ -691,13 +697,13 @@ class ClientSession:
             len(self._in_flight) == 1 and self.last_sent_sequence == first and not self._batches_replaced_by_no_ops
         )
         self._requeue_refused(first, why, now, may_wait=may_wait)
-        if self._in_flight or (may_wait and not self._next_command_stops_waiting_for_space):
+        if self._in_flight or (may_wait and not self._next_command_cannot_wait):
             return []
         self._retry_at = inf
         if not was_alone:
             return []
         operation = self._unsent_operations.pop(0)
-        self.queries.remove_sequences([first])
+        self.queries.on_commands_withdrawn([first])
         return [CommandsRefused([self._unsent_tokens.pop(0)], why, [operation] if may_wait else [])]
 
     def _on_keep_alive_response(self, frame: bytes, now: float) -> list[SessionReport]:
@@ -721,11 +727,11 @@ class ClientSession:
         batches = self.events.receive(frame) if self.id and session == self.id else []
         if not batches:
             return []
-        self.keep_alive.record_events(now)
-        return [EventsReceived(batches), *self._release_results(now), *self._release_queries(now)]
+        self.keep_alive.record_events_received(now)
+        return [EventsReceived(batches), *self._take_ready_command_results(now), *self._take_ready_query_results(now)]
 
     def _on_session_ended(self, frame: bytes, now: float) -> list[SessionReport]:
-        _, session, number = unpack(HEADER_ENDED, frame)
+        _, session, number = unpack(HEADER_SESSION_ENDED, frame)
         if not self.id or session != self.id:
             return []
         try:
@@ -733,14 +739,14 @@ class ClientSession:
         except ValueError:
             raise ProtocolError(f"a session ended for reason {number}, which is unknown") from None
         # Since release 0.9, servers append an explanation if they have one.
-        detail = frame[HEADER_ENDED.size :].decode("utf-8", "replace")
+        detail = frame[HEADER_SESSION_ENDED.size :].decode("utf-8", "replace")
         return self.end(detail or (UNKNOWN_SESSION_MESSAGE if number == SessionEndReason.UNKNOWN else why))
 
     def _on_query_response(self, frame: bytes, now: float) -> list[SessionReport]:
         self.queries.handle_response(frame)
-        return [*self._release_queries(now)]
+        return [*self._take_ready_query_results(now)]
 
-    def _release_queries(self, now: float) -> list[ResultsReady]:
+    def _take_ready_query_results(self, now: float) -> list[ResultsReady]:
         held_from = self._first_no_op_sequence() if self.refusal_reason else inf
         released, self._highest_result_index = self.queries.release_results(
             self._highest_result_index, self.events, now, held_from
@@ -750,7 +756,11 @@ class ClientSession:
     def _first_no_op_sequence(self) -> float:
         """Return the lowest sequence number whose command was replaced by a no-op, or infinity if there is none."""
         return next(
-            (batch.first for batch in chain(self._batches_replaced_by_no_ops, self._in_flight) if batch.no_op_reason),
+            (
+                batch.first_sequence
+                for batch in chain(self._batches_replaced_by_no_ops, self._in_flight)
+                if batch.no_op_reason
+            ),
             inf,
         )
 
@@ -767,7 +777,7 @@ class ClientSession:
         refused = self.queries.handle_refusal(request, reason, detail, now)
         if refused is None:
             return []
-        return [refused, *self._release_queries(now)]  # later queries may already have their responses
+        return [refused, *self._take_ready_query_results(now)]  # later queries may already have their responses
 
     # -- ending the session --------------------------------------------------------------------------------------------
 
@@ -781,33 +791,37 @@ class ClientSession:
             refused_from: The first sequence number of the refused batch, if a refusal ended the session.
             reason: The server's reason for refusing that batch.
         """
-        ended = SessionEndReport(why=why, sent=[], unsent=[], refused=[], reason=reason)
+        ended = SessionEndReport(
+            why=why, commands_in_doubt=[], unapplied_commands=[], refused_commands=[], reason=reason
+        )
         outcomes: list[SessionReport] = []
         # Resend the queries that were held back behind no-ops, because no later response might arrive to release them.
-        self.queries.shift_sequences(self._first_no_op_sequence(), 0)
+        self.queries.on_commands_renumbered(self._first_no_op_sequence(), 0)
         for batch in chain(self._batches_replaced_by_no_ops, self._in_flight):
             if batch.results is not None:
                 self._highest_result_index = max(self._highest_result_index, batch.index)
                 resolved = ResultsReady(batch.tokens, batch.results, True, batch.index)
                 outcomes.append(_refusal_report(batch) if batch.no_op_reason else resolved)
-            elif reason is None or batch.first < refused_from:
-                ended.sent += batch.tokens
-            elif batch.first == refused_from:
-                ended.refused += batch.tokens
+            elif reason is None or batch.first_sequence < refused_from:
+                ended.commands_in_doubt += batch.tokens
+            elif batch.first_sequence == refused_from:
+                ended.refused_commands += batch.tokens
             else:
-                ended.unsent += batch.tokens
-        failed = len(self._unsent_tokens) - (0 if self.is_closing else self._carry_over_command_count)
-        ended.unsent += self._unsent_tokens[:failed]
+                ended.unapplied_commands += batch.tokens
+        failed = len(self._unsent_tokens) - (0 if self.is_closing else self._commands_for_next_session_count)
+        ended.unapplied_commands += self._unsent_tokens[:failed]
         outcomes.append(ended)
         operations = self._unsent_operations[failed:]
         tokens = self._unsent_tokens[failed:]
         # A query must still observe the moved commands that were submitted before it.
-        sequences = [max(0, group.sequence - self.last_sent_sequence - failed) for group in self.queries.groups]
+        sequences = [
+            max(0, group.preceding_command_sequence - self.last_sent_sequence - failed) for group in self.queries.groups
+        ]
         self._reset_for_next_session()
         self._unsent_operations = operations
         self._unsent_tokens = tokens
         for group, sequence in zip(self.queries.groups, sequences, strict=True):
-            group.sequence = sequence
+            group.preceding_command_sequence = sequence
         return outcomes
 
     def _reset_for_next_session(self) -> None:
@@ -815,7 +829,7 @@ class ClientSession:
         self.is_bound = False
         self.refusal_reason = ""
         self._secret, self._nonce = b"", self._generate_nonce(NONCE_BYTES)
-        self._highest_result_index = self.floor
+        self._highest_result_index = self.highest_seen_index
         self.keep_alive, self.events = KeepAlive(self._timeout_ms / 1000), EventInbox()
         self._register_sent_at = inf
         self._retry_at = inf
@@ -823,7 +837,7 @@ class ClientSession:
         self._batches_replaced_by_no_ops = []
         self._in_flight_bytes = 0
         self._clear_possibly_expired()
-        self.queries.reset_sequences()
+        self.queries.resend_in_new_session()
         self._outbox = [self._build_register_frame()] if self.has_leader and not self.is_closing else []
 
     # -- pending calls, for deadline checks ----------------------------------------------------------------------------
@@ -847,22 +861,22 @@ class ClientSession:
     def withdraw_unsent_commands(self, is_withdrawn: Callable[[CallToken], bool]) -> None:
         """Remove the unsent commands whose tokens satisfy `is_withdrawn`, so that they are never sent."""
         kept = [not is_withdrawn(token) for token in self._unsent_tokens]
-        self._carry_over_command_count = sum(kept[len(kept) - self._carry_over_command_count :])
+        self._commands_for_next_session_count = sum(kept[len(kept) - self._commands_for_next_session_count :])
         first = self.last_sent_sequence + 1
         if self.refusal_reason and kept and not kept[0] and not self._in_flight:
             # The backoff applied to the refused command. The next command may be a removal, which needs no space.
             self._retry_at = inf
-        self.queries.remove_sequences([first + at for at, is_kept in enumerate(kept) if not is_kept])
+        self.queries.on_commands_withdrawn([first + at for at, is_kept in enumerate(kept) if not is_kept])
         self._unsent_operations = [each for each, is_kept in zip(self._unsent_operations, kept, strict=True) if is_kept]
         self._unsent_tokens = [each for each, is_kept in zip(self._unsent_tokens, kept, strict=True) if is_kept]
 
-    def drop_queries(self, is_done: Callable[[CallToken], bool], now: float) -> list[ResultsReady]:
+    def drop_finished_queries(self, is_done: Callable[[CallToken], bool], now: float) -> list[ResultsReady]:
         """Drop the queries that have timed out or were cancelled, as reported by `is_done`.
 
         Return the results of any later queries that were waiting only for the dropped queries.
         """
         self.queries.drop_completed_groups(is_done)
-        return self._release_queries(now)
+        return self._take_ready_query_results(now)
 
     # -- direct mode ---------------------------------------------------------------------------------------------------
 
@@ -893,15 +907,19 @@ class ClientSession:
             return None
         self.is_in_direct_mode = True
         return DirectSessionState(
-            self.id, self.last_sent_sequence, self.queries.last_request_number, self.floor, self.events.index
+            self.id,
+            self.last_sent_sequence,
+            self.queries.last_request_number,
+            self.highest_seen_index,
+            self.events.index,
         )
 
     def leave_direct_mode(self, direct: DirectSessionState) -> None:
         """Take the session back from threads that bypassed the event loop, and adopt their counters from `direct`."""
         self.is_in_direct_mode = False
-        self.ack = self.last_sent_sequence = direct.sequence
+        self.ack = self.last_sent_sequence = direct.last_command_sequence
         self.queries.last_request_number = direct.request
-        self._highest_result_index = max(self._highest_result_index, direct.floor)
+        self._highest_result_index = max(self._highest_result_index, direct.highest_seen_index)
 
     def mark_call_as_sent(self, sent_at: float) -> None:
         """Mark the only pending call as sent, because its calling thread has already written it to the socket.
@@ -909,9 +927,9 @@ class ClientSession:
         Args:
             sent_at: The earliest time at which the thread can have sent the frame.
         """
-        self.take_commands(sent_at)
-        self._carry_over_command_count = 0
-        self.queries.take_frames(self.id, self.last_sent_sequence, self.floor, sent_at)
+        self.take_command_frames(sent_at)
+        self._commands_for_next_session_count = 0
+        self.queries.take_frames(self.id, self.last_sent_sequence, self.highest_seen_index, sent_at)
 
 
 def _refusal_report(batch: Batch) -> CommandsRefused:
@@ -936,7 +954,7 @@ def _decode_detail(frame: bytes, start: int) -> str:
     return frame[start:].decode(errors="replace")
 
 
-HANDLERS: dict[int, Callable[[ClientSession, bytes, float], list[SessionReport]]] = {
+FRAME_HANDLERS_BY_TAG: dict[int, Callable[[ClientSession, bytes, float], list[SessionReport]]] = {
     Tag.LEADER: ClientSession._on_leader_notice,
     Tag.REGISTERED: ClientSession._on_registered,
     Tag.REGISTER_REFUSED: ClientSession._on_register_refused,

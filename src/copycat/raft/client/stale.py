@@ -39,7 +39,7 @@ from copycat.util.waiting import check_timeout
 
 R = TypeVar("R")
 
-OTHER_MEMBERS_TIMEOUT_SECONDS = 1.0
+SLOWER_MEMBERS_WAIT_SECONDS = 1.0
 """After the first member has responded, how long to wait for other members, which may have a newer state."""
 
 QUERIES_PER_REQUEST_MAX = 256
@@ -126,7 +126,7 @@ class StaleClient(RaftClient):
                 failures[str(address)] = error
                 return
             if not found:
-                deadline.reschedule(asyncio.get_running_loop().time() + OTHER_MEMBERS_TIMEOUT_SECONDS)
+                deadline.reschedule(asyncio.get_running_loop().time() + SLOWER_MEMBERS_WAIT_SECONDS)
             found.append((seen, source, address))
 
         try:
@@ -136,7 +136,7 @@ class StaleClient(RaftClient):
         except TimeoutError:
             pass  # do not wait for the remaining members
         if not found:
-            raise _no_member_error(failures)
+            raise _no_member_responded_error(failures)
         self.last_response, self.source_member_id, self._address = max(found, key=lambda each: each[0].index)
 
     async def close(self) -> None:
@@ -232,7 +232,7 @@ def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:
             future.set_exception(error)
 
 
-def _no_member_error(failures: dict[str, CopycatError]) -> CopycatError:
+def _no_member_responded_error(failures: dict[str, CopycatError]) -> CopycatError:
     """Return the error to raise when no member has responded.
 
     Authentication and version errors are returned unchanged, because they probably apply to all members.

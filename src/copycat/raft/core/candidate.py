@@ -179,7 +179,7 @@ def on_append(raft: Raft, role: Candidate, member: str, request: Append) -> None
     follower.on_append(raft, following, member, request)
 
 
-def on_install(raft: Raft, role: Candidate, member: str, request: Install) -> None:
+def on_snapshot_chunk(raft: Raft, role: Candidate, member: str, request: Install) -> None:
     """Become a follower of the leader that sent a snapshot chunk, or reject the chunk if its term is stale.
 
     The chunk itself is dropped. The leader will send it again.
@@ -205,7 +205,7 @@ def finish_step(raft: Raft, role: Candidate) -> None:
 
 HANDLERS = {
     Append: on_append,
-    Install: on_install,
+    Install: on_snapshot_chunk,
     PreVoteResponse: on_pre_vote_response,
     VoteResponse: on_vote_response,
 }

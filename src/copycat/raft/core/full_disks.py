@@ -35,7 +35,7 @@ def is_own_disk_full(raft: Raft) -> bool:
     return raft.member_id in raft.full_disk_members
 
 
-def continues_after_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool:
+def append_follows_dropped_entries(raft: Raft, role: Follower, request: Append) -> bool:
     """Return whether `request` continues after entries that this member dropped because its disk is full.
 
     In that case the local log matches the leader's log, but ends before the append's previous index.

@@ -20,16 +20,25 @@ class LogView:
     check of the append that follows it. Index 0 precedes the first entry, and has term 0 and chain 0.
     """
 
-    __slots__ = ("_chains", "_first_indexes", "_sizes", "_terms", "base_chain", "base_index", "base_term", "last_index")
+    __slots__ = (
+        "_checksums",
+        "_first_indexes",
+        "_sizes",
+        "_terms",
+        "base_checksum",
+        "base_index",
+        "base_term",
+        "last_index",
+    )
 
     def __init__(self, base_index: int = 0, base_term: int = 0, base_chain: int = 0) -> None:
         self.base_index = base_index
         self.base_term = base_term
-        self.base_chain = base_chain
+        self.base_checksum = base_chain
         self.last_index = base_index
         self._first_indexes = array("Q")
         self._terms = array("Q")
-        self._chains = array("I")
+        self._checksums = array("I")
         self._sizes = array("I")
 
     @property
@@ -37,8 +46,8 @@ class LogView:
         return self._terms[-1] if self._terms else self.base_term
 
     @property
-    def last_chain(self) -> int:
-        return self._chains[-1] if self._chains else self.base_chain
+    def last_checksum(self) -> int:
+        return self._checksums[-1] if self._checksums else self.base_checksum
 
     def append(self, first_index: int, count: int, term: int, chain: int, size: int) -> None:
         """Add a block, which must start at `last_index + 1` and must not have a lower term than the last block."""
@@ -50,7 +59,7 @@ class LogView:
             raise broken("terms in a log must not decrease", term, self.last_term)
         self._first_indexes.append(first_index)
         self._terms.append(term)
-        self._chains.append(chain)
+        self._checksums.append(chain)
         self._sizes.append(size)
         self.last_index = first_index + count - 1
 
@@ -58,32 +67,32 @@ class LogView:
         """Drop the blocks after `index`, which must be the last index of a block."""
         keep = bisect_right(self._first_indexes, index)
         check(self.block_end_at_or_below(index) == index, "truncation must fall between blocks", index)
-        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
+        for column in (self._first_indexes, self._terms, self._checksums, self._sizes):
             del column[keep:]
         self.last_index = index
 
     def discard_to(self, index: int) -> None:
         """Drop the blocks up to `index`, which must be the last index of a block and becomes the new base."""
         term = self.term_at(index)
-        chain = self.chain_at(index)
+        chain = self.checksum_at(index)
         if term is None or chain is None:
             raise InvariantError(
                 f"a log can only be discarded up to the end of a block, and index {index} is not the end of one"
             )
         discarded_count = bisect_right(self._first_indexes, index)
-        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
+        for column in (self._first_indexes, self._terms, self._checksums, self._sizes):
             del column[:discarded_count]
         self.base_index = index
         self.base_term = term
-        self.base_chain = chain
+        self.base_checksum = chain
 
     def reset(self, index: int, term: int, chain: int) -> None:
         """Drop all blocks, and restart the log after `index`, the last entry covered by a snapshot."""
-        for column in (self._first_indexes, self._terms, self._chains, self._sizes):
+        for column in (self._first_indexes, self._terms, self._checksums, self._sizes):
             del column[:]
         self.base_index = index
         self.base_term = term
-        self.base_chain = chain
+        self.base_checksum = chain
         self.last_index = index
 
     def term_at(self, index: int) -> int | None:
@@ -96,23 +105,23 @@ class LogView:
             return None
         return self._terms[bisect_right(self._first_indexes, index) - 1]
 
-    def chain_at(self, index: int) -> int | None:
+    def checksum_at(self, index: int) -> int | None:
         """Return the running checksum after the block that ends at `index`, or None if no block ends there."""
         if index == self.base_index:
-            return self.base_chain
+            return self.base_checksum
         block = bisect_right(self._first_indexes, index) - 1
-        return self._chains[block] if block >= 0 and self._block_last_index(block) == index else None
+        return self._checksums[block] if block >= 0 and self._block_last_index(block) == index else None
 
-    def term_and_chain_at_block_end(self, index: int) -> tuple[int, int] | None:
+    def term_and_checksum_at(self, index: int) -> tuple[int, int] | None:
         """Return the term and running checksum of the block that ends at `index`, or None if no block ends there."""
         firsts = self._first_indexes
         if index == self.last_index and firsts:  # fast path for the common case
-            return self._terms[-1], self._chains[-1]
+            return self._terms[-1], self._checksums[-1]
         if index == self.base_index:
-            return self.base_term, self.base_chain
+            return self.base_term, self.base_checksum
         block = bisect_right(firsts, index) - 1
         end = firsts[block + 1] - 1 if block + 1 < len(firsts) else self.last_index
-        return (self._terms[block], self._chains[block]) if block >= 0 and end == index else None
+        return (self._terms[block], self._checksums[block]) if block >= 0 and end == index else None
 
     def block_end_at_or_below(self, index: int) -> int:
         """Return the highest index at or below `index` at which a block ends, or `base_index` if there is none."""
@@ -154,7 +163,7 @@ class LogView:
             block += 1
         return firsts[block] - 1 if block < len(firsts) else self.last_index, size
 
-    def size_after(self, index: int, block_bytes_min: int = 0) -> int:
+    def bytes_after_index(self, index: int, block_bytes_min: int = 0) -> int:
         """Return the total size of the blocks that start after `index`, counting each as at least `block_bytes_min`."""
         return sum(max(size, block_bytes_min) for size in self._sizes[bisect_right(self._first_indexes, index) :])
 

@@ -66,7 +66,7 @@ class FlowControl(Struct):
     _bytes_since_confirm_request: int = 0  # bytes sent since the last append that requested confirmation
     _delivered_bytes: int = 0  # total bytes known to have arrived
     _delivered_at_ms: int = 0  # time of the last confirmation, or of the first send on an idle link
-    _bandwidth_confirmed_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
+    _bandwidth_confirmed_at_ms: int = 0  # when a measurement last confirmed the bandwidth estimate
     _last_bytes_per_ms: float = 0.0  # the latest measurement, even if the link was not saturated
     _pending_confirmations: deque[tuple[int, int, int, int]] = field(default_factory=deque)
     """The appends in flight whose arrival the follower was asked to confirm immediately.
@@ -91,7 +91,7 @@ class FlowControl(Struct):
         `round` is the heartbeat round number that the append carries and that the follower's response repeats. Each
         append to one follower must have a different number.
         """
-        if now - self._bandwidth_confirmed_ms > BANDWIDTH_EXPIRY_MS and (
+        if now - self._bandwidth_confirmed_at_ms > BANDWIDTH_EXPIRY_MS and (
             self.bytes_per_ms > INITIAL_BYTES_PER_MS or not self.in_transit_bytes
         ):
             self._set_bandwidth(max(INITIAL_BYTES_PER_MS, self._last_bytes_per_ms))
@@ -152,7 +152,7 @@ class FlowControl(Struct):
         is_late = delay_ms > transit_ms + self.idle_rtt_ms
         self._set_bandwidth(bytes_per_ms if is_late else max(bytes_per_ms, self.bytes_per_ms))
         if is_late or (delivered_bytes > SMALL_MESSAGE_BYTES and 2 * bytes_per_ms >= self.bytes_per_ms):
-            self._bandwidth_confirmed_ms = now
+            self._bandwidth_confirmed_at_ms = now
 
     def _set_bandwidth(self, bytes_per_ms: float) -> None:
         self.bytes_per_ms = bytes_per_ms
@@ -179,7 +179,7 @@ class Progress(Struct, kw_only=True):
         sent_commit_index: The commit index last sent to the follower.
         echo_ms: The follower's clock reading from its latest response. It is negative if the follower's data directory
             was rolled back.
-        leadership_proof_round: The round that a quorum must acknowledge before a rolled-back follower may trust this
+        round_required_after_rollback: The round that a quorum must acknowledge before a rolled-back follower may trust this
             leader.
         outgoing_snapshot: The snapshot being sent because the follower needs entries that were compacted.
         inflight: The last index and the size in bytes of each unacknowledged append.
@@ -197,7 +197,7 @@ class Progress(Struct, kw_only=True):
     acknowledged_round: int = 0
     sent_commit_index: int = 0
     echo_ms: int = 0
-    leadership_proof_round: int = 0
+    round_required_after_rollback: int = 0
     inflight_bytes: int = 0
     outgoing_snapshot: OutgoingSnapshot | None = None
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
@@ -280,7 +280,7 @@ class Progress(Struct, kw_only=True):
 def followers_to_update(raft: Raft, role: Leader) -> list[str]:
     """Return the reachable followers that should be sent new blocks or a new commit index now."""
     last = raft.log.last_index
-    commit_notice_due = raft.now >= role.commit_notice_due_ms
+    commit_notice_due = raft.now >= role.commit_broadcast_due_ms
     return [
         member
         for member, progress in role.members.items()
@@ -342,10 +342,10 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
         must_confirm = confirm or (
             2 * progress.inflight_bytes >= progress.flow.window_bytes and progress.flow.needs_confirmation(size)
         )
-        boundary = log.term_and_chain_at_block_end(previous)
+        boundary = log.term_and_checksum_at(previous)
         if boundary is None:
             raise broken("an append must follow a block", previous)
-        progress.flow.record_append(size, role.round, raft.now, confirm=must_confirm)
+        progress.flow.record_append(size, role.heartbeat_round, raft.now, confirm=must_confirm)
         raft.effects.append(
             Replicate(
                 member=member,
@@ -357,8 +357,8 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
                 last_index=last,
                 commit_index=raft.commit_index,
                 leader_last_index=log.last_index,
-                round=role.round,
-                lease_ms=config.lease_ms if role.round >= role.first_lease_round else 0,
+                round=role.heartbeat_round,
+                lease_ms=config.lease_ms if role.heartbeat_round >= role.first_lease_round else 0,
                 echo_ms=progress.echo_ms if is_fresh else 0,
                 confirm=must_confirm,
                 has_committed_in_term=raft.commit_index >= role.first_index,
@@ -374,7 +374,7 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
         ):
             break
         # Give each append its own round, so that a response shows how much data has arrived.
-        role.round += 1
+        role.heartbeat_round += 1
     progress.sent_commit_index = raft.commit_index
 
 

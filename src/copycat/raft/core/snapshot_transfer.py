@@ -109,32 +109,32 @@ class OutgoingSnapshot(Struct, kw_only=True):
     Attributes:
         offset: The number of bytes that the follower has acknowledged.
         serial: The serial number of the latest chunk sent, including empty chunks.
-        sent_ms: The time at which that chunk was sent.
+        last_sent_ms: The time at which that chunk was sent.
         last_progress_ms: The time at which `highest_offset` last increased.
         highest_offset: The highest offset that the follower has ever acknowledged.
         failed_attempts: The number of times that chunks were lost since `highest_offset` last increased.
         backoff_until_ms: The time until which nothing is sent, or 0 if the transfer is not backing off.
         next_offset: The offset of the next chunk.
         acknowledged_serial: The latest serial number that the follower has responded to.
-        inflight: The unacknowledged chunks, oldest first.
+        inflight_chunks: The unacknowledged chunks, oldest first.
     """
 
     snapshot: SnapshotId
     offset: int = 0
     serial: int = 0
-    sent_ms: int = 0
+    last_sent_ms: int = 0
     last_progress_ms: int
     highest_offset: int = 0
     failed_attempts: int = 0
     backoff_until_ms: int = 0
     next_offset: int = 0
     acknowledged_serial: int = 0
-    inflight: deque[InflightChunk] = field(default_factory=deque)
+    inflight_chunks: deque[InflightChunk] = field(default_factory=deque)
     window: SendWindow = field(default_factory=SendWindow)
 
     def next_chunk_size(self, bytes_max: int) -> int:
         """Return the size of the next chunk, at most `bytes_max`, or 0 if the window is full or all data was sent."""
-        chunk_sizes = [flight.size for flight in self.inflight if flight.size]
+        chunk_sizes = [flight.size for flight in self.inflight_chunks if flight.size]
         size = min(self.window.chunk_bytes(bytes_max), self.snapshot.size - self.next_offset)
         if chunk_sizes and (
             len(chunk_sizes) >= self.window.window_chunks or sum(chunk_sizes) + size > self.window.window_bytes
@@ -145,9 +145,9 @@ class OutgoingSnapshot(Struct, kw_only=True):
     def record_sent(self, size: int, now_ms: int) -> None:
         """Record that a chunk of `size` bytes was sent. A size of 0 is a request for the follower's offset."""
         self.serial += 1
-        self.sent_ms = now_ms
+        self.last_sent_ms = now_ms
         self.next_offset += size
-        self.inflight.append(InflightChunk(self.serial, self.next_offset, size, now_ms))
+        self.inflight_chunks.append(InflightChunk(self.serial, self.next_offset, size, now_ms))
 
     def record_response(self, serial: int, offset: int, now_ms: int, bytes_max: int) -> None:
         """Record that the follower has `offset` bytes after handling all chunks up to number `serial`.
@@ -157,8 +157,8 @@ class OutgoingSnapshot(Struct, kw_only=True):
         only one resend. This method sends nothing: the caller resends the data.
         """
         is_lost = False
-        while self.inflight and self.inflight[0].serial <= serial:
-            flight = self.inflight.popleft()
+        while self.inflight_chunks and self.inflight_chunks[0].serial <= serial:
+            flight = self.inflight_chunks.popleft()
             if flight.end > offset:
                 is_lost = True
             elif flight.size:
@@ -166,7 +166,7 @@ class OutgoingSnapshot(Struct, kw_only=True):
         if is_lost:
             if offset and offset >= self.offset:
                 self.window.chunks_max = 1
-            self.inflight.clear()
+            self.inflight_chunks.clear()
             serial = self.serial
             self.next_offset = offset
             self.failed_attempts += 1
@@ -178,7 +178,7 @@ class OutgoingSnapshot(Struct, kw_only=True):
 
     def abandon_inflight(self) -> None:
         """Treat all chunks in flight as lost, and ignore any later responses to them."""
-        self.inflight.clear()
+        self.inflight_chunks.clear()
         self.acknowledged_serial, self.next_offset = self.serial, self.offset
 
     def retains_log_entries(self, now_ms: int) -> bool:
@@ -196,12 +196,12 @@ class IncomingSnapshot(Struct, kw_only=True):
     snapshot: SnapshotId
     term: int
     serial: int  # all chunks up to this serial number are handled or being written
-    offset: int = 0  # the number of bytes stored so far
+    stored_bytes: int = 0  # the number of bytes stored so far
     is_storing: bool = True  # whether a chunk is being written
     queued_chunks: deque[Install] = field(default_factory=deque)  # chunks that arrived during the write, in order
 
     def is_next_chunk(self, request: Install) -> bool:
-        return bool(request.data) and request.offset == self.offset
+        return bool(request.data) and request.offset == self.stored_bytes
 
 
 # -- log compaction, on every member -----------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ def retry_transfers(raft: Raft, role: Leader) -> None:
         if transfer.backoff_until_ms:
             transfer.backoff_until_ms = 0
             _send_chunks(raft, member, progress, transfer)
-        elif raft.now - transfer.sent_ms >= raft.config.heartbeat_ms:
+        elif raft.now - transfer.last_sent_ms >= raft.config.heartbeat_ms:
             _send_chunk(raft, member, progress, transfer, 0)
 
 
@@ -356,7 +356,7 @@ def _send_chunk(raft: Raft, member: str, progress: Progress, transfer: OutgoingS
 # -- follower side -----------------------------------------------------------------------------------------------------
 
 
-def on_install(raft: Raft, role: Follower, member: str, request: Install) -> None:
+def on_snapshot_chunk(raft: Raft, role: Follower, member: str, request: Install) -> None:
     """Handle a snapshot chunk from the leader.
 
     Chunks are handled in order. The expected chunk is acknowledged once it is stored. For any other chunk, the follower
@@ -392,7 +392,7 @@ def _handle_chunk(raft: Raft, member: str, incoming: IncomingSnapshot, request: 
         incoming.is_storing = True
         raft.effects.append(StoreChunk(incoming.snapshot, request.offset, request.data))
     else:
-        _send_response(raft, member, incoming.snapshot.index, incoming.serial, incoming.offset)
+        _send_response(raft, member, incoming.snapshot.index, incoming.serial, incoming.stored_bytes)
 
 
 def reject_stale_chunk(raft: Raft, member: str, request: Install) -> None:
@@ -414,7 +414,7 @@ def on_chunk_stored(raft: Raft, role: Follower, event: ChunkStored) -> None:
     incoming = role.incoming_snapshot
     if incoming is None or incoming.snapshot != event.snapshot or not incoming.is_storing:
         return
-    incoming.offset = event.offset
+    incoming.stored_bytes = event.offset
     incoming.is_storing = False
     waiting = incoming.queued_chunks
     while waiting and not incoming.is_next_chunk(waiting[0]):
@@ -445,7 +445,7 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
     snapshot = event.snapshot
     if snapshot.index > raft.commit_index:
         log = raft.log
-        if (log.term_at(snapshot.index), log.chain_at(snapshot.index)) == (snapshot.term, snapshot.chain):
+        if (log.term_at(snapshot.index), log.checksum_at(snapshot.index)) == (snapshot.term, snapshot.chain):
             role.verified_index = max(role.verified_index, snapshot.index)
             raft.commit(snapshot.index)
         else:

@@ -72,7 +72,7 @@ def accepts_election(raft: Raft, candidate_id: str) -> bool:
     if raft.in_vote_lockout:
         return False
     if type(raft.role) is leader.Leader:
-        return leader.quorum_contact_ms(raft, raft.role) + raft.config.lease_ms <= raft.now
+        return leader.last_quorum_contact_ms(raft, raft.role) + raft.config.lease_ms <= raft.now
     if raft.leader is None or raft.leader == candidate_id or raft.leader in raft.dead_members:
         return True
     return raft.now >= raft.leader_contact_ms + raft.config.election_timeout_ms

@@ -31,18 +31,18 @@ from copycat.raft.protocol.operations import OperationFailure, WireOperation
 from copycat.raft.protocol.rights import (
     CLUSTER_WIDE_RIGHTS,
     ETCD_PATH,
-    PATH_QUOTA,
+    PATH_QUOTA_SCOPE,
     QUOTAS_MAX,
     REQUIRED_LEVEL_BY_RIGHT,
     UNKNOWN_CALLER,
     USER_PREFIX,
-    USER_QUOTA,
+    USER_QUOTA_SCOPE,
     AdminCommand,
     Caller,
     Mode,
     Quota,
     Right,
-    describe_scope,
+    describe_path_scope,
     format_admin_command,
     format_rights,
     is_superuser,
@@ -96,7 +96,7 @@ class UserRights(Struct, eq=False):
         targets: The state machines that operations can address, by target id.
         record_refusal: Called with the user's name, the required rights and the path when a check fails.
         is_enforced: False in WATCH mode, in which failed checks are recorded but not refused.
-        allowed_keys: The cache of operation keys that `authorize_all` has accepted.
+        allowed_operation_keys: The cache of operation keys that `authorize_all` has accepted.
     """
 
     name: str
@@ -104,7 +104,7 @@ class UserRights(Struct, eq=False):
     targets: Mapping[int, ProtectedResource]
     record_refusal: Callable[[str, int, str], None]
     is_enforced: bool
-    allowed_keys: set[OperationKey] = set()
+    allowed_operation_keys: set[OperationKey] = set()
 
     def rights_at(self, path: str) -> int:
         """Return the rights that apply at `path`, including those granted at its ancestors.
@@ -154,8 +154,8 @@ class UserRights(Struct, eq=False):
         kind, _, place = key.partition("/")
         if self.has_rights(Right.ADMINISTER, ""):
             return True
-        if kind == USER_QUOTA:
-            return key == quota_key(USER_QUOTA, self.name)
+        if kind == USER_QUOTA_SCOPE:
+            return key == quota_key(USER_QUOTA_SCOPE, self.name)
         below = f"{place}/" if place else ""
         return self.can_see_path(place) or any(
             path.startswith(below) and self.can_see_path(path) for path in self.grants
@@ -173,9 +173,9 @@ class UserRights(Struct, eq=False):
             target = self.targets.get(kind[0])
             if target is None or not self.authorize(target.required_rights.get(kind[2], Right.WRITE), target.path):
                 return False
-            if len(self.allowed_keys) >= CACHED_KEYS_MAX:
-                self.allowed_keys.clear()
-            self.allowed_keys.add(kind)
+            if len(self.allowed_operation_keys) >= CACHED_KEYS_MAX:
+                self.allowed_operation_keys.clear()
+            self.allowed_operation_keys.add(kind)
         return True
 
     def refusal_for(self, operation: WireOperation) -> OperationFailure | None:
@@ -202,17 +202,17 @@ def denial_message(name: str, needed: int, path: str) -> str:
     """Return the error message for a user who lacks the rights `needed` at `path`."""
     who = name or "a caller without a certificate"
     what = format_rights(needed)
-    return f"{who} has no right to {what} {describe_scope(path)}: an administrator gives it with `copycat grant`"
+    return f"{who} has no right to {what} {describe_path_scope(path)}: an administrator gives it with `copycat grant`"
 
 
-UNKNOWN_RESOURCE_KIND: Final = UnknownResourceError.__name__
+UNKNOWN_RESOURCE_ERROR_NAME: Final = UnknownResourceError.__name__
 """The failure kind for an operation on a resource that does not exist or is hidden from the user."""
 
 
 def unknown_resource_failure(target: int) -> OperationFailure:
     """Return the failure for an operation whose target resource does not exist or is hidden from the user."""
     message = f"there is no resource {target}: it was deleted, or never was"
-    return OperationFailure(UNKNOWN_RESOURCE_KIND, message, Outcome.NOT_APPLIED)
+    return OperationFailure(UNKNOWN_RESOURCE_ERROR_NAME, message, Outcome.NOT_APPLIED)
 
 
 REFUSALS_MAX: Final = 1000
@@ -231,7 +231,7 @@ class RefusalRecord(NamedTuple):
     attempt: str = ""
 
 
-class Refusals(Derived):
+class RefusalHistory(Derived):
     """A bounded record of the latest permission refusals, for administrators to inspect.
 
     The record includes calls that were allowed only because permissions are in WATCH mode. It is not replicated state:
@@ -271,14 +271,14 @@ class Refusals(Derived):
         self._distinct_count = 0
 
 
-ATTEMPT_LENGTH_MAX: Final = 200
+REFUSED_COMMAND_LENGTH_MAX: Final = 200
 
 
 def admin_refusal_record(caller: Caller, act: str, arguments: object) -> RefusalRecord:
     """Build the refusal record for an admin command that `caller` may not run. `arguments` may be malformed."""
     plain = [each for each in arguments if isinstance(each, str | int)] if isinstance(arguments, list | tuple) else []
     needed = Right.BACKUP if act == AdminCommand.BACKUP else Right.ADMINISTER
-    return RefusalRecord(caller.name, int(needed), "", format_admin_command(act, plain)[:ATTEMPT_LENGTH_MAX])
+    return RefusalRecord(caller.name, int(needed), "", format_admin_command(act, plain)[:REFUSED_COMMAND_LENGTH_MAX])
 
 
 ACCESS_TARGET_ID: Final = -5
@@ -346,7 +346,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.etcd_stays_closed = False
         self.quotas: dict[str, Quota] = {}  # by `rights.quota_key`; replaced, never mutated
         self.admin_history: list[AuditRecord] = []  # the latest admin commands
-        self.refusals = Refusals()
+        self.refusals = RefusalHistory()
         self._rights_cache = UserRightsCache()
 
     # -- permission checks ---------------------------------------------------------------------------------------------
@@ -548,7 +548,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         before = self.grants.get(name, {})
         if not before.get(path, 0) & rights:
             raise ConfigurationError(
-                f"{name} was not granted {format_rights(rights)} {describe_scope(path)}: `copycat access show` has "
+                f"{name} was not granted {format_rights(rights)} {describe_path_scope(path)}: `copycat access show` has "
                 "all grants"
             )
         after = {each: held for each, held in {**before, path: before[path] & ~rights}.items() if held}
@@ -563,7 +563,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         """Admit etcd clients without any right again, as before the first grant on the etcd path."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
             raise ConfigurationError(
-                f"{', '.join(users)} still has rights {describe_scope(ETCD_PATH)}: revoke them first"
+                f"{', '.join(users)} still has rights {describe_path_scope(ETCD_PATH)}: revoke them first"
             )
         self.etcd_stays_closed = False
 
@@ -609,7 +609,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def _set_quota(self, kind: str, name: str, *numbers: int) -> None:
         """Set the quota of a user or a path, or remove the quota if all limits are zero."""
         quota = validate_quota(kind, name, numbers)
-        if kind == PATH_QUOTA:
+        if kind == PATH_QUOTA_SCOPE:
             name = _validate_path(name)
         elif name:
             name = _validate_user_name(name)

@@ -28,7 +28,7 @@ class ResultBudget:
 
     Attributes:
         measure_result_bytes: Returns the encoded size of a result. The executor sets this function.
-        untracked_length_max: The length up to which a result need not be counted, because even a whole batch of such
+        uncounted_result_length_max: The length up to which a result need not be counted, because even a whole batch of such
             results fits in a response.
         next_result_bytes_max: The size in bytes above which the next result is too large.
     """
@@ -39,7 +39,7 @@ class ResultBudget:
         "_total_bytes",
         "measure_result_bytes",
         "next_result_bytes_max",
-        "untracked_length_max",
+        "uncounted_result_length_max",
     )
 
     measure_result_bytes: Callable[[Any], int]
@@ -48,21 +48,21 @@ class ResultBudget:
         self._is_query_batch = False
         self._operation_count = 1
         self._total_bytes = 0
-        self.untracked_length_max = RESULTS_BYTES_MAX
+        self.uncounted_result_length_max = RESULTS_BYTES_MAX
         self.next_result_bytes_max = RESULT_BYTES_MAX
 
     def start_batch(self, count: int, are_queries: bool) -> None:
         """Start tracking the result sizes of a batch of `count` operations."""
         self._is_query_batch = are_queries
         self._operation_count = count
-        self.untracked_length_max = RESULTS_BYTES_MAX // count
+        self.uncounted_result_length_max = RESULTS_BYTES_MAX // count
 
     def finish_batch(self) -> bool:
         """Reset the budget, and return whether the batch's results are known to exceed RESULTS_BYTES_MAX in total."""
         size = self._total_bytes
         self._operation_count = 1
         self._total_bytes = 0
-        self.untracked_length_max = RESULTS_BYTES_MAX
+        self.uncounted_result_length_max = RESULTS_BYTES_MAX
         self.next_result_bytes_max = RESULT_BYTES_MAX
         return size > RESULTS_BYTES_MAX
 
@@ -80,7 +80,7 @@ class ResultBudget:
         Raises:
             AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.
         """
-        if len(result.message if result.__class__ is OperationFailure else result) <= self.untracked_length_max:
+        if len(result.message if result.__class__ is OperationFailure else result) <= self.uncounted_result_length_max:
             return result
         size = self.measure_result_bytes(result)
         if self._operation_count > 1:

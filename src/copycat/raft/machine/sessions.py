@@ -72,7 +72,7 @@ class ServerSession:
         "sequence",
         "stored_results",
         "timeout_ms",
-        "used_targets",
+        "used_machine_ids",
         "user",
     )  # fmt: skip
 
@@ -86,7 +86,7 @@ class ServerSession:
         self.level = level
         self.name = name
         # A superset of the targets that this session has sent commands to. It is not replicated state.
-        self.used_targets: set[int] | frozenset[int] = frozenset()
+        self.used_machine_ids: set[int] | frozenset[int] = frozenset()
         self.sequence = 0
         self.ack = 0
         self.last_activity_index = session_id
@@ -116,11 +116,11 @@ class ServerSession:
     def _retries_partial_restore(self) -> bool:
         return self.level >= Level.TIMERS_IN_PARTS
 
-    def mark_target_used(self, target: int) -> None:
+    def mark_machine_used(self, target: int) -> None:
         """Record that the state machine with the id `target` may hold state that belongs to this session."""
-        if isinstance(self.used_targets, frozenset):  # created lazily, because most sessions are idle
-            self.used_targets = set()
-        self.used_targets.add(target)
+        if isinstance(self.used_machine_ids, frozenset):  # created lazily, because most sessions are idle
+            self.used_machine_ids = set()
+        self.used_machine_ids.add(target)
 
     def end(self, expired: bool) -> None:
         """Mark the session as expired or closed, and drop its retained results and events."""
@@ -247,7 +247,7 @@ If an event that cannot be dropped exceeds the limit, the session ends on every 
 the same value.
 """
 
-GUARANTEED_BATCH_COUNT = 8
+EVENT_BATCHES_THAT_ALWAYS_FIT = 8
 """The number of event batches that always fit in a session's queue, however large the batches are.
 
 A batch is all events of one log index. The guarantee applies only to clients that accept a batch in several frames. All
@@ -332,8 +332,12 @@ class EventQueue:
         self.supports_split_batches = level >= Level.EVENTS_IN_PARTS
         self.supports_gaps = level >= Level.GAP_EVENTS
         self._limit_multiplier = 2 if self.supports_gaps else 1
-        self._batch_count_cap = EVENTS_COUNT_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else NO_LIMIT
-        self._batch_size_cap = EVENTS_BYTES_MAX // GUARANTEED_BATCH_COUNT if self.supports_split_batches else NO_LIMIT
+        self._batch_count_cap = (
+            EVENTS_COUNT_MAX // EVENT_BATCHES_THAT_ALWAYS_FIT if self.supports_split_batches else NO_LIMIT
+        )
+        self._batch_size_cap = (
+            EVENTS_BYTES_MAX // EVENT_BATCHES_THAT_ALWAYS_FIT if self.supports_split_batches else NO_LIMIT
+        )
         self.count = sum(min(len(batch.events), self._batch_count_cap) for batch in self._batches)
         self.size = sum(min(batch.size, self._batch_size_cap) for batch in self._batches)
 
@@ -349,7 +353,7 @@ class EventQueue:
             return False
         return not self.supports_split_batches or len(self._batches[-1].events[-1]) > BATCH_BYTES_MAX
 
-    def accepts_droppable(self, event: bytes) -> bool:
+    def accepts_droppable_event(self, event: bytes) -> bool:
         """Return whether the queue has room for an event that may be dropped if the client is slow.
 
         After one event has been dropped, all droppable events are refused until the client's notice of the loss (a GAP
@@ -362,7 +366,7 @@ class EventQueue:
             and len(event) <= BATCH_BYTES_MAX
         )
 
-    def record_dropped(self, index: int, gap: bytes) -> None:
+    def record_dropped_event(self, index: int, gap: bytes) -> None:
         """Record that an event published at `index` was dropped.
 
         Args:
@@ -370,14 +374,14 @@ class EventQueue:
         """
         self.pending_gap_events[gap] = None
         self.last_dropped_index = index
-        self.queue_gaps_if_space(index)  # queues the GAP immediately if the event was merely too large
+        self.queue_gap_events_if_space(index)  # queues the GAP immediately if the event was merely too large
 
-    def queue_gaps_if_space(self, index: int) -> None:
+    def queue_gap_events_if_space(self, index: int) -> None:
         """Queue the pending notices of dropped events (GAP events) at `index`, if half of the queue is free."""
         if self.pending_gap_events and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
-            self._queue_gaps(index)
+            self._queue_gap_events(index)
 
-    def _queue_gaps(self, index: int) -> None:
+    def _queue_gap_events(self, index: int) -> None:
         gaps, self.pending_gap_events, self.last_dropped_index = self.pending_gap_events, {}, 0
         for gap in gaps:
             self.add(index, gap)
@@ -385,7 +389,7 @@ class EventQueue:
     def add(self, index: int, event: bytes) -> None:
         """Queue an event published at `index`, which must not be lower than the index of the previous event."""
         if self.pending_gap_events:
-            self._queue_gaps(index)
+            self._queue_gap_events(index)
         if index > self.index or not self._batches:
             size = len(event)
             self._batches.append(EventBatch(index, self.index, [event], size))

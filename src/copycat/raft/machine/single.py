@@ -20,7 +20,7 @@ from copycat.raft.protocol.operations import (
 )
 from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable_versions
 
-SINGLE_MACHINE_TARGET = 0
+SINGLE_MACHINE_ID = 0
 
 _IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, OversizedValue})
 """The result types that no later operation in a batch can mutate, apart from those in SCALAR_RESULT_TYPES."""
@@ -35,9 +35,9 @@ class SingleMachine:
 
     def __init__(self, machine: StateMachine, context: ReplicaContext, codec: ValueCodec) -> None:
         where = f"state machine {machine.type_name or type(machine).__name__!r} version {machine.type_version}"
-        self._host = MachineHost(SINGLE_MACHINE_TARGET, machine, context, codec, where)
+        self._host = MachineHost(SINGLE_MACHINE_ID, machine, context, codec, where)
         self._context = context
-        self.hosts = {SINGLE_MACHINE_TARGET: self._host}
+        self.hosts = {SINGLE_MACHINE_ID: self._host}
         self.codec = codec
 
     def execute(
@@ -47,7 +47,7 @@ class SingleMachine:
         host = self._host
         context = self._context
         results: BatchResults = []
-        if alike and operations[0][0] == SINGLE_MACHINE_TARGET:
+        if alike and operations[0][0] == SINGLE_MACHINE_ID:
             context.index = first_index
             commit = Commit(first_index, context.wall_ms, session, operations[0][1])
             results = host.execute_many(host.table.commands, commit, operations)
@@ -60,7 +60,7 @@ class SingleMachine:
         done = len(results)
         for index, operation in enumerate(operations[done:], first_index + done):
             context.index = index
-            if operation[0] != SINGLE_MACHINE_TARGET:
+            if operation[0] != SINGLE_MACHINE_ID:
                 results.append(take(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(index, context.wall_ms, session, operation[1])
@@ -109,11 +109,11 @@ class SingleMachine:
         host = self._host
         context = self._context
         results: BatchResults = []
-        if alike and operations[0][0] == SINGLE_MACHINE_TARGET:
+        if alike and operations[0][0] == SINGLE_MACHINE_ID:
             commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operations[0][1])
             results = list(map(self._encode_immediately, host.execute_many(host.table.queries, commit, operations)))
         for operation in operations[len(results) :]:
-            if operation[0] != SINGLE_MACHINE_TARGET:
+            if operation[0] != SINGLE_MACHINE_ID:
                 results.append(self._encode_immediately(_unknown_resource_failure(operation[0])))
             else:
                 commit = Commit(context.index, context.wall_ms, session or NO_SESSION, operation[1])
@@ -141,7 +141,7 @@ class SingleMachine:
         """Return only the root path, because a single state machine has no resource paths."""
         return {""}
 
-    def hosts_below(self, path: str) -> Iterable[MachineHost]:
+    def hosts_under_path(self, path: str) -> Iterable[MachineHost]:
         """Return the state machine's host for the root path, and nothing for any other path."""
         return () if path else (self._host,)
 

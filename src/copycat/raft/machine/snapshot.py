@@ -24,7 +24,7 @@ from typing import Any
 from copycat.errors import CorruptionError, InvariantError, SnapshotError, check
 from copycat.raft.machine.access import ACCESS_TARGET_ID
 from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.host import EncodedPart, MachineHost, RunningSnapshot, is_process_specific
+from copycat.raft.machine.host import EncodedPart, MachineHost, RunningSnapshot, is_process_specific_error
 from copycat.raft.machine.sessions import EventBatch, Results, ServerSession
 from copycat.raft.machine.tables import Steps, run_to_completion
 from copycat.raft.machine.timers import IncrementalCopier, Timer
@@ -105,7 +105,9 @@ def capture(executor: LogExecutor) -> Iterator[SnapshotRecord]:
         SnapshotError: If a resource's state cannot be captured or encoded. The message names the resource. The iterator
             may also raise it.
     """
-    found = run_to_completion(_capture_sections(executor, lambda host: _capture_machine(host, host.encode_parts())))
+    found = run_to_completion(
+        _capture_sections(executor, lambda host: _capture_machine(host, host.encode_snapshot_parts()))
+    )
     return (record for _, records in found for record in records if record is not RECORD_PENDING)
 
 
@@ -137,7 +139,7 @@ def is_snapshot_exact(executor: LogExecutor) -> bool:
     """
     context = executor.context
     hosts = executor.machines.hosts
-    late = context.timers.targets_with_due_timers(context.time) & hosts.keys()
+    late = context.timers.machine_ids_with_due_timers(context.time) & hosts.keys()
     return all(hosts[target].machine._is_snapshot_exact() for target in late)
 
 
@@ -155,7 +157,7 @@ def _capture_sections(
     context = executor.context
     machines = executor.machines
     hosts = executor.hosts
-    check(not context.applying and not context.overflowing_sessions, "a snapshot is taken between two blocks")
+    check(not context.is_applying and not context.overflowing_sessions, "a snapshot is taken between two blocks")
     sessions = list[_CapturedSession]()
     for session in executor.sessions:
         sessions.append(_capture_session(session))
@@ -168,7 +170,7 @@ def _capture_sections(
     for target in dict.fromkeys([targets[0], *context.user_defined_hosts, ACCESS_TARGET_ID]):
         host = hosts.get(target)
         if host is not None and (target == targets[0] or not host.has_small_state):
-            lazy_capture.store_captured(host, (yield from view(host)))
+            lazy_capture.store_captured_records(host, (yield from view(host)))
             yield host.description
     head = [
         SnapshotRecordKind.HEAD,
@@ -183,7 +185,7 @@ def _capture_sections(
     ]
     levels = [[SnapshotRecordKind.LEVELS, sorted(context.levels.items())]] if context.levels else []
     first: list[SectionRecords] = [
-        (Section.CLOCK, chain([head, *levels], lazy_capture.drop_small_targets())),
+        (Section.CLOCK, chain([head, *levels], lazy_capture.exclude_small_machines())),
         (Section.SESSIONS, chain.from_iterable(map(_session_records, sessions))),
         (Section.TIMERS, _timer_records(timers, dues, dict(machines.hosts), machines.codec)),
     ]
@@ -222,7 +224,7 @@ class LazyCapture:
 
     Attributes:
         large_targets: The ids of the state machines that should be captured incrementally. The set contains all ids
-            until `drop_small_targets` has run.
+            until `exclude_small_machines` has run.
     """
 
     def __init__(
@@ -234,14 +236,14 @@ class LazyCapture:
         self._partial_captures: dict[int, Steps[Iterator[SnapshotRecord]]] = {}
         self._captured_records: dict[int, Iterator[SnapshotRecord]] = {}
 
-    def store_captured(self, host: MachineHost, records: Iterator[SnapshotRecord]) -> None:
+    def store_captured_records(self, host: MachineHost, records: Iterator[SnapshotRecord]) -> None:
         """Store the records of a state machine that has been captured."""
         del self._uncaptured_hosts[host.target]
         self.large_targets.discard(host.target)
         self._partial_captures.pop(host.target, None)
         self._captured_records[host.target] = records
 
-    def drop_small_targets(self) -> Iterator[SnapshotRecord]:
+    def exclude_small_machines(self) -> Iterator[SnapshotRecord]:
         """Find the state machines that are small enough to capture in one step, and stop treating them as large.
 
         Yields:
@@ -264,9 +266,9 @@ class LazyCapture:
             try:
                 next(self._partial_captures[target])
             except StopIteration as end:
-                self.store_captured(host, end.value)
+                self.store_captured_records(host, end.value)
             except SnapshotError as error:
-                self.store_captured(host, _raise_when_iterated(error))
+                self.store_captured_records(host, _raise_when_iterated(error))
             else:
                 yield None
 
@@ -335,7 +337,7 @@ def _timer_records(
         try:
             arguments = codec.encode_state(list(timer.arguments))
         except Exception as error:
-            raise _capture_error(error, f"a timer of {hosts[target].description}") from error
+            raise _wrap_capture_error(error, f"a timer of {hosts[target].description}") from error
         yield [
             SnapshotRecordKind.TIMER,
             sequence,
@@ -359,7 +361,7 @@ def _capture_machine(host: MachineHost, looking: Steps[Iterator[EncodedPart]]) -
     try:
         parts = yield from looking
     except Exception as error:
-        raise _capture_error(error, host.description) from error
+        raise _wrap_capture_error(error, host.description) from error
     head = [SnapshotRecordKind.MACHINE, host.target, host.machine.type_name, host.version]
     return chain([head], _part_records(parts, host.description), [[SnapshotRecordKind.END]])
 
@@ -367,7 +369,7 @@ def _capture_machine(host: MachineHost, looking: Steps[Iterator[EncodedPart]]) -
 def _capture_deferring_errors(host: MachineHost, *, to_compare: bool) -> Steps[Iterator[SnapshotRecord]]:
     """Capture a state machine's records, deferring any SnapshotError until the first record is read."""
     try:
-        return (yield from _capture_machine(host, host.encode_parts(to_compare=to_compare)))
+        return (yield from _capture_machine(host, host.encode_snapshot_parts(to_compare=to_compare)))
     except SnapshotError as error:
         return _raise_when_iterated(error)
 
@@ -382,10 +384,10 @@ def _part_records(parts: Iterator[EncodedPart], where: str) -> Iterator[Snapshot
         for part in parts:
             yield RECORD_PENDING if part is None else [SnapshotRecordKind.PART, part]
     except Exception as error:
-        raise _capture_error(error, where) from error
+        raise _wrap_capture_error(error, where) from error
 
 
-def _capture_error(error: Exception, where: str) -> SnapshotError:
+def _wrap_capture_error(error: Exception, where: str) -> SnapshotError:
     """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
 
     Even a MemoryError, which halts the member when a command raises it, is wrapped. That is safe because capturing
@@ -493,7 +495,7 @@ def _restore_machine(executor: LogExecutor, left: Iterator[SnapshotRecord]) -> N
     try:
         host.restore(_read_parts(left))
     except Exception as error:
-        raise _restore_error(error, host.description) from error
+        raise _wrap_restore_error(error, host.description) from error
 
 
 def _read_parts(left: Iterator[SnapshotRecord]) -> Iterator[bytes]:
@@ -526,11 +528,11 @@ def _validate_record_fields(record: SnapshotRecord, kind: SnapshotRecordKind) ->
     return record[1:]
 
 
-def _restore_error(error: Exception, where: str) -> Exception:
+def _wrap_restore_error(error: Exception, where: str) -> Exception:
     """Wrap `error` in a SnapshotError that names the resource.
 
     Invariant violations, corruption and process-specific errors are returned unchanged.
     """
-    if isinstance(error, InvariantError | CorruptionError) or is_process_specific(error):
+    if isinstance(error, InvariantError | CorruptionError) or is_process_specific_error(error):
         return error
     return SnapshotError(f"{where} cannot be restored from a snapshot: {str(error) or repr(error)}")

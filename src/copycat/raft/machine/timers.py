@@ -53,7 +53,7 @@ class Timer:
     def is_pending(self) -> bool:
         """Whether the timer is still going to fire."""
         calls = self.group
-        return calls is not None and calls.timers is not None
+        return calls is not None and calls.owner is not None
 
     @property
     def heap_key(self) -> _HeapKey:
@@ -65,23 +65,23 @@ class Timer:
 
     def cancel(self) -> None:
         """Cancel the timer. This does nothing if it has already fired for the last time or been cancelled."""
-        if self.group is not None and self.group.timers is not None:
-            self.group.timers.remove_timer(self)
+        if self.group is not None and self.group.owner is not None:
+            self.group.owner.remove_timer(self)
 
 
 class _MethodTimers:
     """The timers that call one method of one state machine.
 
     Attributes:
-        timers: The owning `Timers`, or None once the whole group has been cancelled.
+        owner: The owning `Timers`, or None once the whole group has been cancelled.
         pending: The timers that have yet to fire, keyed and ordered by sequence number.
         count_by_due_time: The number of pending timers that are due at each log time.
     """
 
-    __slots__ = ("count_by_due_time", "has_repeating_timer", "pending", "timers")
+    __slots__ = ("count_by_due_time", "has_repeating_timer", "pending", "owner")
 
     def __init__(self, timers: "Timers") -> None:
-        self.timers: Timers | None = timers
+        self.owner: Timers | None = timers
         self.has_repeating_timer = False  # whether any timer in the group has had an interval
         self.pending: dict[int, Timer] = {}
         self.count_by_due_time: dict[int, int] = {}
@@ -98,7 +98,7 @@ STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 """The number of obsolete entries, such as cancelled timers, that a timer heap tolerates without being rebuilt."""
 
 
-class _Schedule:
+class _MachineTimers:
     """The timers of one state machine.
 
     Attributes:
@@ -162,8 +162,8 @@ class Timers:
     """
 
     def __init__(self) -> None:
-        self.deferred_free = IncrementalDeallocator()
-        self._schedules: dict[int, _Schedule] = {}  # by target; only state machines that have timers
+        self.deallocator = IncrementalDeallocator()
+        self._schedules: dict[int, _MachineTimers] = {}  # by target; only state machines that have timers
         self._schedule_heap: list[_HeapKey] = []  # a heap with each schedule's current key, plus stale keys
         self._count = 0
         self.sequence = 0
@@ -184,7 +184,7 @@ class Timers:
                 return timer
         return None
 
-    def targets_with_due_timers(self, time: int) -> set[int]:
+    def machine_ids_with_due_timers(self, time: int) -> set[int]:
         """Return the ids of the state machines that may have a timer due at the log time `time`."""
         return {target for due, _, target in self._schedule_heap if due <= time} if self.may_be_due(time) else set()
 
@@ -239,7 +239,7 @@ class Timers:
                 if (schedule := self._schedules.get(target)) is not None and schedule.heap_key is None:
                     self._update_heap_key(schedule)
 
-    def _earliest_schedule(self) -> _Schedule | None:
+    def _earliest_schedule(self) -> _MachineTimers | None:
         """Return the timers of the state machine that has the earliest pending timer, or None if there are no timers.
 
         The earliest timer is at the top of the returned object's heap.
@@ -257,7 +257,7 @@ class Timers:
             heapreplace(entries, schedule.heap_key)
         return None
 
-    def _pop_next_timer(self, schedule: _Schedule) -> Timer:
+    def _pop_next_timer(self, schedule: _MachineTimers) -> Timer:
         timer = heappop(schedule.heap)
         if timer.interval_ms:
             calls = schedule.timers_by_method[timer.method]
@@ -269,7 +269,7 @@ class Timers:
             self.remove_timer(timer)
         return timer
 
-    def _update_heap_key(self, schedule: _Schedule) -> None:
+    def _update_heap_key(self, schedule: _MachineTimers) -> None:
         """Reposition a state machine in the replica-wide heap, because its earliest timer has changed."""
         schedule.heap_key = schedule.next_timer.heap_key
         if len(self._schedule_heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._schedules):
@@ -308,13 +308,13 @@ class Timers:
             return
         schedule.count -= len(calls.pending)
         self._count -= len(calls.pending)
-        calls.timers = None
-        self.deferred_free.add(calls.pending)
+        calls.owner = None
+        self.deallocator.add(calls.pending)
         if not schedule.timers_by_method:
-            self.deferred_free.add(schedule.heap)
+            self.deallocator.add(schedule.heap)
             del self._schedules[target]
         elif len(schedule.heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * schedule.count:
-            self.deferred_free.add(schedule.drop_cancelled())
+            self.deallocator.add(schedule.drop_cancelled())
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -339,7 +339,7 @@ class Timers:
         """Insert a new or restored timer with the given sequence number. Calls must be in order of sequence number."""
         schedule = self._schedules.get(target)
         if schedule is None:
-            schedule = self._schedules[target] = _Schedule()
+            schedule = self._schedules[target] = _MachineTimers()
         calls = schedule.timers_by_method.get(method)
         if calls is None:
             calls = schedule.timers_by_method[method] = _MethodTimers(self)
@@ -349,7 +349,7 @@ class Timers:
         schedule.count += 1
         self._count += 1
         if len(schedule.heap) > STALE_HEAP_ENTRIES_ALLOWED + 2 * schedule.count:
-            self.deferred_free.add(schedule.drop_cancelled())
+            self.deallocator.add(schedule.drop_cancelled())
         else:
             heappush(schedule.heap, timer)
         if schedule.heap[0] is timer:

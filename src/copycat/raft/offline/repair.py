@@ -35,7 +35,7 @@ from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.log_view import LogView
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import electable_log_end
+from copycat.raft.core.recovering import log_end_if_electable
 from copycat.raft.machine.snapshot import capture
 from copycat.raft.offline.replay import describe_replayable_indices, latest_configuration, replay
 from copycat.raft.protocol.entries import MemberStart
@@ -46,10 +46,10 @@ from copycat.raft.protocol.wire import encode_chunks
 from copycat.raft.server.directory import (
     identity_from_metadata,
     initial_term_and_vote,
-    read_earlier_start_records,
+    read_earlier_process_starts,
+    read_latest_process_starts,
     read_membership,
     read_peer_acks,
-    read_start_records,
 )
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence
@@ -88,11 +88,11 @@ class RepairPlan:
 
     Attributes:
         best_candidate: The directory with the most up-to-date usable data.
-        losses: Human-readable descriptions of the possible losses. The list is empty if nothing is lost.
+        possible_losses: Human-readable descriptions of the possible losses. The list is empty if nothing is lost.
     """
 
     best_candidate: RepairCandidate
-    losses: list[str]
+    possible_losses: list[str]
 
 
 def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
@@ -113,8 +113,8 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
     if not candidates:
         raise LogError(f"nothing can be saved. {'; '.join(useless)}. Restore a backup: `copycat restore`")
     _require_one_cluster(candidates)
-    hellos = _simulate_hellos(inspections, candidates)
-    outgrown = [each for each in candidates if _why_stale_sole_voter_copy(each, hellos)]
+    hellos = _build_hellos_from_directories(inspections, candidates)
+    outgrown = [each for each in candidates if _why_directory_is_stale_copy(each, hellos)]
     current = [each for each in candidates if each not in outgrown] or candidates
     agreeing = [each for each in current if not each.diverged_at_index]
     best = max(agreeing or current, key=_last_term_and_index)
@@ -133,7 +133,9 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
         if _has_forked_as_sole_voter(disk, each, furthest)
     ]
     losses = _list_possible_losses(best, furthest.configuration, candidates, inspections, hellos)
-    return RepairPlan(best_candidate=best, losses=_divergence_warnings(best, furthest) + forks + losses + useless)
+    return RepairPlan(
+        best_candidate=best, possible_losses=_divergence_warnings(best, furthest) + forks + losses + useless
+    )
 
 
 def write_backup(
@@ -279,7 +281,7 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
     restored = [each for each in candidates if not each.cluster_id]
     for each in restored:
         if formed:
-            belongs = any(_lists_candidate_incarnation(other.configuration, each) for other in formed)
+            belongs = any(_is_incarnation_in_configuration(other.configuration, each) for other in formed)
         else:
             belongs = each.inspection.base == restored[0].inspection.base
         if not belongs:
@@ -289,7 +291,7 @@ def _require_one_cluster(candidates: Sequence[RepairCandidate]) -> None:
             )
 
 
-def _lists_candidate_incarnation(configuration: Configuration, candidate: RepairCandidate) -> bool:
+def _is_incarnation_in_configuration(configuration: Configuration, candidate: RepairCandidate) -> bool:
     """Return whether `configuration` lists this very data directory, identified by its random id (incarnation).
 
     A matching member id is not enough.
@@ -324,14 +326,16 @@ def _load_identity_and_raft(candidate: RepairCandidate, metadata: Metadata) -> t
     return identity, raft
 
 
-def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]) -> list[Hello]:
+def _build_hellos_from_directories(
+    inspections: Sequence[Inspection], candidates: Sequence[RepairCandidate]
+) -> list[Hello]:
     """Build the handshake message (hello) that a server on each directory would send to the other members.
 
     Directories without a usable log are included, because their metadata can still reveal a rollback of another
     directory.
     """
     log_ends = {
-        each.inspection.path: electable_log_end(_load_identity_and_raft(each, each.inspection.metadata)[1])
+        each.inspection.path: log_end_if_electable(_load_identity_and_raft(each, each.inspection.metadata)[1])
         for each in candidates
         if each.inspection.metadata is not None
     }
@@ -341,8 +345,8 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
             role="member",
             cluster_id=metadata.cluster_id,
             member_id=metadata.member_id,
-            lives=read_start_records(metadata),
-            earlier_starts=read_earlier_start_records(metadata),
+            lives=read_latest_process_starts(metadata),
+            earlier_starts=read_earlier_process_starts(metadata),
             vouched=read_peer_acks(metadata),
             log_end=log_ends.get(found.path, (0, 0)),
         )
@@ -351,7 +355,7 @@ def _simulate_hellos(inspections: Sequence[Inspection], candidates: Sequence[Rep
     ]
 
 
-def _why_stale_sole_voter_copy(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
+def _why_directory_is_stale_copy(candidate: RepairCandidate, hellos: Sequence[Hello]) -> str | None:
     """Return why the candidate directory is an outdated copy, or None if there is no evidence of that.
 
     This detects one case: the directory was copied while its member was the only voter, and another member joined
@@ -399,7 +403,7 @@ def _why_excluded_from_quorum(
         return f"{name} has no vote, so writes were acknowledged without it"
     if name not in [each.id for each in configuration.voter_members]:
         return f"{name} was removed" if name in configuration.removed else f"{name} is not among the members"
-    if configuration.incarnations and not _lists_candidate_incarnation(configuration, candidate):
+    if configuration.incarnations and not _is_incarnation_in_configuration(configuration, candidate):
         return f"the cluster has recorded a different directory for {name}"
     if metadata.outdated:
         return "it is an older copy, and has not caught up"
@@ -407,7 +411,7 @@ def _why_excluded_from_quorum(
     for hello in hellos:
         if why := find_rollback_evidence(identity, raft, hello):
             return f"it is an older copy, or lacks what was there: {why}"
-    return _why_stale_sole_voter_copy(candidate, hellos)
+    return _why_directory_is_stale_copy(candidate, hellos)
 
 
 def _list_possible_losses(

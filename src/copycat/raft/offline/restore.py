@@ -40,15 +40,15 @@ from copycat.raft.protocol.wire import decode_chunks, encode_chunks
 from copycat.raft.server.directory import state_digest
 from copycat.raft.server.machines import MakeMachines, new_executor
 
-METADATA_PREFIX = "metadata-"
-RESTORED_FILE_PREFIXES = (METADATA_PREFIX, "copycat-")
+METADATA_FILE_PREFIX = "metadata-"
+RESTORED_FILE_PREFIXES = (METADATA_FILE_PREFIX, "copycat-")
 NON_DATA_FILES = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
 
 SKIPPED_INDICES_PER_MS: Final = 1000
 # The largest unit spans fewer than 2**32 indices, which is the limit of a block's count.
 INDEX_GAP_UNITS_MS: Final = (4_000_000, 20_000, 100, 1)
-INDEX_GAP_TERM_COUNT: Final = sum(larger // size for larger, size in pairwise(INDEX_GAP_UNITS_MS))
-EPOCH_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
+TERMS_RESERVED_FOR_INDEX_GAP: Final = sum(larger // size for larger, size in pairwise(INDEX_GAP_UNITS_MS))
+INDEX_EPOCH_UNIX_MS: Final = 1_767_225_600_000  # the start of 2026, before the first release
 DAY_MS: Final = 86_400_000
 DAYS_SINCE_EPOCH_MAX: Final = 100 * 366  # a clock that is further ahead is wrong
 
@@ -155,7 +155,7 @@ def read_backup(
     )
 
 
-def write_directory(
+def write_restored_directory(
     storage: Storage, restored: RestoredState, member: Member, members: Sequence[Member], random: random.Random
 ) -> None:
     """Create a data directory for `member`, one of `members`, that starts from the restored state.
@@ -201,7 +201,7 @@ def require_empty_directory(storage: Storage, restored: RestoredState) -> None:
     is_unused = any(copies) and all(
         copy is None or (copy.begins_with == restored.digest and not copy.cluster_id) for copy in copies
     )
-    if there and not (is_ours and (is_unused or all(name.startswith(METADATA_PREFIX) for name in there))):
+    if there and not (is_ours and (is_unused or all(name.startswith(METADATA_FILE_PREFIX) for name in there))):
         raise ConfigurationError(
             f"{directory} is not empty, it holds {there[0]}: restore into a new directory; nothing was written"
         )
@@ -216,7 +216,7 @@ def _remove_restored_files(storage: Storage) -> None:
     disk = storage.disk
     directory = storage.directory
     names = [name for name in disk.list(directory) if name not in NON_DATA_FILES]
-    for name in sorted(names, key=lambda name: name.startswith(METADATA_PREFIX)):
+    for name in sorted(names, key=lambda name: name.startswith(METADATA_FILE_PREFIX)):
         disk.remove(f"{directory}/{name}")
 
 
@@ -269,7 +269,7 @@ def restored_state_index(last_index: int, written_ms: int) -> int:
         last_index: The last index that the backup covers.
         written_ms: When the backup's last entry was written, in milliseconds since 1970.
     """
-    since_ms = min(max(written_ms - EPOCH_MS, 0), DAYS_SINCE_EPOCH_MAX * DAY_MS)
+    since_ms = min(max(written_ms - INDEX_EPOCH_UNIX_MS, 0), DAYS_SINCE_EPOCH_MAX * DAY_MS)
     return max(last_index, since_ms * SKIPPED_INDICES_PER_MS) + 1
 
 
@@ -279,23 +279,26 @@ def make_index_gap(base: LogBase, now_ms: int) -> IndexGap:
     Raises:
         ConfigurationError: When the local clock is implausibly far in the future.
     """
-    if (days := (now_ms - EPOCH_MS) // DAY_MS) > DAYS_SINCE_EPOCH_MAX:
+    if (days := (now_ms - INDEX_EPOCH_UNIX_MS) // DAY_MS) > DAYS_SINCE_EPOCH_MAX:
         raise ConfigurationError(f"the clock of this host is {days // 366} years ahead: set it, and restore again")
-    passed_ms = now_ms - EPOCH_MS - base.index // SKIPPED_INDICES_PER_MS
+    passed_ms = now_ms - INDEX_EPOCH_UNIX_MS - base.index // SKIPPED_INDICES_PER_MS
     is_unsure = passed_ms <= 0
     index = base.index
     chain = base.chain
     records = list[bytes]()
     for piece_ms, term in _split_gap_into_blocks(INDEX_GAP_UNITS_MS[1] if is_unsure else passed_ms):
         count = piece_ms * SKIPPED_INDICES_PER_MS
-        wall_ms = EPOCH_MS + (index + count) // SKIPPED_INDICES_PER_MS
+        wall_ms = INDEX_EPOCH_UNIX_MS + (index + count) // SKIPPED_INDICES_PER_MS
         body = pack_item(ItemKind.TICK, 0, 0, 0, count, b"")
         before, chain = chain, zlib.crc32(body, chain)
         block = Block(index + 1, count, base.term + term, BlockKind.ITEMS, base.time, wall_ms, before, chain, body)
         records.append(encode_record(block, base.index))
         index += count
     return IndexGap(
-        records=b"".join(records), last_index=index, term=base.term + INDEX_GAP_TERM_COUNT, is_clock_behind=is_unsure
+        records=b"".join(records),
+        last_index=index,
+        term=base.term + TERMS_RESERVED_FOR_INDEX_GAP,
+        is_clock_behind=is_unsure,
     )
 
 

@@ -102,10 +102,10 @@ REGISTER = Struct("<16s16sI")  # nonce, secret, timeout in milliseconds
 # The client's feature level follows the registration in its frame, and also in the log from Level.EVENTS_IN_PARTS on.
 CLIENT_LEVEL = Struct("<H")
 # The session's name follows the feature level. It is stored in the log from Level.SESSION_NAMES on.
-NAME_BYTES_MAX: Final = 64
+SESSION_NAME_BYTES_MAX: Final = 64
 
 
-def client_level(registration: bytes, size: int) -> int:
+def read_client_feature_level(registration: bytes, size: int) -> int:
     """Return the feature level that a client announces in its session registration.
 
     The level follows the fixed part of the registration, which has `size` bytes. Clients of earlier releases announce
@@ -117,7 +117,7 @@ def client_level(registration: bytes, size: int) -> int:
     return level
 
 
-def client_name(registration: bytes, size: int) -> bytes:
+def read_session_name(registration: bytes, size: int) -> bytes:
     """Return the session name from a registration whose fixed part has `size` bytes, or b"" if it has no name."""
     return registration[size + CLIENT_LEVEL.size :]
 
@@ -327,7 +327,7 @@ OWN_STARTS_MAX: Final = 512
 Each record takes 13 bytes in the member's metadata and handshake.
 """
 
-PEER_STARTS_MAX: Final = 32
+PEER_START_HISTORY_MAX: Final = 32
 """The maximum number of process starts that a member remembers for each peer."""
 
 

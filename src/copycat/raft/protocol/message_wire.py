@@ -66,7 +66,7 @@ _FIELD_GETTERS = {cls: _field_getter(_field_names(cls)) for cls in _MESSAGE_CLAS
 _DECODERS_BY_TAG = {tag: (cls, _field_decoder(cls)) for tag, cls in _MESSAGE_CLASSES.items()}
 # Keyed by the MessagePack array header.
 _APPEND_DECODERS = {0x90 | count: _field_decoder(Append, count) for count in (11, 12)}
-APPEND_LENGTH = Struct("<I")
+APPEND_HEADER_LENGTH_STRUCT = Struct("<I")
 
 
 def encode_message(message: Message) -> bytes:
@@ -80,7 +80,7 @@ def encode_append(fields_in_order: MessageFields, records: bytes) -> bytes:
     Releases up to 0.8 cannot decode an append that includes `leader_durable_index`.
     """
     head = encode_msgpack(fields_in_order)
-    return b"".join((_TAG_BY_MESSAGE_CLASS[Append], APPEND_LENGTH.pack(len(head)), head, records))
+    return b"".join((_TAG_BY_MESSAGE_CLASS[Append], APPEND_HEADER_LENGTH_STRUCT.pack(len(head)), head, records))
 
 
 def decode_message(frame: bytes) -> Message:
@@ -105,13 +105,13 @@ def decode_append(frame: bytes) -> tuple[Append, bytes]:
         ProtocolError: If the frame is malformed.
     """
     try:
-        (length,) = APPEND_LENGTH.unpack_from(frame, 1)
-        end = 1 + APPEND_LENGTH.size + length
+        (length,) = APPEND_HEADER_LENGTH_STRUCT.unpack_from(frame, 1)
+        end = 1 + APPEND_HEADER_LENGTH_STRUCT.size + length
         if end > len(frame):
             raise ProtocolError(
                 f"an append declares a header of {length} bytes, but the whole frame has only {len(frame)}"
             )
-        head = frame[1 + APPEND_LENGTH.size : end]
+        head = frame[1 + APPEND_HEADER_LENGTH_STRUCT.size : end]
         values = _APPEND_DECODERS[head[0]](head)
     except (struct.error, LookupError, *DECODE_ERRORS) as error:
         raise ProtocolError(f"an append cannot be read: {error}") from None

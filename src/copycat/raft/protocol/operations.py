@@ -404,11 +404,11 @@ Never add to this set. If Copycat needs another name later, an existing user met
 """
 
 # Bits of `co_flags`, as documented in the `inspect` module.
-_VARIABLE_ARGUMENTS = 0x04
-_VARIABLE_KEYWORDS = 0x08
-_GENERATOR = 0x20
-_COROUTINE = 0x80
-_ASYNC_GENERATOR = 0x200
+_CO_VARARGS = 0x04
+_CO_VARKEYWORDS = 0x08
+_CO_GENERATOR = 0x20
+_CO_COROUTINE = 0x80
+_CO_ASYNC_GENERATOR = 0x200
 
 ANNOTATION_CACHE_ATTRIBUTES: Final = ("operation", "kinds", "_parameter_classes", "_hints")
 """The cached properties of `Method` that are derived from the method's type annotations."""
@@ -667,11 +667,11 @@ class Method:
         if not isinstance(self.function, FunctionType):
             return f"is made of {self.function!r}: decorate a plain method, without staticmethod or the like"
         code = self.function.__code__
-        if code.co_flags & (_COROUTINE | _ASYNC_GENERATOR):
+        if code.co_flags & (_CO_COROUTINE | _CO_ASYNC_GENERATOR):
             return "is async, and a state machine cannot wait: write def, and have the caller pass what it needs"
-        if code.co_flags & _GENERATOR:
+        if code.co_flags & _CO_GENERATOR:
             return "is a generator, and the result of an operation is one value: return a list"
-        if code.co_flags & (_VARIABLE_ARGUMENTS | _VARIABLE_KEYWORDS):
+        if code.co_flags & (_CO_VARARGS | _CO_VARKEYWORDS):
             return "takes any number of arguments, and the log needs to know them: take a list or a dict"
         if not code.co_argcount:
             return "has no self: write it as a method"

@@ -129,7 +129,7 @@ def format_rights(rights: int) -> str:
     return ",".join(str(each.name).lower() for each in Right if each & rights)
 
 
-def describe_scope(path: str) -> str:
+def describe_path_scope(path: str) -> str:
     """Return a phrase for messages that says where a right applies: at `path`, or in the whole cluster."""
     return f"at {path!r}" if path else "in the whole cluster"
 
@@ -169,9 +169,12 @@ class Quota(NamedTuple):
     commands: int = 0
 
 
-USER_QUOTA = "user"
-PATH_QUOTA = "path"
-QUOTA_FIELDS_BY_SCOPE: Final = {USER_QUOTA: ("sessions", "commands"), PATH_QUOTA: ("entries", "size_bytes", "commands")}
+USER_QUOTA_SCOPE = "user"
+PATH_QUOTA_SCOPE = "path"
+QUOTA_FIELDS_BY_SCOPE: Final = {
+    USER_QUOTA_SCOPE: ("sessions", "commands"),
+    PATH_QUOTA_SCOPE: ("entries", "size_bytes", "commands"),
+}
 QUOTA_UNITS: Final = ("entries", "bytes", "sessions", "commands a second")
 QUOTAS_MAX: Final = 1000
 QUOTA_LIMIT_MAX: Final = 1 << 53
@@ -193,9 +196,9 @@ def validate_quota(kind: str, name: str, numbers: tuple[int, ...]) -> Quota:
                 f"a quota of {unit} is a whole number from 1 to {QUOTA_LIMIT_MAX:,}, not {number!r:.50}"
             )
         if number and field not in QUOTA_FIELDS_BY_SCOPE[kind]:
-            why = "what is stored belongs to a path" if kind == USER_QUOTA else "a path has none of its own"
+            why = "what is stored belongs to a path" if kind == USER_QUOTA_SCOPE else "a path has none of its own"
             raise ConfigurationError(f"a quota of {unit} is no {kind}'s: {why}")
-    if kind == USER_QUOTA and name and is_superuser(qualified_user_name(name)):
+    if kind == USER_QUOTA_SCOPE and name and is_superuser(qualified_user_name(name)):
         raise ConfigurationError(f"{name} may do everything: quotas are for other users")
     return quota
 
@@ -205,13 +208,13 @@ def quota_key(kind: str, name: str) -> str:
 
     The key for callers without a certificate is `user/`.
     """
-    return f"{kind}/{name.removeprefix('user/') if kind == USER_QUOTA else name}"
+    return f"{kind}/{name.removeprefix('user/') if kind == USER_QUOTA_SCOPE else name}"
 
 
 def describe_quota_key(key: str) -> str:
     """Describe the user or path that a quota key refers to, for use in messages."""
     kind, _, place = key.partition("/")
     name = quote_unprintable(place)
-    if kind == USER_QUOTA:
+    if kind == USER_QUOTA_SCOPE:
         return f"user {name}" if name else "callers without a certificate"
     return f"path {name}" if name else "the whole cluster"

@@ -126,7 +126,7 @@ HEADER_ANSWER = Struct("<BQQQ")  # tag, request, index, event index; then result
 HEADER_QUERY_REFUSED = Struct("<BQB")  # tag, request, reason; then UTF-8 detail
 HEADER_FORWARD = Struct("<BQ")  # tag, route; then a frame
 HEADER_RELAY = HEADER_FORWARD
-HEADER_MANY = Struct("<BI")  # tag, size; then pairs of a route u64 and a frame of that size
+HEADER_COMBINED_FRAME = Struct("<BI")  # tag, size; then pairs of a route u64 and a frame of that size
 HEADER_REGISTER = Struct("<B16sI")  # tag, nonce, timeout in milliseconds; then `entries.CLIENT_LEVEL`
 HEADER_REGISTERED = Struct("<B16sQ16sI")  # tag, nonce, session, secret, timeout in milliseconds
 HEADER_REGISTER_REFUSED = Struct("<B16sB")  # tag, nonce, reason; then UTF-8 detail
@@ -135,14 +135,14 @@ KEEP_ALIVE_ENTRY = Struct("<Q16sQQQ")  # session, secret, ack, event ack, stamp
 HEADER_UNREGISTER = Struct("<BQ16s")  # tag, session, secret
 HEADER_KEEP_ALIVE_ACK = Struct("<BI")  # tag, count; then `count` KEEP_ALIVE_ACK_ENTRY records
 KEEP_ALIVE_ACK_ENTRY = Struct("<QQ")  # session, the stamp of its latest keep-alive
-HEADER_ENDED = Struct("<BQB")  # tag, session, reason
+HEADER_SESSION_ENDED = Struct("<BQB")  # tag, session, reason
 # tag, session, index of the last batch delivered; then, unless 0, the events delivered of the next batch (u32)
 HEADER_EVENTS_AFTER = Struct("<BQQ")
 HEADER_EVENTS = Struct("<BQQ")  # tag, session, index of the batch before the first; then batches of events
 # Like HEADER_EVENTS, plus the batch's index, its number of earlier events, and a last-part flag; then the events.
 HEADER_EVENTS_PART = Struct("<BQQQI?")
 HEADER_STATUS = Struct("<BQ")  # tag, request
-HEADER_CHANGE = HEADER_STATUS  # tag, request; then a map
+HEADER_CHANGE_MEMBERS = HEADER_STATUS  # tag, request; then a map
 HEADER_ACCESS = HEADER_STATUS  # tag, request; then a map
 HEADER_CALLER = Struct("<BB")  # tag, length; then the Caller as "name serial"; then a frame
 HEADER_BACKUP = Struct("<BQ")  # tag, request
@@ -202,7 +202,7 @@ def encode_combined_frames(tag: Tag, frames: list[tuple[int, bytes]]) -> list[by
     many: list[bytes] = []
     for size, packed in sizes.items():
         count = COMBINED_FRAME_BYTES_MAX // (_ROUTE_ID_STRUCT.size + size) or 1
-        head = HEADER_MANY.pack(tag, size)
+        head = HEADER_COMBINED_FRAME.pack(tag, size)
         many += [head + b"".join(packed[at : at + count]) for at in range(0, len(packed), count)]
     return many
 
@@ -213,9 +213,9 @@ def decode_combined_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
     Raises:
         ProtocolError: If the frame is malformed. It is raised immediately, not during iteration.
     """
-    _, size = unpack(HEADER_MANY, frame)
+    _, size = unpack(HEADER_COMBINED_FRAME, frame)
     try:
-        return Struct(f"<Q{size}s").iter_unpack(memoryview(frame)[HEADER_MANY.size :])
+        return Struct(f"<Q{size}s").iter_unpack(memoryview(frame)[HEADER_COMBINED_FRAME.size :])
     except struct.error:
         raise ProtocolError(f"a frame of {len(frame)} bytes does not divide into frames of {size}") from None
 
@@ -223,7 +223,7 @@ def decode_combined_frame(frame: bytes) -> Iterator[tuple[int, bytes]]:
 CALLER_BYTES_MAX = 255
 
 
-def encode_caller(caller: Caller) -> bytes:
+def encode_caller_prefix(caller: Caller) -> bytes:
     """Encode the prefix that identifies the caller of a forwarded frame. It is empty for an unknown caller."""
     if not caller.name:
         return b""
@@ -234,7 +234,7 @@ def encode_caller(caller: Caller) -> bytes:
 _CALLER_TAG = bytes([Tag.AS])
 
 
-def split_caller(frame: bytes) -> tuple[Caller, bytes]:
+def split_caller_prefix(frame: bytes) -> tuple[Caller, bytes]:
     """Split a forwarded frame into its caller and the client's original frame.
 
     Raises:
@@ -253,7 +253,7 @@ def split_caller(frame: bytes) -> tuple[Caller, bytes]:
     return Caller(name, serial), frame[end:]
 
 
-def join_array(items: list[bytes]) -> bytes:
+def join_msgpack_array(items: list[bytes]) -> bytes:
     """Join already encoded elements into a MessagePack array, with the same bytes as encoding them together."""
     count = len(items)
     if count == 1:
@@ -410,14 +410,14 @@ class Events(Protocol):
 def encode_events(session: int, previous: int, batches: Iterable[Events]) -> bytes:
     """Encode an EVENTS frame. Each batch becomes an array of its log index and its already encoded events."""
     packed = [_join_events([encode_msgpack(batch.index), *batch.events]) for batch in batches]
-    return HEADER_EVENTS.pack(Tag.EVENTS, session, previous) + join_array(packed)
+    return HEADER_EVENTS.pack(Tag.EVENTS, session, previous) + join_msgpack_array(packed)
 
 
 def _join_events(items: list[bytes]) -> bytes:
     try:
-        return join_array(items)
+        return join_msgpack_array(items)
     except TypeError:  # an item is a SharedEvent, which is too rare to check for in advance
-        return join_array(list(map(bytes, items)))
+        return join_msgpack_array(list(map(bytes, items)))
 
 
 def decode_events(frame: bytes) -> list[WireEventBatch]:
@@ -548,11 +548,11 @@ def encode_chunks(records: Iterable[SnapshotRecord], chunk_bytes: int = CHUNK_BY
             waiting.append(encoded)
             size += len(encoded)
             if size >= chunk_bytes:
-                yield join_array(waiting)
+                yield join_msgpack_array(waiting)
                 waiting = []
                 size = 0
     if waiting:
-        yield join_array(waiting)
+        yield join_msgpack_array(waiting)
 
 
 def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:

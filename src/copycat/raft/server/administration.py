@@ -32,7 +32,7 @@ from copycat.raft.protocol.rights import (
     Caller,
     Mode,
     Right,
-    describe_scope,
+    describe_path_scope,
     escape_unprintable,
     format_admin_command,
     format_rights,
@@ -44,7 +44,7 @@ from copycat.raft.protocol.status import AccessOutcome, AccessRequest, decode_ac
 from copycat.raft.protocol.wire import HEADER_ACCESS, Tag, encode_msgpack, unpack
 from copycat.raft.server.admission import Admission
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.reads import AfterLeadershipConfirmed, HasExecutor
+from copycat.raft.server.reads import CallAfterLeadershipConfirmed, HasExecutor
 
 
 def find_obvious_mistake(
@@ -65,12 +65,12 @@ def find_obvious_mistake(
     """
     match act, [*arguments]:
         case AdminCommand.GRANT, [str(), str(path), _]:
-            return _find_grant_path_mistake(path, paths)
+            return _find_pattern_in_grant_path(path, paths)
     certificate = _revoked_certificate(act, arguments)
     return "" if certificate is None else _find_wrong_certificate_owner(certificate, access, callers)
 
 
-def _find_grant_path_mistake(path: str, paths: Iterable[str]) -> str:
+def _find_pattern_in_grant_path(path: str, paths: Iterable[str]) -> str:
     """Return an error message if a grant's path looks like a pattern, such as `orders/*` or `/orders`, or else "".
 
     Users write such paths when they mean everything below `orders`. The path is accepted if a resource really exists
@@ -141,12 +141,12 @@ class Administration:
     """
 
     def __init__(
-        self, state: HasExecutor, callers: Callable[[], Iterable[Caller]], confirm: AfterLeadershipConfirmed
+        self, state: HasExecutor, callers: Callable[[], Iterable[Caller]], confirm: CallAfterLeadershipConfirmed
     ) -> None:
         self._state = state
         self._get_connected_callers = callers
         self._after_leadership_confirmed = confirm
-        self._pending_callbacks: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
+        self._callbacks_awaiting_apply: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
         self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._logged_denials: set[RefusalRecord] = set()
         self._last_audited_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
@@ -167,7 +167,7 @@ class Administration:
         hosts = self._state.executor.machines.hosts
         if command.act == AdminCommand.QUOTAS and not access.is_revoked(origin.caller):
             tell_usage = partial(self._send_quota_usage, admission, origin, request)
-            self._after_leadership_confirmed(origin, partial(admission.call_when_usage_counted, tell_usage))
+            self._after_leadership_confirmed(origin, partial(admission.call_when_quota_usage_known, tell_usage))
             return
         certificate = _revoked_certificate(command.act, command.arguments)
         administers = access.is_administrator(origin.caller)
@@ -221,7 +221,9 @@ class Administration:
         """
         retry = AccessOutcome(error="another admin command is in flight")
         if not is_admin:
-            return retry if self._pending_callbacks else None  # a command in flight may make this caller an admin
+            return (
+                retry if self._callbacks_awaiting_apply else None
+            )  # a command in flight may make this caller an admin
         if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
             return retry
         before = self._state.executor.access.revoked_user_by_serial.get(certificate.serial, certificate.name)
@@ -273,7 +275,7 @@ class Administration:
         if len(blob) > ADMIN_COMMAND_BYTES_MAX:
             raise ProtocolError(f"an admin command has {len(blob)} bytes; the limit is {ADMIN_COMMAND_BYTES_MAX}")
         admission.add_admin_command(blob)
-        self._pending_callbacks.append(on_applied)
+        self._callbacks_awaiting_apply.append(on_applied)
 
     def on_command_applied(self, done: AdminCommandApplied) -> None:
         """Write an applied admin command to the audit log, and run the callback that waits for its outcome."""
@@ -303,7 +305,7 @@ class Administration:
             name = session.name if session is not None and session.name else f"client {session_id}"
             by = f" by {done.caller.name}" if done.caller.name else ""
             self.unreported_operator_actions.append(f"{name} had its session ended{by}")
-        self._pending_callbacks.popleft()(done)
+        self._callbacks_awaiting_apply.popleft()(done)
 
     def log_new_denials(self) -> None:
         """Write new permission denials to the audit log, once for each combination of user, right and path.
@@ -323,7 +325,7 @@ class Administration:
                 quote_unprintable(name) or "a caller without a certificate",
                 verb,
                 format_rights(rights),
-                describe_scope(path),
+                describe_path_scope(path),
                 f": {what}" if what else "",
                 extra={"caller": name, "path": path},
             )
@@ -331,7 +333,7 @@ class Administration:
 
     def stop_leading(self) -> None:
         """Forget the pending admin commands and the logged denials, after this server has stepped down."""
-        self._pending_callbacks.clear()
+        self._callbacks_awaiting_apply.clear()
         self._pending_revocations.clear()
         self._logged_denials.clear()
 

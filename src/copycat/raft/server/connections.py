@@ -50,7 +50,7 @@ from copycat.raft.protocol.wire import (
     REQUEST_BITS,
     Reason,
     Tag,
-    encode_caller,
+    encode_caller_prefix,
     oversized_frame_replacement,
 )
 from copycat.raft.server.identity import Identity
@@ -98,7 +98,7 @@ class Peers:
         self._dial_timeout = dial_timeout
         self._heartbeat_seconds = heartbeat
         self._tasks = TaskOwner(f"{identity.member.id}-peers")
-        self._links: dict[str, Connection] = {}
+        self._outbound_links: dict[str, Connection] = {}
         self._inbound_connections: dict[str, Connection] = {}  # the latest one from each member
         self._unflushed_links: dict[str, Connection] = {}  # sent to since the last `flush`
         # The members that were sent a frame since the last link check. The set is never iterated, so its order cannot
@@ -131,7 +131,7 @@ class Peers:
         This cancels any dial that is still waiting for a host that was switched off.
         """
         for name in names:
-            if name in self._dial_tasks and name not in self._links and not self._tasks.is_closed:
+            if name in self._dial_tasks and name not in self._outbound_links and not self._tasks.is_closed:
                 self._dial_tasks.pop(name).cancel()
                 self.start()
 
@@ -145,11 +145,11 @@ class Peers:
     @property
     def connected_ids(self) -> list[str]:
         """The sorted ids of the members to which a link is established."""
-        return sorted(self._links)
+        return sorted(self._outbound_links)
 
     def is_up(self, member: str) -> bool:
         """Return whether the outgoing connection to `member` is established."""
-        return member in self._links
+        return member in self._outbound_links
 
     def on_inbound_connection(self, member: str, connection: Connection) -> None:
         """Record a new inbound connection from `member`, which shows that the member is reachable.
@@ -161,7 +161,7 @@ class Peers:
         connection.on_close.append(lambda _connection, _error: self._on_inbound_closed(member, connection))
         if (called := self._peer_connected_events.get(member)) is not None:
             called.set()
-        if (link := self._links.get(member)) is not None and self._link_monitors[
+        if (link := self._outbound_links.get(member)) is not None and self._link_monitors[
             member
         ].on_inbound_connection() is LinkAction.REDIAL:
             link.abort(TransportError(f"{member} has reconnected"))
@@ -177,7 +177,7 @@ class Peers:
             Whether there was a connection. The frame is still lost if that connection breaks.
         """
         is_clients = frame[0] in CLIENT_TRAFFIC_TAGS
-        link = self._links.get(member)
+        link = self._outbound_links.get(member)
         if link is None:
             # Client frames must stay in order, so they use only the outgoing link of a member that is being dialled.
             link = self._inbound_connections.get(member) if not is_clients or member not in self._dial_tasks else None
@@ -196,14 +196,14 @@ class Peers:
 
     def send_now(self, member: str, frame: bytes) -> None:
         """Write a Raft message to `member` immediately, or drop it if there is no connection."""
-        link = self._links.get(member) or self._inbound_connections.get(member)
+        link = self._outbound_links.get(member) or self._inbound_connections.get(member)
         if link is not None:
             link.send_now([frame])
             self._recipients_since_link_check.add(member)
 
     def broadcast(self, frame: bytes) -> None:
         """Send a frame to every member to which a link is established."""
-        for link in self._links.values():
+        for link in self._outbound_links.values():
             link.send(frame)
 
     def flush(self) -> None:
@@ -219,20 +219,20 @@ class Peers:
         if self._timer is not None:
             self._timer.cancel()
         self._client_frame_queue.close()
-        links = list(self._links.values())
+        links = list(self._outbound_links.values())
         try:
             await self._tasks.close()
         finally:
             for link in links:
                 link.close()
-            self._links.clear()
+            self._outbound_links.clear()
 
     # -- liveness checks ---------------------------------------------------------------------------------------------
 
     def _check_links(self) -> None:
         """Probe the members that have been silent, and redial the members that have not responded to a probe."""
         sent_to, self._recipients_since_link_check = self._recipients_since_link_check, set()
-        for member, link in list(self._links.items()):
+        for member, link in list(self._outbound_links.items()):
             inbound = self._inbound_connections.get(member)
             received = [getattr(each, "received_bytes", None) for each in (link, inbound)]
             if received == [None, None]:
@@ -249,7 +249,7 @@ class Peers:
                 self._post_event(PeerActivity(member))
         self._timer = (
             asyncio.get_running_loop().call_later(LINK_CHECK_INTERVAL_SECONDS, self._check_links)
-            if self._links
+            if self._outbound_links
             else None
         )
 
@@ -330,7 +330,7 @@ class Peers:
         if link.is_closed:
             return
         link.on_close.append(lambda _link, _error: closed.set())
-        self._links[member] = link
+        self._outbound_links[member] = link
         self._link_monitors[member].reset()
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(LINK_CHECK_INTERVAL_SECONDS, self._check_links)
@@ -339,7 +339,7 @@ class Peers:
         try:
             await closed.wait()
         finally:
-            self._links.pop(member, None)
+            self._outbound_links.pop(member, None)
             link.close()
         self._post_event(Unreachable(member, False))
 
@@ -347,7 +347,7 @@ class Peers:
 LINK_CHECK_INTERVAL_SECONDS = 0.25
 SILENCE_LIMIT_MULTIPLIER_MAX = 16
 # A member that connects twice within this many checks is assumed to receive nothing over the outgoing link.
-RECONNECT_WINDOW_CHECK_COUNT = 20
+LINK_CHECKS_PER_RECONNECT_WINDOW = 20
 
 PROBE_FRAME = encode_message(PreVoteRequest(term=0, last_index=0, last_term=0))
 """A pre-vote request for term 0, which serves as a ping to check that a link still works.
@@ -424,7 +424,7 @@ class LinkMonitor(Struct, kw_only=True):
         repeatedly.
         """
         is_doubtful = self.silent_checks > 0 or self.reconnect_window_checks_left > 0
-        self.reconnect_window_checks_left = RECONNECT_WINDOW_CHECK_COUNT
+        self.reconnect_window_checks_left = LINK_CHECKS_PER_RECONNECT_WINDOW
         return LinkAction.REDIAL if is_doubtful else LinkAction.NOTHING
 
 
@@ -432,7 +432,7 @@ CLIENT_TRAFFIC_TAGS = frozenset((Tag.FORWARD, Tag.FORWARD_MANY, Tag.RELAY, Tag.R
 
 LINK_SEND_BUFFER_BYTES_MAX = 64 << 10  # buffered in one link: 50 ms at 10 Mbit/s
 LINK_QUEUE_BYTES_MAX = 64 << 20  # above this, the peer is not reading and the link is aborted
-DRAIN_INTERVAL_SECONDS = 0.002
+QUEUE_DRAIN_INTERVAL_SECONDS = 0.002
 
 
 class ClientFrameQueue:
@@ -468,7 +468,7 @@ class ClientFrameQueue:
         if self._queued_bytes[link] > LINK_QUEUE_BYTES_MAX:
             link.abort(TransportError(f"{link.remote} does not read: {self._queued_bytes[link]} bytes wait for it"))
         if self._timer is None:
-            self._timer = self._loop.call_later(DRAIN_INTERVAL_SECONDS, self._drain)
+            self._timer = self._loop.call_later(QUEUE_DRAIN_INTERVAL_SECONDS, self._drain)
 
     def _drain(self) -> None:
         self._timer = None
@@ -481,7 +481,7 @@ class ClientFrameQueue:
             if not waiting or link.is_closed:
                 del self._queues[link], self._queued_bytes[link]
         if self._queues:
-            self._timer = self._loop.call_later(DRAIN_INTERVAL_SECONDS, self._drain)
+            self._timer = self._loop.call_later(QUEUE_DRAIN_INTERVAL_SECONDS, self._drain)
 
     def close(self) -> None:
         """Drop all queued frames, and cancel the timer."""
@@ -571,7 +571,7 @@ class MemberConnections:
         for connection in [each for each, (hello, _) in self._hello_by_connection.items() if hello.member_id in names]:
             connection.close()
 
-    def disconnect_superseded(self, starts: dict[str, MemberStart]) -> None:
+    def disconnect_superseded_processes(self, starts: dict[str, MemberStart]) -> None:
         """Close the connections of member processes that have been replaced by a newer process with the same id.
 
         If a replaced process is still alive, it reconnects, and learns in the handshake that it has been replaced.
@@ -666,8 +666,8 @@ class ClientConnection:
     def __post_init__(self, takes_parts: bool) -> None:
         if takes_parts and isinstance(self.connection, FramedConnection):
             self.connection.enable_flow_control()
-        self.queue = FairQueue(self.connection, flush_bytes=SENDER_BYTES_PER_ROUND)
-        self.caller_header = encode_caller(self.caller)
+        self.queue = FairQueue(self.connection, flush_threshold_bytes=SENDER_BYTES_PER_ROUND)
+        self.caller_header = encode_caller_prefix(self.caller)
         self.frame_bytes_max = getattr(self.connection, "max_frame", MAX_FRAME)  # a transport may not define it
 
     def send(self, frame: bytes) -> None:
@@ -684,14 +684,14 @@ class ClientConnection:
         if client is None:
             connection.send(frame)  # small, and not specific to one client
             return
-        if self._exceeds_queue_share(client, len(frame)):
+        if self._exceeds_fair_share_of_queue(client, len(frame)):
             frame = _encode_retry_later(frame) or frame
             if queue.sender_queues[client].size + len(frame) > UNREAD_BYTES_MAX:
                 self.has_dropped_responses = True
                 return
         queue.send(client, [frame])
 
-    def _exceeds_queue_share(self, client: int, size: int) -> bool:
+    def _exceeds_fair_share_of_queue(self, client: int, size: int) -> bool:
         """Return whether `size` more bytes would exceed both the connection's limit and this client's fair share."""
         lines = self.queue.sender_queues
         if client not in lines or self.queue.size + size <= UNREAD_BYTES_MAX:
@@ -753,8 +753,8 @@ class ClientConnection:
         return None
 
     def _queue_key_for_session(self, session_id: int) -> int:
-        client = self.client_number_by_session.get(session_id, UNKNOWN_CLIENT)
-        return client if client != UNKNOWN_CLIENT else -session_id
+        client = self.client_number_by_session.get(session_id, UNKNOWN_CLIENT_NUMBER)
+        return client if client != UNKNOWN_CLIENT_NUMBER else -session_id
 
 
 def _encode_retry_later(frame: bytes) -> bytes | None:
@@ -771,7 +771,7 @@ def _encode_retry_later(frame: bytes) -> bytes | None:
     return None
 
 
-UNKNOWN_CLIENT = -1
+UNKNOWN_CLIENT_NUMBER = -1
 """The placeholder for a client number that is not known yet.
 
 Clients that share a connection are numbered. The server learns which client owns a session from the session's first

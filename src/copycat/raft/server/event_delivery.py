@@ -28,7 +28,7 @@ from copycat.raft.protocol.wire import (
     encode_events_part,
     keep_alive_entries,
 )
-from copycat.raft.server.connections import UNKNOWN_CLIENT, ClientConnection
+from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
 from copycat.raft.server.reads import HasExecutor
 
 FRAME_BYTES_MAX = 64 << 10
@@ -117,7 +117,7 @@ class EventDelivery:
                 cursor.client.drop_queued_frames(session_id)
             self.unbind(session_id)
             self._cursors[session_id] = Cursor(client)
-            client.client_number_by_session[session_id] = UNKNOWN_CLIENT
+            client.client_number_by_session[session_id] = UNKNOWN_CLIENT_NUMBER
             self._send_pending_events(session_id)
 
     def send_published_events(self, session_ids: list[int]) -> list[ClientConnection]:
@@ -233,7 +233,7 @@ def _encode_next_batch_part(session_id: int, cursor: Cursor, batch: EventBatch) 
 
 
 KEEP_ALIVE_DELAY_SECONDS = 0.1
-BATCHED_SESSION_TIMEOUT_MS_MIN = 1000  # keep-alives of sessions with a shorter timeout are not delayed
+SESSION_TIMEOUT_MS_MIN_FOR_BATCHING = 1000  # keep-alives of sessions with a shorter timeout are not delayed
 SESSIONS_PER_KEEP_ALIVE_MAX = 1000
 
 
@@ -255,7 +255,7 @@ class KeepAliveBatcher:
         self.pending: dict[ClientConnection, dict[int, bytes]] = {}  # encoded keep-alives, by session
         self._flush_timer: asyncio.TimerHandle | None = None
 
-    def buffer_non_urgent(self, client: ClientConnection, frame: bytes) -> bytes | None:
+    def buffer_delayable_keep_alives(self, client: ClientConnection, frame: bytes) -> bytes | None:
         """Buffer the session records of a KEEP_ALIVE frame that can be delayed.
 
         Returns:
@@ -291,7 +291,7 @@ class KeepAliveBatcher:
     def _can_delay_keep_alive(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
         is_known = session_id in client.leader_confirmed_sessions and session_id in client.client_number_by_session
         session = self._state.executor.sessions.get(session_id) if is_known else None
-        if session is None or session.timeout_ms < BATCHED_SESSION_TIMEOUT_MS_MIN:
+        if session is None or session.timeout_ms < SESSION_TIMEOUT_MS_MIN_FOR_BATCHING:
             return False
         return session.events is None or event_ack <= session.events.ack
 

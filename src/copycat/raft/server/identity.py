@@ -26,9 +26,9 @@ from msgspec import Struct, field
 
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.core.raft import Raft
-from copycat.raft.core.recovering import electable_log_end, latest_peer_acknowledgements
+from copycat.raft.core.recovering import latest_peer_acknowledgements, log_end_if_electable
 from copycat.raft.protocol.entries import (
-    PEER_STARTS_MAX,
+    PEER_START_HISTORY_MAX,
     Capability,
     MemberStart,
     append_to_start_history,
@@ -142,10 +142,10 @@ class Identity(Struct, kw_only=True):
         learners: The ids of the non-voting members.
         removed: The ids of the most recently removed members, for committed removals only.
         is_joining: Whether this member is asking to join an existing cluster instead of forming one.
-        membership_delay_reason: Why this member's latest membership request is still pending, as a human-readable
+        why_membership_change_pending: Why this member's latest membership request is still pending, as a human-readable
             message.
         awaits_promotion: Whether this member has joined as a learner, and becomes a voter once it has caught up.
-        formation_hellos: The latest handshake message on each open connection, until the cluster has formed.
+        hellos_before_formation: The latest handshake message on each open connection, until the cluster has formed.
         restored_digest: The digest of the backup state that this member was restored from, or b"" if there is none. All
             members of a new cluster must have the same digest.
         types: The state machine types that this member supports, and their commands.
@@ -160,7 +160,7 @@ class Identity(Struct, kw_only=True):
         earlier_starts: The older start records of each member, oldest first. This member's own records are retained
             until all peers know of its current run. A peer's records are retained until that peer has compared them
             with its own.
-        peers_knowing_current_start: The peers that know this member's current start record, and have no evidence that
+        peers_aware_of_this_run: The peers that know this member's current start record, and have no evidence that
             this member was rolled back.
         addresses: The sources of the addresses in `members`.
         raft: The Raft core, once the cluster has formed.
@@ -176,9 +176,9 @@ class Identity(Struct, kw_only=True):
     learners: frozenset[str] = frozenset()
     removed: tuple[str, ...] = ()
     is_joining: bool = False
-    membership_delay_reason: str = ""
+    why_membership_change_pending: str = ""
     awaits_promotion: bool = False
-    formation_hellos: Sequence[Hello] = ()
+    hellos_before_formation: Sequence[Hello] = ()
     restored_digest: bytes = b""
     types: tuple[Capability, ...] = ()
     announced_types: dict[str, tuple[tuple[str, int], ...]] = {}
@@ -189,7 +189,7 @@ class Identity(Struct, kw_only=True):
     accepts_leader_durable_index: dict[str, bool] = {}
     starts: dict[str, MemberStart] = {}
     earlier_starts: dict[str, tuple[MemberStart, ...]] = {}
-    peers_knowing_current_start: set[str] = set()
+    peers_aware_of_this_run: set[str] = set()
     addresses: MemberAddresses = field(default_factory=MemberAddresses)
     raft: Raft | None = None
     active_levels: Mapping[str, int] = {}
@@ -199,7 +199,7 @@ class Identity(Struct, kw_only=True):
         return self.cluster_id != b""
 
     @property
-    def cluster_name(self) -> str:
+    def short_cluster_id(self) -> str:
         """The first eight hex digits of the cluster id, for use in messages."""
         return self.cluster_id.hex()[:8]
 
@@ -276,7 +276,7 @@ class Identity(Struct, kw_only=True):
             },
             parts=True,
             reads_held=True,
-            log_end=electable_log_end(raft) if raft is not None else (0, 0),
+            log_end=log_end_if_electable(raft) if raft is not None else (0, 0),
         )
 
     def process_hello(self, hello: Hello) -> bool:
@@ -306,7 +306,7 @@ class Identity(Struct, kw_only=True):
 
     def _check_or_adopt_cluster(self, hello: Hello) -> bool:
         if self.is_formed:
-            self._check_peer(hello)
+            self._check_peer_hello(hello)
             return False
         if self.is_joining:
             raise HandshakeError(f"{self.member.id} has not been let into its cluster yet")
@@ -335,7 +335,7 @@ class Identity(Struct, kw_only=True):
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
-    def merge_start_records(self, hello: Hello) -> bool:
+    def merge_process_starts(self, hello: Hello) -> bool:
         """Update the records of the members' process starts from a peer's `hello`, and drop the obsolete records.
 
         Returns:
@@ -351,16 +351,16 @@ class Identity(Struct, kw_only=True):
         # been started more often than the original.
         for name in sorted(later.keys() & self.starts.keys()):
             kept = self.earlier_starts.get(name, ())
-            self.earlier_starts[name] = append_to_start_history(kept, self.starts[name], PEER_STARTS_MAX)
+            self.earlier_starts[name] = append_to_start_history(kept, self.starts[name], PEER_START_HISTORY_MAX)
         self.starts.update(later)
         for name in later.keys() - {hello.member_id}:
             # The address belongs to an earlier run. The member will announce its current address itself.
             self.addresses.announced.pop(name, None)
         if hello.member_id != self.member.id:
-            self._prune_earlier_start_records(hello)
+            self._prune_process_start_history(hello)
         return bool(later) or self.earlier_starts != before
 
-    def _prune_earlier_start_records(self, hello: Hello) -> None:
+    def _prune_process_start_history(self, hello: Hello) -> None:
         """Drop the records of earlier process starts that can no longer reveal a rolled-back data directory.
 
         This covers the records of this member and of the sender of `hello`.
@@ -377,13 +377,13 @@ class Identity(Struct, kw_only=True):
         if (
             knows_no_other
             and hello.lives.get(own) == self.starts.get(own)
-            and self.find_conflicting_start_record(hello) is None
+            and self.find_forgotten_process_start(hello) is None
         ):
-            self.peers_knowing_current_start.add(sender)
-        if self.peers_knowing_current_start >= set(self.ids) - {own}:
+            self.peers_aware_of_this_run.add(sender)
+        if self.peers_aware_of_this_run >= set(self.ids) - {own}:
             self.earlier_starts.pop(own, None)
 
-    def find_conflicting_start_record(self, hello: Hello) -> MemberStart | None:
+    def find_forgotten_process_start(self, hello: Hello) -> MemberStart | None:
         """Return a start of this member's process that a peer remembers but the local data directory does not.
 
         Such a record in the peer's handshake message `hello` shows that the directory was rolled back or copied. The
@@ -479,48 +479,48 @@ class Identity(Struct, kw_only=True):
         if self.is_formed or self.is_joining or sorted(known) != sorted(self.ids):
             return False
         cluster_id = cluster_id_of(known)
-        if not all_agree_on_cluster_id(known.keys() - {self.member.id}, cluster_id, self.formation_hellos):
+        if not all_agree_on_cluster_id(known.keys() - {self.member.id}, cluster_id, self.hellos_before_formation):
             return False
         self.cluster_id = cluster_id
         self.incarnations = known
-        self.formation_hellos = ()
+        self.hellos_before_formation = ()
         self.addresses.record_initial_addresses(self.members, self.member)
         return True
 
     def _known_incarnations(self) -> dict[str, bytes]:
         """Return the incarnations (data directory ids) of this member and its connected peers, before formation."""
-        known = {**announced_incarnations(self.formation_hellos), self.member.id: self.incarnation}
+        known = {**announced_incarnations(self.hellos_before_formation), self.member.id: self.incarnation}
         return {name: known[name] for name in sorted(known)}
 
     def _proposed_incarnations(self) -> dict[str, bytes]:
-        return choose_incarnations(self.ids, self._known_incarnations(), self.formation_hellos)
+        return incarnations_for_new_cluster(self.ids, self._known_incarnations(), self.hellos_before_formation)
 
-    def _check_peer(self, hello: Hello) -> None:
+    def _check_peer_hello(self, hello: Hello) -> None:
         known = self.incarnations.get(hello.member_id)
         if self.member.id in hello.removed and hello.cluster_id == self.cluster_id:
             raise ForeignDirectoryError(
-                f"{self.member.id} was removed from cluster {self.cluster_name}: its directory is no longer needed; to "
+                f"{self.member.id} was removed from cluster {self.short_cluster_id}: its directory is no longer needed; to "
                 "come back, join under another id with an empty one"
             )
         if hello.member_id in self.removed:
             raise HandshakeError(
-                f"{hello.member_id} was removed from cluster {self.cluster_name}: to come back it joins with an empty "
+                f"{hello.member_id} was removed from cluster {self.short_cluster_id}: to come back it joins with an empty "
                 "directory and another id, as by copycat server --renew"
             )
         if hello.cluster_id and hello.cluster_id != self.cluster_id:
             raise HandshakeError(
                 f"{hello.member_id} belongs to cluster {hello.cluster_id.hex()[:8]}, {self.member.id} to cluster "
-                f"{self.cluster_name}: check addresses and data directories"
+                f"{self.short_cluster_id}: check addresses and data directories"
             )
         self.check_not_stale_directory_copy(hello)
         if known is not None and hello.incarnation != known:
             if hello.begins_with not in (b"", self.restored_digest):
                 raise HandshakeError(
                     f"{hello.member_id} was restored from a backup for a new cluster, and {self.member.id} belongs to "
-                    f"cluster {self.cluster_name}: stop the members that are left of the old cluster"
+                    f"cluster {self.short_cluster_id}: stop the members that are left of the old cluster"
                 )
             raise HandshakeError(
-                f"{hello.member_id}'s directory is new, but cluster {self.cluster_name} knows another "
+                f"{hello.member_id}'s directory is new, but cluster {self.short_cluster_id} knows another "
                 f"{hello.member_id}: remove {hello.member_id}, then join under a new id"
             )
         if why := unsupported_level_reason(hello.member_id, self.active_levels, hello.levels, hello.types):
@@ -556,7 +556,7 @@ class Identity(Struct, kw_only=True):
             name = self.member.id
             raise ForeignDirectoryError(
                 f"{name}'s directory is an older copy, from before {hello.member_id} joined cluster "
-                f"{self.cluster_name}: remove {name} there, then join under a new id with an empty directory"
+                f"{self.short_cluster_id}: remove {name} there, then join under a new id with an empty directory"
             )
 
     def _adopt_cluster(self, hello: Hello) -> None:
@@ -580,7 +580,11 @@ class Identity(Struct, kw_only=True):
                 f"{name}'s directory is new, but cluster {cluster} knows another {name}: "
                 f"remove {name}, then join under a new id"
             )
-        self.cluster_id, self.incarnations, self.formation_hellos = hello.cluster_id, dict(hello.incarnations), ()
+        self.cluster_id, self.incarnations, self.hellos_before_formation = (
+            hello.cluster_id,
+            dict(hello.incarnations),
+            (),
+        )
         for name, address in hello.places.items():
             self.addresses.record_announcement(name, address)
         self.addresses.record_initial_addresses(self.members, self.member)
@@ -615,7 +619,7 @@ def announced_incarnations(hellos: Iterable[Hello]) -> Incarnations:
     return {name: incarnation for name, (incarnation, *others) in announced.items() if not others}
 
 
-def choose_incarnations(ids: Sequence[str], known: Incarnations, hellos: Iterable[Hello]) -> Incarnations:
+def incarnations_for_new_cluster(ids: Sequence[str], known: Incarnations, hellos: Iterable[Hello]) -> Incarnations:
     """Return the incarnation (data directory id) of every member of the cluster that is about to form.
 
     If this member is connected to all members, the result is `known`. Otherwise it is copied from a peer that is

@@ -126,7 +126,7 @@ class Authorizer:
         return driver is not None and driver.requests.access_rules.check_state_up_to_date()
 
     @property
-    def rules_unknown_message(self) -> str:
+    def stale_access_rules_message(self) -> str:
         """The error message for a caller that cannot be authorized, because the local access rules may be stale."""
         own = self._server.member.id
         return f"unavailable: {own} does not know the current access rules yet: ask another member"
@@ -138,33 +138,33 @@ class Authorizer:
         """
         driver = self._server.driver
         if driver is None:
-            raise NoLeaderError(self.rules_unknown_message)
+            raise NoLeaderError(self.stale_access_rules_message)
         return await driver.requests.access_rules.wait_for_current_rules(wait_seconds, answer_seconds)
 
-    async def refresh_rules(self) -> None:
+    async def refresh_access_rules(self) -> None:
         """Bring this member's access rules up to date, or confirm that they are, giving up after a short time.
 
         This asks the leader for the latest rule change, and waits until that change is applied. If there is no leader,
         it searches the local log for unapplied rule changes.
         """
         driver = self._server.driver
-        if driver is None or not self.should_refresh_rules:
+        if driver is None or not self.should_refresh_access_rules:
             return
         if self.has_leader:
             with suppress(NoLeaderError):
                 await self.wait_for_current_rules(RULES_APPLY_TIMEOUT_SECONDS, RULES_RESPONSE_TIMEOUT_SECONDS)
         else:
-            await driver.requests.access_rules.search_log(RULES_RESPONSE_TIMEOUT_SECONDS)
+            await driver.requests.access_rules.search_log_for_restrictions(RULES_RESPONSE_TIMEOUT_SECONDS)
 
     @property
-    def should_refresh_rules(self) -> bool:
-        """Whether this member's access rules may be stale, and `refresh_rules` has a way to find out."""
+    def should_refresh_access_rules(self) -> bool:
+        """Whether this member's access rules may be stale, and `refresh_access_rules` has a way to find out."""
         driver = self._server.driver
         if driver is None or self.is_state_up_to_date:
             return False
         return self.has_leader or (
-            driver.requests.access_rules.must_derive_rules_from_log
-            and not driver.requests.access_rules.has_applied_logged_rules
+            driver.requests.access_rules.should_search_log_for_rules
+            and not driver.requests.access_rules.has_applied_all_restrictions_in_log
         )
 
     @property
@@ -184,7 +184,7 @@ class Authorizer:
         if driver is None:
             return False
         rules = driver.requests.access_rules
-        return rules.has_current_rules or (not self.has_leader and rules.has_applied_logged_rules)
+        return rules.has_current_rules or (not self.has_leader and rules.has_applied_all_restrictions_in_log)
 
     def is_unsecured(self, principal: Principal | None) -> bool:
         """Return whether neither side has a certificate, and this member knows of no access rules."""
@@ -195,7 +195,7 @@ class Authorizer:
         driver = self._server.driver
         return driver is not None and driver.executor.access.is_used
 
-    def runs_etcd_calls_as_member(self, principal: Principal | None) -> bool:
+    def etcd_caller_gets_member_rights(self, principal: Principal | None) -> bool:
         """Return whether an etcd client's calls run with this member's permissions instead of the client's own.
 
         The result is true in two cases:
@@ -224,7 +224,7 @@ def caller_of(principal: Principal | None) -> Caller:
     return Caller(f"{principal.role.value}/{principal.name}", normalize_serial(principal.serial))
 
 
-async def listen_and_refuse(transport: Transport, address: Address, why: str) -> Server:
+async def listen_and_reject_handshakes(transport: Transport, address: Address, why: str) -> Server:
     """Listen on the address of a halted member, and reject every handshake with the message `why`.
 
     Callers thus learn why the member has halted, instead of only seeing a refused connection. This raises the same
@@ -265,7 +265,7 @@ class IncomingFrames:
         self._clients: dict[Connection, ClientConnection] = {}
         # Client connections whose handshake finished before the cluster formed.
         self._clients_before_formation: set[Connection] = set()
-        # Client connections whose status request waits for `Authorizer.refresh_rules`.
+        # Client connections whose status request waits for `Authorizer.refresh_access_rules`.
         self._connections_awaiting_access_rules: set[Connection] = set()
 
     # -- handshakes --------------------------------------------------------------------------------------------------
@@ -337,7 +337,7 @@ class IncomingFrames:
         server = self._server
         identity = self._server.identity
         try:
-            self._stray_filter.reject_if_stray(identity, hello)
+            self._stray_filter.reject_leftover_peer(identity, hello)
             formed = identity.process_hello(hello)
         except ForeignDirectoryError as error:
             server.on_rejected_by_cluster(error)
@@ -350,13 +350,13 @@ class IncomingFrames:
         if identity.may_be_unknown_to_peers:
             server.links.peers.redial(identity.restarted_members(hello))
         # Accept start counters only from members, so that the claims of a stray process do not spread.
-        if hello.member_id in identity.ids and identity.merge_start_records(hello):
-            server.links.own_membership.save_start_records()
-            self._member_connections.disconnect_superseded(identity.starts)
+        if hello.member_id in identity.ids and identity.merge_process_starts(hello):
+            server.links.own_membership.save_process_starts()
+            self._member_connections.disconnect_superseded_processes(identity.starts)
         if identity.record_address(hello):
             server.links.own_membership.on_address_changed(hello.member_id)
         if server.driver is not None and (why := find_rollback_evidence(identity, server.driver.raft, hello)):
-            server.links.own_membership.handle_rollback(hello, why)
+            server.links.own_membership.handle_directory_rollback(hello, why)
         if server.driver is not None:
             server.driver.post(PeerLogEndReported(hello.member_id, *hello.log_end))
         server.health.clock_comparison.record_peer_time(hello.member_id, hello.wall_ms)
@@ -374,17 +374,17 @@ class IncomingFrames:
 
     def _record_hello(self, hello: Hello, connection: Connection) -> None:
         self._member_connections.add(connection, hello, self._now_ms())
-        self._update_formation_peers()
+        self._update_hellos_before_formation()
         if self._server.identity.form_cluster_if_all_agree():
             self._server.on_cluster_formed()
 
-    def _update_formation_peers(self) -> None:
+    def _update_hellos_before_formation(self) -> None:
         """Before the cluster has formed, broadcast a new hello whenever the set of connected members changes."""
         identity = self._server.identity
         if identity.is_formed:
             return
         before = identity.hello()
-        identity.formation_hellos = tuple(self._member_connections.open_connections.values())
+        identity.hellos_before_formation = tuple(self._member_connections.open_connections.values())
         if identity.hello() != before:
             self.broadcast_hello()
 
@@ -420,7 +420,7 @@ class IncomingFrames:
 
     def _on_member_disconnected(self, connection: Connection, _error: Exception | None) -> None:
         self._member_connections.remove(connection)
-        self._update_formation_peers()
+        self._update_hellos_before_formation()
 
     def _on_client_disconnected(self, connection: Connection, _error: Exception | None) -> None:
         self._clients_before_formation.discard(connection)
@@ -428,7 +428,7 @@ class IncomingFrames:
         if client is not None and self._server.driver is not None:
             self._server.driver.requests.on_disconnected(client)
 
-    def admit_early_clients(self, requests: ClientRequests) -> None:
+    def register_clients_connected_at_startup(self, requests: ClientRequests) -> None:
         """Register the clients that connected before the driver started.
 
         Clients that connected before the cluster formed are disconnected instead. They must reconnect to check the
@@ -473,7 +473,7 @@ class IncomingFrames:
         if frame[0] == _STATUS_TAG:
             _, request = unpack(HEADER_STATUS, frame)
             details = decode_status_details_request(frame[HEADER_STATUS.size :])
-            if not _status_needs_recent_access_rules(client.caller) or not self.authorizer.should_refresh_rules:
+            if not _status_needs_recent_access_rules(client.caller) or not self.authorizer.should_refresh_access_rules:
                 self._send_status(client, request, details, knows_rules=self.authorizer.has_recent_access_rules)
             elif (
                 client.connection in self._connections_awaiting_access_rules or self._server._tasks.is_closed
@@ -481,15 +481,15 @@ class IncomingFrames:
                 self._send_status(client, request, details, knows_rules=False)
             else:
                 self._connections_awaiting_access_rules.add(client.connection)
-                self._server._tasks.start(self._send_status_after_refresh(client, request, details), name="status")
+                self._server._tasks.start(self._refresh_rules_and_send_status(client, request, details), name="status")
         elif (driver := self._server.driver) is not None:
             driver.requests.handle_client_frame(client, frame)
 
-    async def _send_status_after_refresh(
+    async def _refresh_rules_and_send_status(
         self, client: ClientConnection, request: int, details: StatusDetailsRequest | None
     ) -> None:
         try:
-            await self.authorizer.refresh_rules()
+            await self.authorizer.refresh_access_rules()
         finally:
             self._connections_awaiting_access_rules.discard(client.connection)
         if not client.connection.is_closed:
@@ -520,7 +520,7 @@ class IncomingFrames:
         if driver is None or details is None or details.queries is None:
             return None
         size_max = client.frame_bytes_max - STATUS_BYTES_MAX if client.connection.writable else 0
-        return driver.requests.read_stale(client, [*map(bytes, details.queries)], size_max)
+        return driver.requests.answer_stale_reads(client, [*map(bytes, details.queries)], size_max)
 
     def _may_see_full_status(self, client: ClientConnection) -> bool:
         """Return whether the client has permission to see all fields of the server status."""
@@ -575,8 +575,8 @@ _BATCH_TAG_BYTES = frozenset({bytes([Tag.BATCH])})
 _IDENTITY_TAG, _APPEND_TAG, _STATUS_TAG = int(Tag.IDENTITY), int(Tag.APPEND), int(Tag.STATUS)
 
 REQUEST_FRAME_HANDLERS: dict[int, Callable[[ClientRequests, str, bytes], None]] = {
-    Tag.FORWARD: lambda requests, member, frame: requests.handle_forward(member, frame),
-    Tag.RELAY: lambda requests, _member, frame: requests.handle_relay(frame),
+    Tag.FORWARD: lambda requests, member, frame: requests.handle_forward_frame(member, frame),
+    Tag.RELAY: lambda requests, _member, frame: requests.handle_relay_frame(frame),
     Tag.FORWARD_MANY: lambda requests, member, frame: requests.handle_forward_batch(member, frame),
     Tag.RELAY_MANY: lambda requests, _member, frame: requests.handle_relay_batch(frame),
     Tag.STATE_REPORT: lambda requests, member, frame: requests.state_checks.handle_report(member, frame[1:]),
@@ -618,7 +618,7 @@ def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str 
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
         return f"{hello.member_id} knows of a later start of {name}"
-    if (forgotten := identity.find_conflicting_start_record(hello)) is not None:
+    if (forgotten := identity.find_forgotten_process_start(hello)) is not None:
         return f"{hello.member_id} knows of a later start of {name}, number {forgotten.number}"
     acknowledged = hello.vouched.get(name)
     if acknowledged is None or not has_lost_acknowledged_state(raft, acknowledged):

@@ -112,7 +112,7 @@ class FeatureLevelRaiser:
     def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = QUIET_MS) -> None:
         self._identity = identity
         self._is_peer_connected = is_up
-        self._delay_ms = quiet_ms
+        self._required_stable_ms = quiet_ms
         self.reset()
 
     def reset(self) -> None:
@@ -137,8 +137,8 @@ class FeatureLevelRaiser:
         if peer_states != self._last_peer_states:
             self._last_peer_states = peer_states
             self._stable_since_ms = now_ms if others else identity.levels_stable_since_ms
-        is_new = log_time < self._delay_ms and identity.highest_start_counter <= 1
-        is_early = not is_new and now_ms < self._stable_since_ms + self._delay_ms
+        is_new = log_time < self._required_stable_ms and identity.highest_start_counter <= 1
+        is_early = not is_new and now_ms < self._stable_since_ms + self._required_stable_ms
         if is_early or not all(map(self._is_peer_connected, others)):
             return
         common = identity.common_levels()
@@ -150,7 +150,7 @@ class FeatureLevelRaiser:
                 admission.propose_feature_levels(levels)
 
 
-WAKE_HEARTBEATS_BEFORE_SESSION_EXPIRY = 4
+EXPIRY_WAKEUP_MARGIN_HEARTBEATS = 4
 """How early a sleeping leader wakes up before a session expires, in heartbeat intervals.
 
 Only the leader of a single-member cluster sleeps. The margin gives it time to read the session's waiting keep-alives,
@@ -173,7 +173,7 @@ class LeaderTasks:
         self._driver = driver
         self._requests = requests
         self._identity = identity
-        self._level_raiser = level_raiser
+        self._feature_level_raiser = level_raiser
         self._timer: asyncio.TimerHandle | None = None  # used only in a single-member cluster
 
     def start_leading(self, admission: Admission) -> None:
@@ -182,8 +182,8 @@ class LeaderTasks:
         Call this before any command is admitted, so that these entries precede all commands in the log.
         """
         self.next_run_ms = 0
-        self._level_raiser.reset()
-        self._propose_levels(admission)
+        self._feature_level_raiser.reset()
+        self._propose_feature_levels(admission)
         propose_machine_types(admission, self._driver.executor.machines, self._identity)
 
     def run(self, now: int) -> None:
@@ -221,7 +221,7 @@ class LeaderTasks:
         if admission.quotas is not None:
             admission.quotas.request_background_usage_recounts()
         admission.send_delayed_refusals()
-        self._propose_levels(admission)
+        self._propose_feature_levels(admission)
         if executor.access.refusals.total_count:
             self._requests.administration.log_new_denials()
         if executor.applied_index == raft.log.last_index:  # all entries are applied
@@ -233,9 +233,9 @@ class LeaderTasks:
             ):
                 admission.add(ItemKind.TICK)
 
-    def _propose_levels(self, admission: Admission) -> None:
+    def _propose_feature_levels(self, admission: Admission) -> None:
         context = self._driver.executor.context
-        self._level_raiser.propose(admission, context.levels, context.time, self._driver.now_ms())
+        self._feature_level_raiser.propose(admission, context.levels, context.time, self._driver.now_ms())
 
     def reschedule_after_apply(self, now: int) -> None:
         """Bring the next run forward if the entries that were just applied set a timer that is due earlier."""
@@ -259,7 +259,7 @@ class LeaderTasks:
         due = next_tick_time(self._driver.executor.context.timers, raft.log_time) - raft.log_time_at(now)
         return max(
             heartbeat_ms,
-            min(due, admission.ms_until_next_expiry(now, WAKE_HEARTBEATS_BEFORE_SESSION_EXPIRY * heartbeat_ms)),
+            min(due, admission.ms_until_next_expiry(now, EXPIRY_WAKEUP_MARGIN_HEARTBEATS * heartbeat_ms)),
         )
 
     def _schedule_wakeup(self, now: int) -> None:

@@ -57,7 +57,7 @@ class MachineErrorLogger:
     """
 
     def __init__(self) -> None:
-        self._counts = Counter[tuple[type, str | int, type]]()
+        self._error_counts = Counter[tuple[type, str | int, type]]()
 
     def __call__(self, host: MachineHost, method: str | int, error: Exception, *, has_caller: bool = False) -> None:
         """Count an exception from a state machine, and log it if it is the 1st, 10th, 100th (and so on) of its kind.
@@ -70,8 +70,8 @@ class MachineErrorLogger:
             has_caller: Whether a client receives the exception as the result of its call.
         """
         kind = type(host.machine), method, type(error)
-        self._counts[kind] += 1
-        count = self._counts[kind]
+        self._error_counts[kind] += 1
+        count = self._error_counts[kind]
         if count not in OCCURRENCE_COUNTS_TO_LOG:
             return
         level = logging.ERROR
@@ -134,7 +134,7 @@ class SlowOperationLogger:
     """
 
     def __init__(self) -> None:
-        self._counts = Counter[str]()
+        self._warning_counts = Counter[str]()
 
     def log_slow_apply(self, executor: LogExecutor, block: Block, ms: int) -> None:
         """Warn that applying `block` took `ms` milliseconds, and name the most frequent operations in the block."""
@@ -161,8 +161,8 @@ class SlowOperationLogger:
         )
 
     def _warn_throttled(self, kind: str, message: str) -> None:
-        self._counts[kind] += 1
-        if self._counts[kind] in OCCURRENCE_COUNTS_TO_LOG:
+        self._warning_counts[kind] += 1
+        if self._warning_counts[kind] in OCCURRENCE_COUNTS_TO_LOG:
             _log.warning("%s", message, extra={"event": "slow"})
 
 

@@ -39,12 +39,12 @@ from copycat.raft.protocol.members import (
     encode_hello,
 )
 from copycat.raft.protocol.rights import MEMBER_PREFIX
-from copycat.raft.protocol.wire import HEADER_CHANGE, Tag, encode_msgpack, unpack
+from copycat.raft.protocol.wire import HEADER_CHANGE_MEMBERS, Tag, encode_msgpack, unpack
 from copycat.raft.server.connections import Origin, Peers
 from copycat.raft.server.directory import Directory
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.reads import AfterLeadershipConfirmed
+from copycat.raft.server.reads import CallAfterLeadershipConfirmed
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ class OwnMembership:
             cluster_id = (await self._fetch_hello(member)).cluster_id
             if cluster_id not in (b"", identity.cluster_id):
                 raise ForeignDirectoryError(
-                    f"{self._own_id}'s directory belongs to cluster {identity.cluster_name} of "
+                    f"{self._own_id}'s directory belongs to cluster {identity.short_cluster_id} of "
                     f"{', '.join(identity.ids)}, and {member} to cluster {cluster_id.hex()[:8]}, which is to be "
                     "joined: join with an empty directory"
                 )
@@ -191,15 +191,15 @@ class OwnMembership:
         known = self._identity.members if self._identity.is_formed else self._identity.configured
         chosen = [member for member in known if self._identity.is_formed or member.id != self._own_id]
         addresses = [member.endpoint for member in chosen]
-        return await change_members(self._transport, addresses, change, timeout, self._on_change_delayed)
+        return await change_members(self._transport, addresses, change, timeout, self._record_why_change_pending)
 
-    def _on_change_delayed(self, why: str) -> None:
+    def _record_why_change_pending(self, why: str) -> None:
         """Record why this member's membership request is still pending, for the status report.
 
         Raises:
             ConfigurationError: When this member was removed while it was joining.
         """
-        self._identity.membership_delay_reason = why
+        self._identity.why_membership_change_pending = why
         # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
         if (
             self._identity.is_joining
@@ -225,7 +225,7 @@ class OwnMembership:
     def on_membership_changed(self, raft: Raft, membership: Membership) -> None:
         """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
         self._identity.apply_configuration(decode_configuration(membership.body))
-        self._identity.record_removals(committed_removals(raft))
+        self._identity.record_removals(ids_of_removed_members(raft))
         self._save_metadata(self._directory.make_save_members_job(self._identity))
         self._peers.start()
 
@@ -233,7 +233,7 @@ class OwnMembership:
         """Record and persist the active feature levels, so that an older release cannot open this directory."""
         self._identity.active_levels = levels
         if levels:
-            self._save_metadata(self._directory.make_save_levels_job(levels))
+            self._save_metadata(self._directory.make_save_feature_levels_job(levels))
 
     def on_membership_committed(self, index: int, body: bytes) -> None:
         """Handle a committed configuration: record promotions and removals, and halt if this member was removed."""
@@ -246,7 +246,7 @@ class OwnMembership:
         if self._own_id in configuration.removed and not self.is_leaving:
             self._fail(
                 ForeignDirectoryError(
-                    f"{self._own_id} was removed from cluster {self._identity.cluster_name} at index {index}: its "
+                    f"{self._own_id} was removed from cluster {self._identity.short_cluster_id} at index {index}: its "
                     "directory is no longer needed; to come back, join under another id with an empty one"
                 )
             )
@@ -266,11 +266,11 @@ class OwnMembership:
 
     # -- rolled-back data directories --------------------------------------------------------------------------------
 
-    def save_start_records(self) -> None:
+    def save_process_starts(self) -> None:
         """Persist the latest known start counter of each member."""
-        self._save_metadata(self._directory.make_save_start_records_job(self._identity))
+        self._save_metadata(self._directory.make_save_process_starts_job(self._identity))
 
-    def handle_rollback(self, hello: Hello, why: str) -> None:
+    def handle_directory_rollback(self, hello: Hello, why: str) -> None:
         """Stop voting until a leader has caught this member up, because its data directory was rolled back.
 
         The rollback has also lowered the stored count of this member's process starts. This raises the count again, and
@@ -283,7 +283,7 @@ class OwnMembership:
         acknowledged = hello.vouched.get(self._own_id)
         driver.report_rollback(acknowledged.term if acknowledged is not None else 0)
         identity.advance_start_counter(hello)
-        driver.save_metadata(self._directory.make_save_start_records_job(identity, outdated=True))
+        driver.save_metadata(self._directory.make_save_process_starts_job(identity, outdated=True))
         self._peers.broadcast(bytes([Tag.IDENTITY]) + encode_hello(identity.hello()))
         _log.warning(
             "%s: the data in %s is an older copy, or lacks what was there: %s. It has no vote until a leader has given "
@@ -329,7 +329,7 @@ class OwnMembership:
         return driver.is_running and driver.raft.is_leader
 
 
-def committed_removals(raft: Raft) -> tuple[str, ...]:
+def ids_of_removed_members(raft: Raft) -> tuple[str, ...]:
     """Return the ids of the removed members, according to the latest committed configuration."""
     return tuple(decode_configuration(raft.memberships.at(raft.commit_index).body).removed)
 
@@ -378,7 +378,7 @@ class MembershipChanges:
         self,
         post: Callable[[Event], None],
         why_cannot_join: Callable[[ChangeRequest], str],
-        confirm: AfterLeadershipConfirmed,
+        confirm: CallAfterLeadershipConfirmed,
     ) -> None:
         self._post_event = post
         self._why_cannot_join = why_cannot_join
@@ -401,7 +401,7 @@ class MembershipChanges:
                 return
             if change.change == Change.ADD and (unfit := self._why_cannot_join(change)):
                 raise ConfigurationError(unfit)
-            wanted = apply_change(configuration, change)
+            wanted = apply_membership_change(configuration, change)
         except ConfigurationError as error:
             # While the configuration is uncommitted, another leader may decide differently.
             is_certain = membership.index <= raft.commit_index
@@ -460,7 +460,7 @@ class MembershipChanges:
             rounds = self._catch_up_rounds[name] = CatchUpRounds(progress)
         held = progress.match_index
         last = raft.log.last_index
-        keeps_up = held >= last or rounds.has_passed_recent_round
+        keeps_up = held >= last or rounds.has_recently_caught_up
         rounds.start_round(last, raft.config.election_timeout_ms / 2000)
         if progress.probing or progress.outgoing_snapshot is not None or progress.is_recovering or not keeps_up:
             return f"{name} has not caught up yet: it holds entries up to {held} of {last}"
@@ -509,7 +509,7 @@ class CatchUpRounds(Struct):
         self.last_success_at = asyncio.get_running_loop().time() if kept_up else None
 
     @property
-    def has_passed_recent_round(self) -> bool:
+    def has_recently_caught_up(self) -> bool:
         """Whether the learner passed the latest catch-up round, and that round ended recently."""
         return (
             self.last_success_at is not None
@@ -517,7 +517,7 @@ class CatchUpRounds(Struct):
         )
 
 
-def apply_change(configuration: Configuration, change: ChangeRequest) -> Configuration:
+def apply_membership_change(configuration: Configuration, change: ChangeRequest) -> Configuration:
     """Return the configuration that results from applying `change` to `configuration`.
 
     Raises:
@@ -532,7 +532,7 @@ def apply_change(configuration: Configuration, change: ChangeRequest) -> Configu
     return configuration.without(change.member)
 
 
-MEMBER_DESCRIPTION_BYTES_MAX = 512
+ENCODED_MEMBER_BYTES_MAX = 512
 """The maximum combined size of a new member's id, address and incarnation. A host name has up to 253 bytes."""
 
 CONFIGURATION_BYTES_MAX = 128 << 10
@@ -550,9 +550,9 @@ def _with_new_member(configuration: Configuration, change: ChangeRequest) -> Con
     Raises:
         ConfigurationError: When the member cannot be added.
     """
-    if len(change.member.encode()) + len(change.incarnation) > MEMBER_DESCRIPTION_BYTES_MAX:
+    if len(change.member.encode()) + len(change.incarnation) > ENCODED_MEMBER_BYTES_MAX:
         raise ConfigurationError(
-            f"member {change.member!r:.50} takes more than {MEMBER_DESCRIPTION_BYTES_MAX} bytes: give a shorter id or "
+            f"member {change.member!r:.50} takes more than {ENCODED_MEMBER_BYTES_MAX} bytes: give a shorter id or "
             "address"
         )
     member = Member.parse(change.member)
@@ -572,9 +572,9 @@ def decode_change_frame(frame: bytes) -> tuple[int, ChangeRequest]:
     Raises:
         ProtocolError: When the frame is malformed.
     """
-    _, request = unpack(HEADER_CHANGE, frame)
-    return request, decode_change_request(frame[HEADER_CHANGE.size :])
+    _, request = unpack(HEADER_CHANGE_MEMBERS, frame)
+    return request, decode_change_request(frame[HEADER_CHANGE_MEMBERS.size :])
 
 
 def _send_outcome(origin: Origin, request: int, outcome: ChangeOutcome) -> None:
-    origin.send(HEADER_CHANGE.pack(Tag.MEMBERS_CHANGED, request) + encode_msgpack(outcome))
+    origin.send(HEADER_CHANGE_MEMBERS.pack(Tag.MEMBERS_CHANGED, request) + encode_msgpack(outcome))

@@ -27,7 +27,7 @@ from typing import Protocol
 _log = logging.getLogger(__name__)
 
 MEBIBYTE = 1 << 20
-DEFAULT_LIMIT_FRACTION = 0.8
+DEFAULT_FRACTION_OF_AVAILABLE_MEMORY = 0.8
 """The default memory limit of a dedicated server process, as a fraction of the available memory.
 
 The hard limit is an eighth higher, at 90 % of the available memory. The remaining 10 % is for data in flight: 64 MiB of
@@ -42,9 +42,9 @@ RESPONSE_HEADROOM_BYTES = 64 * MEBIBYTE
 
 
 COMMAND_BYTES_BETWEEN_POLLS = 8 * MEBIBYTE  # measure again after this many bytes, so that a burst is noticed early
-TRIM_INTERVAL_SECONDS = 10.0  # releasing free pages takes 30 ms per GiB
+MALLOC_TRIM_INTERVAL_SECONDS = 10.0  # releasing free pages takes 30 ms per GiB
 
-GROWTH_SAMPLE_SECONDS, GROWTH_SAMPLES = 60.0, 11  # one sample a minute, covering ten minutes
+USAGE_SAMPLE_INTERVAL_SECONDS, USAGE_SAMPLES_MAX = 60.0, 11  # one sample a minute, covering ten minutes
 
 LOW_MEMORY_ADVICE = "give it more (memory_limit); commands that remove something still work"
 
@@ -69,7 +69,7 @@ class ProcessMemory:
     """
 
     def __init__(self) -> None:
-        self._baseline_blocks = sys.getallocatedblocks()  # modules and other existing objects
+        self._object_count_at_creation = sys.getallocatedblocks()  # modules and other existing objects
 
     def used_bytes(self) -> int | None:
         try:
@@ -81,7 +81,7 @@ class ProcessMemory:
 
     def objects(self) -> int:
         # The call takes 1 ms per five million blocks.
-        return max(1, sys.getallocatedblocks() - self._baseline_blocks)
+        return max(1, sys.getallocatedblocks() - self._object_count_at_creation)
 
     def release_free_pages(self) -> None:
         import ctypes  # imported lazily, because most processes never need it
@@ -111,12 +111,12 @@ class MemoryMonitor:
         self.problem: str | None = None
         self._member = member
         self._probe = memory
-        self._has_logged_unsupported = False
+        self._has_logged_unsupported_platform = False
         self._peak_object_count = 0  # since the limit was reached; 0 while below it
         self._last_poll_at = 0.0
-        self._last_trim_at = -TRIM_INTERVAL_SECONDS
+        self._last_trim_at = -MALLOC_TRIM_INTERVAL_SECONDS
         self._admitted_bytes_since_poll = 0
-        self._usage_samples: deque[tuple[float, int]] = deque(maxlen=GROWTH_SAMPLES)  # (time, used bytes)
+        self._usage_samples: deque[tuple[float, int]] = deque(maxlen=USAGE_SAMPLES_MAX)  # (time, used bytes)
 
     def record_admitted_bytes(self, size: int) -> None:
         """Count `size` bytes of admitted commands, and measure early if enough have accumulated to matter."""
@@ -135,12 +135,12 @@ class MemoryMonitor:
             return
         used = self._probe.used_bytes()
         if used is not None:
-            if not self._usage_samples or now - self._usage_samples[-1][0] >= GROWTH_SAMPLE_SECONDS:
+            if not self._usage_samples or now - self._usage_samples[-1][0] >= USAGE_SAMPLE_INTERVAL_SECONDS:
                 self._usage_samples.append((now, used))
             self._last_poll_at = now
             self._update_problem(used)
-        elif not self._has_logged_unsupported:
-            self._has_logged_unsupported = True
+        elif not self._has_logged_unsupported_platform:
+            self._has_logged_unsupported_platform = True
             _log.warning(
                 "%s has a memory limit, but this system does not report the memory usage of a process", self._member
             )
@@ -160,7 +160,7 @@ class MemoryMonitor:
                 if was_low
                 else self._peak_object_count
             )
-            is_low = objects >= enough or self._usage_after_trim(used) >= self._hard_limit_bytes
+            is_low = objects >= enough or self._trim_and_measure_usage(used) >= self._hard_limit_bytes
         self.problem = (
             f"member {self._member} takes {used // MEBIBYTE} MiB of memory, and its limit is {limit // MEBIBYTE} MiB: "
             f"{LOW_MEMORY_ADVICE}"
@@ -172,12 +172,12 @@ class MemoryMonitor:
     def _hard_limit_bytes(self) -> int:
         return self.limit_bytes + max(self.limit_bytes // HYSTERESIS_DIVISOR, RESPONSE_HEADROOM_BYTES)
 
-    def _usage_after_trim(self, used: int) -> int:
+    def _trim_and_measure_usage(self, used: int) -> int:
         """Return the memory usage, after releasing free pages if `used` has reached the hard limit.
 
-        Pages are released at most once per `TRIM_INTERVAL_SECONDS`.
+        Pages are released at most once per `MALLOC_TRIM_INTERVAL_SECONDS`.
         """
-        if used >= self._hard_limit_bytes and self._last_poll_at - self._last_trim_at >= TRIM_INTERVAL_SECONDS:
+        if used >= self._hard_limit_bytes and self._last_poll_at - self._last_trim_at >= MALLOC_TRIM_INTERVAL_SECONDS:
             self._last_trim_at = self._last_poll_at
             self._probe.release_free_pages()
             self.used_bytes = used = self._probe.used_bytes() or used
@@ -194,8 +194,8 @@ class MemoryMonitor:
 
 
 def default_memory_limit(root: Path = Path("/")) -> int:
-    """Return `DEFAULT_LIMIT_FRACTION` of the memory available to this process, or 0 if that is unknown."""
-    return int(min(_system_memory_limits(root), default=0) * DEFAULT_LIMIT_FRACTION)
+    """Return `DEFAULT_FRACTION_OF_AVAILABLE_MEMORY` of the memory available to this process, or 0 if that is unknown."""
+    return int(min(_system_memory_limits(root), default=0) * DEFAULT_FRACTION_OF_AVAILABLE_MEMORY)
 
 
 def _system_memory_limits(root: Path) -> Iterator[int]:

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
-from copycat.raft.protocol.rights import PATH_QUOTA, USER_QUOTA, Quota, quota_key
+from copycat.raft.protocol.rights import PATH_QUOTA_SCOPE, USER_QUOTA_SCOPE, Quota, quota_key
 from copycat.raft.protocol.rights import describe_quota_key as in_words
 from copycat.raft.protocol.status import QuotaUsageRow
 from copycat.raft.server.usage import PathUsage, QuotaVerdict, Scanner, UsageMeter
@@ -57,7 +57,7 @@ the usage of every quota.
 
 CACHED_PATHS_MAX: Final = 10_000  # the cache also holds paths without a quota
 
-REMOVALS_ALLOWED_HINT: Final = "removing still works"
+DELETES_STILL_ALLOWED_HINT: Final = "removing still works"
 
 
 class TokenBucket:
@@ -128,7 +128,7 @@ class QuotaRefusal(NamedTuple):
     is_immediate: bool
 
 
-class Deferred(NamedTuple):
+class DeferredBatch(NamedTuple):
     """The result of a quota check for a batch that must wait until the quota's usage has been measured again.
 
     Attributes:
@@ -144,21 +144,21 @@ class TeamQuota:
     def __init__(self, name: str, quota: Quota, usage: PathUsage, now_ms: int) -> None:
         self.name = name
         self.quota = quota
-        self.command_bucket = TokenBucket(quota.commands, quota.commands, now_ms)
+        self.command_rate_bucket = TokenBucket(quota.commands, quota.commands, now_ms)
         self.usage = usage
         self.refusal_count = 0
-        self._refusal_bucket = TokenBucket(IMMEDIATE_REFUSALS_PER_SECOND, IMMEDIATE_REFUSALS_BURST, now_ms)
+        self._immediate_refusal_bucket = TokenBucket(IMMEDIATE_REFUSALS_PER_SECOND, IMMEDIATE_REFUSALS_BURST, now_ms)
         self.last_refusal_ms = -REFUSAL_REPORT_DURATION_MS
         self.last_refusal_reason = ""
 
     @property
-    def meters(self) -> list[UsageMeter]:
+    def usage_meters(self) -> list[UsageMeter]:
         """The meters that measure this quota's usage: one for the number of entries, and one for the bytes.
 
         The byte meter is included only if the quota limits bytes. The entry meter is included for every quota on a
         path, because the number of entries is reported even if it is not limited.
         """
-        entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA}/") else []
+        entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA_SCOPE}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
     def check(
@@ -173,11 +173,11 @@ class TeamQuota:
         """
         quota = self.quota
         usage = self.usage
-        if quota.commands and not self.command_bucket.can_consume(commands, now_ms):
+        if quota.commands and not self.command_rate_bucket.can_consume(commands, now_ms):
             return self._describe_limit(f"{quota.commands:,} commands a second"), []
         undecided = []
         for meter, amount, limit, unit in (
-            (usage.entries, usage.entries_added_by(commands, paths), quota.entries, "entries"),
+            (usage.entries, usage.estimate_added_entries(commands, paths), quota.entries, "entries"),
             (usage.size, size, quota.size_bytes, "bytes"),
         ):
             fit = meter.check_limit(amount, limit, ticket, now_ms) if limit else QuotaVerdict.FITS
@@ -199,92 +199,92 @@ class TeamQuota:
 
     def refuse_commands(self, why: str, now_ms: int) -> QuotaRefusal:
         """Record the refusal of a batch, and return it with the decision whether to send it at once or delay it."""
-        at_once = self._refusal_bucket.can_consume(1, now_ms)
+        at_once = self._immediate_refusal_bucket.can_consume(1, now_ms)
         if at_once:
-            self._refusal_bucket.consume(1, now_ms)
-        return QuotaRefusal(f"{self.record_refusal(why, now_ms)}: {REMOVALS_ALLOWED_HINT}", at_once)
+            self._immediate_refusal_bucket.consume(1, now_ms)
+        return QuotaRefusal(f"{self.record_refusal(why, now_ms)}: {DELETES_STILL_ALLOWED_HINT}", at_once)
 
 
 class Quotas:
     """Enforces all quotas of the cluster, for the duration of one leadership.
 
     Attributes:
-        has_work: Whether `advance_usage_counts` has anything to do.
+        has_pending_usage_counts: Whether `advance_usage_counts` has anything to do.
         last_admitted_sequence: The last admitted sequence number of each session. `Admission` maintains it, even
             without quotas.
     """
 
     def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
-        self.has_work = False
+        self.has_pending_usage_counts = False
         self.last_admitted_sequence: dict[int, int] = {}
         self._executor = executor
         self._scanner = scanner
         self._now_ms = now_ms
         self._quota_definitions: dict[str, Quota] = {}
-        self._teams: dict[str, TeamQuota] = {}
+        self._quota_by_team: dict[str, TeamQuota] = {}
         self._has_path_quotas = False
-        self._teams_by_path: dict[str, list[str]] = {}  # the teams whose quotas cover each path
-        self._order_ticket_counter = itertools.count(1)  # orders batches, usage requests and counts
+        self._quota_keys_by_path: dict[str, list[str]] = {}  # the teams whose quotas cover each path
+        self._event_order_counter = itertools.count(1)  # orders batches, usage requests and counts
         self._meters_being_recounted: dict[
             UsageMeter, None
         ] = {}  # meters with a count that is requested or in progress
-        self._usage_requests: list[tuple[int, Callable[[], object]]] = []
+        self._callbacks_awaiting_usage: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
         self._buckets_with_deferred_batches: set[TokenBucket] = set()
 
     def check_batch(
         self, user: str, session: ServerSession, first: int, count: int, blob: bytes, ticket: int = 0
-    ) -> QuotaRefusal | Deferred | None:
+    ) -> QuotaRefusal | DeferredBatch | None:
         """Check a batch of a user's commands against all applicable quotas, and charge the batch if it is admitted.
 
         Args:
             ticket: The ticket of a deferred batch that is being retried, or 0 for a new batch.
 
         Returns:
-            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `Deferred` if it must wait for a usage
+            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `DeferredBatch` if it must wait for a usage
             count.
         """
         known = self._current_teams()
         paths = self._executor.paths_written_by(blob, count) if self._has_path_quotas else set[str]()
-        names = set(chain.from_iterable(map(self._teams_for_path, paths)))
-        if (own := quota_key(USER_QUOTA, user)) in known:
+        names = set(chain.from_iterable(map(self._quota_keys_for_path, paths)))
+        if (own := quota_key(USER_QUOTA_SCOPE, user)) in known:
             names.add(own)
         if not names:
             return None  # the common case
         now = self._now_ms()
         size = len(blob)
         teams = [known[name] for name in sorted(names)]
-        ticket = ticket or next(self._order_ticket_counter)
+        ticket = ticket or next(self._event_order_counter)
         verdicts = [(team, *team.check(count, size, paths, ticket, now)) for team in teams]
         is_within = not any(why or undecided for _, why, undecided in verdicts)
         if not is_within and not self._executor.batch_frees_memory(blob, count):
             return self._refuse_or_defer(verdicts, ticket, now)
         # Batches are applied in the order of admission, which is not the order of arrival if one was deferred.
-        admitted = next(self._order_ticket_counter)
+        admitted = next(self._event_order_counter)
         growth = (count, size) if is_within else (0, 0)
         for team in teams:
-            team.command_bucket.consume(count, now)
+            team.command_rate_bucket.consume(count, now)
             team.usage.admit(admitted, session.id, first + count - 1, *growth)
         return None
 
     def _refuse_or_defer(
         self, verdicts: list[tuple[TeamQuota, str, list[UsageMeter]]], ticket: int, now_ms: int
-    ) -> QuotaRefusal | Deferred:
+    ) -> QuotaRefusal | DeferredBatch:
         for team, why, _ in verdicts:
             if why:
                 return team.refuse_commands(why, now_ms)
         for team, _, undecided in verdicts:
-            team.command_bucket.may_exceed_capacity = True
-            self._buckets_with_deferred_batches.add(team.command_bucket)
+            team.command_rate_bucket.may_exceed_capacity = True
+            self._buckets_with_deferred_batches.add(team.command_rate_bucket)
             for meter in undecided:
-                meter.defer(ticket)
-                self._request_usage_recount(meter, next(self._order_ticket_counter))  # including batches admitted since
-        return Deferred(ticket)
+                meter.record_deferred_batch(ticket)
+                self._request_usage_recount(meter, next(self._event_order_counter))  # including batches admitted since
+        return DeferredBatch(ticket)
 
     def _request_usage_recount(self, meter: UsageMeter, ticket: int) -> None:
         meter.request_count(ticket, self._now_ms())
         self._meters_being_recounted[meter] = None
-        self.has_work = True
+        self.has_pending_usage_counts = True
 
     def advance_usage_counts(self) -> bool:
         """Start or continue the requested measurements of quota usage.
@@ -296,21 +296,21 @@ class Quotas:
             again, oldest first.
         """
         teams = self._current_teams()
-        has_changed = self._advance_meters() or self._have_limits_changed
+        has_changed = self._advance_usage_meters() or self._have_limits_changed
         self._have_limits_changed = False
-        self.has_work = bool(self._meters_being_recounted)
+        self.has_pending_usage_counts = bool(self._meters_being_recounted)
         if has_changed:
             for team in teams.values():
                 team.usage.entries.is_reserved_for_deferred_batch = team.usage.size.is_reserved_for_deferred_batch = (
                     False
                 )
-            requests = self._usage_requests
-            self._usage_requests = []
+            requests = self._callbacks_awaiting_usage
+            self._callbacks_awaiting_usage = []
             for ticket, answer in requests:
-                self.call_when_usage_counted(answer, ticket)
+                self.call_when_usage_known(answer, ticket)
         return has_changed
 
-    def _advance_meters(self) -> bool:
+    def _advance_usage_meters(self) -> bool:
         """Advance the usage counts in turn for up to `USAGE_COUNTING_MS_PER_PASS`; return whether any finished."""
         now = self._now_ms()
         is_any_complete = False
@@ -319,7 +319,7 @@ class Quotas:
                 self._scanner.wake()
                 break
             del self._meters_being_recounted[meter]
-            if meter.advance(next(self._order_ticket_counter), now):
+            if meter.advance(next(self._event_order_counter), now):
                 is_any_complete = True
             else:
                 self._meters_being_recounted[meter] = None
@@ -338,12 +338,14 @@ class Quotas:
         for account in before - self._buckets_with_deferred_batches:
             account.may_exceed_capacity = False
 
-    def _teams_for_path(self, path: str) -> list[str]:
-        found = self._teams_by_path.get(path)
+    def _quota_keys_for_path(self, path: str) -> list[str]:
+        found = self._quota_keys_by_path.get(path)
         if found is None:
-            if len(self._teams_by_path) >= CACHED_PATHS_MAX:
-                self._teams_by_path.clear()
-            found = self._teams_by_path[path] = [name for name in _enclosing_team_names(path) if name in self._teams]
+            if len(self._quota_keys_by_path) >= CACHED_PATHS_MAX:
+                self._quota_keys_by_path.clear()
+            found = self._quota_keys_by_path[path] = [
+                name for name in _quota_keys_covering_path(path) if name in self._quota_by_team
+            ]
         return found
 
     def why_session_refused(self, user: str, count: Callable[[], int]) -> str:
@@ -352,7 +354,7 @@ class Quotas:
         Args:
             count: Returns the number of sessions that the user already has.
         """
-        team = self._current_teams().get(quota_key(USER_QUOTA, user))
+        team = self._current_teams().get(quota_key(USER_QUOTA_SCOPE, user))
         if team is None or not team.quota.sessions or count() < team.quota.sessions:
             return ""
         return team.record_refusal(f"{in_words(team.name)}: quota of {team.quota.sessions:,} sessions", self._now_ms())
@@ -361,23 +363,23 @@ class Quotas:
         quotas = self._executor.access.quotas
         if quotas is not self._quota_definitions:
             now = self._now_ms()
-            self._quota_definitions, before = quotas, self._teams
-            self._teams = {
+            self._quota_definitions, before = quotas, self._quota_by_team
+            self._quota_by_team = {
                 name: self._make_or_reuse_team_quota(before.get(name), name, quota, now)
                 for name, quota in quotas.items()
             }
-            self._teams_by_path.clear()
-            self._have_limits_changed = self.has_work = True
-            self._has_path_quotas = any(name.startswith(f"{PATH_QUOTA}/") for name in quotas)
-        return self._teams
+            self._quota_keys_by_path.clear()
+            self._have_limits_changed = self.has_pending_usage_counts = True
+            self._has_path_quotas = any(name.startswith(f"{PATH_QUOTA_SCOPE}/") for name in quotas)
+        return self._quota_by_team
 
     def _make_or_reuse_team_quota(self, before: TeamQuota | None, name: str, quota: Quota, now_ms: int) -> TeamQuota:
         if before is not None and before.quota == quota:
             return before
         usage = self._create_path_usage(name.partition("/")[2]) if before is None else before.usage
         team = TeamQuota(name, quota, usage, now_ms)
-        for meter in team.meters:
-            self._request_usage_recount(meter, next(self._order_ticket_counter))
+        for meter in team.usage_meters:
+            self._request_usage_recount(meter, next(self._event_order_counter))
         return team
 
     def _create_path_usage(self, path: str) -> PathUsage:
@@ -388,7 +390,7 @@ class Quotas:
         """
         usage = PathUsage(path, self._executor, self._scanner)
         for session_id, last_sequence in self.last_admitted_sequence.items():
-            usage.admit(next(self._order_ticket_counter), session_id, last_sequence, 0, 0)
+            usage.admit(next(self._event_order_counter), session_id, last_sequence, 0, 0)
         return usage
 
     def request_background_usage_recounts(self) -> None:
@@ -401,7 +403,7 @@ class Quotas:
         now = self._now_ms()
         for team in self._current_teams().values():
             if team.quota.entries and team.usage.entries.is_outdated(now):
-                self._request_usage_recount(team.usage.entries, next(self._order_ticket_counter))
+                self._request_usage_recount(team.usage.entries, next(self._event_order_counter))
 
     @property
     def problem(self) -> str | None:
@@ -414,19 +416,19 @@ class Quotas:
         ]
         return f"quota reached: {'; '.join(reasons)}" if reasons else None
 
-    def call_when_usage_counted(self, answer: Callable[[], object], ticket: int = 0) -> None:
+    def call_when_usage_known(self, answer: Callable[[], object], ticket: int = 0) -> None:
         """Call `answer` as soon as `usage` has a recent count for every quota, which may be immediately."""
-        ticket = ticket or next(self._order_ticket_counter)
+        ticket = ticket or next(self._event_order_counter)
         if self._recount_outdated_usage(ticket):
-            self._usage_requests.append((ticket, answer))
+            self._callbacks_awaiting_usage.append((ticket, answer))
         else:
             answer()
 
     def _recount_outdated_usage(self, ticket: int) -> bool:
         """Request a recount of each quota usage that is too old to report, and return whether there was any."""
         now = self._now_ms()
-        meters = [meter for team in self._current_teams().values() for meter in team.meters]
-        outdated = [meter for meter in meters if meter.needs_count_to_report(ticket, now)]
+        meters = [meter for team in self._current_teams().values() for meter in team.usage_meters]
+        outdated = [meter for meter in meters if meter.needs_recount_before_report(ticket, now)]
         for meter in outdated:
             self._request_usage_recount(meter, ticket)
         return bool(outdated)
@@ -442,30 +444,30 @@ class Quotas:
             leadership. The limits and the usage each list entries, bytes, sessions and commands per second. A path is
             omitted until its first measurement is complete.
         """
-        self._recount_outdated_usage(next(self._order_ticket_counter))
+        self._recount_outdated_usage(next(self._event_order_counter))
         now = self._now_ms()
         found = list[QuotaUsageRow]()
-        for name, team in sorted(self._teams.items()):
-            if any(meter.counted is None for meter in team.meters):
+        for name, team in sorted(self._quota_by_team.items()):
+            if any(meter.counted is None for meter in team.usage_meters):
                 continue
             kind, _, place = name.partition("/")
             user = f"user/{place}" if place else ""
             used = Quota(
                 team.usage.entries.counted or 0,
                 (team.usage.size.counted or 0) if team.quota.size_bytes else 0,
-                sessions.get(user, 0) if kind == USER_QUOTA else 0,
-                team.command_bucket.consumed_last_second(now),
+                sessions.get(user, 0) if kind == USER_QUOTA_SCOPE else 0,
+                team.command_rate_bucket.consumed_last_second(now),
             )
             found.append([name, list(team.quota), list(used), team.refusal_count])
         return found
 
 
-def _enclosing_team_names(path: str) -> Iterable[str]:
+def _quota_keys_covering_path(path: str) -> Iterable[str]:
     """Yield the keys of all quotas that could apply to `path`: for the root, for each ancestor, and for `path`."""
-    yield quota_key(PATH_QUOTA, "")
+    yield quota_key(PATH_QUOTA_SCOPE, "")
     end = path.find("/")
     while end >= 0:
-        yield quota_key(PATH_QUOTA, path[:end])
+        yield quota_key(PATH_QUOTA_SCOPE, path[:end])
         end = path.find("/", end + 1)
     if path:
-        yield quota_key(PATH_QUOTA, path)
+        yield quota_key(PATH_QUOTA_SCOPE, path)

@@ -31,9 +31,9 @@ from copycat.raft.protocol.rights import MEMBER_PREFIX, AdminCommand, Caller
 from copycat.raft.protocol.wire import HEADER_ANSWER, HEADER_QUERY, Tag, encode_operations, unpack
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.membership import committed_removals
+from copycat.raft.server.membership import ids_of_removed_members
 
-RULES_QUERY_ROUTE: Final = 0
+RULES_QUERY_ROUTE_ID: Final = 0
 """The reserved route id with which a follower asks the leader for the latest change of the access rules.
 
 In other forwarded frames, the route id identifies the client connection that the frame came from, and is above 0.
@@ -42,7 +42,7 @@ In other forwarded frames, the route id identifies the client connection that th
 RULES_QUERY_RETRY_SECONDS: Final = 0.2
 """The interval for resending the rules query, which is lost when the leader or the connection to it changes."""
 
-POLL_SECONDS: Final = 0.01
+POLL_INTERVAL_SECONDS: Final = 0.01
 
 SEARCH_CHUNK_BYTES: Final = 256 << 10
 """The number of log bytes that are searched for rule changes in one event-loop iteration."""
@@ -105,7 +105,7 @@ class AccessRulesTracker:
         )
 
     @property
-    def must_derive_rules_from_log(self) -> bool:
+    def should_search_log_for_rules(self) -> bool:
         """Whether the member should search its own log to find out if its access rules are current.
 
         This is true after a restart, until the member has caught up or a leader has confirmed the rules. It is always
@@ -118,25 +118,25 @@ class AccessRulesTracker:
         )
 
     @property
-    def has_applied_logged_rules(self) -> bool:
+    def has_applied_all_restrictions_in_log(self) -> bool:
         """Whether every entry in the local log that takes permissions away is known to be applied.
 
-        This is known only after `search_log` has reached the end of the log.
+        This is known only after `search_log_for_restrictions` has reached the end of the log.
         """
         raft = self._driver.raft
-        if not self.must_derive_rules_from_log or self._last_searched_index < raft.log.last_index:
+        if not self.should_search_log_for_rules or self._last_searched_index < raft.log.last_index:
             return False
         removed = tuple(decode_configuration(raft.membership.body).removed)
-        return removed == committed_removals(raft) or not self._driver.executor.access.permissions_changed_index
+        return removed == ids_of_removed_members(raft) or not self._driver.executor.access.permissions_changed_index
 
     @property
     def _last_searched_index(self) -> int:
         index, chain = self._last_searched_log_position
         # Otherwise a leader has overwritten the searched entries.
-        is_valid = chain is not None and self._driver.raft.log.chain_at(index) == chain
+        is_valid = chain is not None and self._driver.raft.log.checksum_at(index) == chain
         return max(index if is_valid else 0, self._driver.executor.applied_index)
 
-    async def search_log(self, seconds: float) -> None:
+    async def search_log_for_restrictions(self, seconds: float) -> None:
         """Search the unapplied log entries for an access restriction, for at most `seconds`.
 
         The next call continues where this call stopped.
@@ -183,7 +183,7 @@ class AccessRulesTracker:
         while self._driver.executor.applied_index < index:
             if loop.time() >= deadline:
                 return False
-            await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
         return True
 
     async def _fetch_rules_index(self, wait_seconds: float, answer_seconds: float) -> int:
@@ -203,7 +203,9 @@ class AccessRulesTracker:
                 left = began + seconds - loop.time()
                 if left <= 0:
                     raise NoLeaderError("no leader has confirmed the access rules")
-                await asyncio.wait([answer], timeout=min(left, RULES_QUERY_RETRY_SECONDS if is_sent else POLL_SECONDS))
+                await asyncio.wait(
+                    [answer], timeout=min(left, RULES_QUERY_RETRY_SECONDS if is_sent else POLL_INTERVAL_SECONDS)
+                )
             return answer.result()
         finally:
             del self._pending_responses[request]

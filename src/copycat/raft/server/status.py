@@ -27,7 +27,7 @@ from copycat.util.data_struct import DataStruct
 from copycat.util.release import RELEASE
 from copycat.util.statistics import Histogram, Latencies
 
-RESOLVED_SUFFIX = "_over"
+RESOLVED_INCIDENT_SUFFIX = "_over"
 """The suffix that turns a problem's name into the name of the incident that reports its resolution."""
 
 INFORMATIONAL_EVENTS = ("started", "leader_changed", "members_changed", "by_hand")
@@ -186,7 +186,7 @@ def build_status(
         durable_index=raft.durable_index if raft is not None else 0,
         first_index=raft.log.base_index + 1 if raft is not None else 1,
         snapshot_index=raft.snapshot.index if raft is not None and raft.snapshot is not None else 0,
-        snapshot_ms=driver.snapshots.taker.newest_entry_wall_ms if driver is not None else 0,
+        snapshot_ms=driver.snapshots.taker.newest_snapshot_timestamp_ms if driver is not None else 0,
         snapshot_problem=driver.snapshots.problem if driver is not None else None,
         free_bytes=driver.snapshots.disk_space.free_bytes if driver is not None else None,
         space_problem=driver.snapshots.disk_space.problem if driver is not None else None,
@@ -220,7 +220,7 @@ def why_no_leader(identity: Identity, driver: Driver | None, peers: Peers, failu
     if identity.is_joining:
         return (
             f"{identity.member.id} has not been let into the cluster yet: "
-            f"{identity.membership_delay_reason or 'it has just asked'}"
+            f"{identity.why_membership_change_pending or 'it has just asked'}"
         )
     if driver is None:
         return (
@@ -394,7 +394,7 @@ CHECK_RESULT_UNKNOWN = ""
 """The result of a health check that cannot be evaluated on this member, for example because it is a follower."""
 
 RUNBOOKS_PATH = "docs/how-to/runbooks.md"
-CHECK_AGAIN_ADVICE = "Look again in a moment."
+POSSIBLY_RESOLVED_ADVICE = "Look again in a moment."
 """The advice that is shown for a problem whose symptoms have stopped, but which is not declared resolved yet."""
 
 RESOLVE_AFTER_SECONDS_MAX = 300.0
@@ -418,7 +418,9 @@ class ProblemList:
         self._states = {name: _ProblemState() for name in KINDS}
         self._current: dict[str, Problem] = {}
         self.incidents: deque[Incident] = deque(maxlen=INCIDENTS_MAX)
-        self.counts = dict.fromkeys([*KINDS, *(name + RESOLVED_SUFFIX for name in KINDS), *INFORMATIONAL_EVENTS], 0)
+        self.counts = dict.fromkeys(
+            [*KINDS, *(name + RESOLVED_INCIDENT_SUFFIX for name in KINDS), *INFORMATIONAL_EVENTS], 0
+        )
 
     @property
     def current(self) -> list[Problem]:
@@ -464,7 +466,10 @@ class ProblemList:
                 if case.absent_since == inf:
                     case.absent_since = now
                     self._current[name] = replace(
-                        problem, text=_format_possibly_resolved(problem.text), todo=CHECK_AGAIN_ADVICE, seems_over=True
+                        problem,
+                        text=_format_possibly_resolved(problem.text),
+                        todo=POSSIBLY_RESOLVED_ADVICE,
+                        seems_over=True,
                     )
                 if now - case.absent_since >= case.resolve_after_seconds:
                     self._resolve_problem(name, case, now)
@@ -509,7 +514,9 @@ class ProblemList:
         case.resolved_at = now
         over = case.resolved_message or KINDS[name].resolved_message
         self.record_incident(
-            name + RESOLVED_SUFFIX, f"{over} after {case.absent_since - case.present_since:.1f} s", logging.WARNING
+            name + RESOLVED_INCIDENT_SUFFIX,
+            f"{over} after {case.absent_since - case.present_since:.1f} s",
+            logging.WARNING,
         )
 
     def record_incident(self, name: str, text: str, level: int | None = logging.INFO) -> None:
@@ -529,10 +536,10 @@ def _format_possibly_resolved(text: str) -> str:
 
 SAMPLE_INTERVAL_SECONDS = 10.0
 SAMPLES_MAX = 360
-LATENCY_BUCKET_BOUNDS_LOG2_NS = range(10, 40)
+LATENCY_BUCKET_EXPONENTS = range(10, 40)
 """The bounds of the latency buckets, as powers of two in nanoseconds: from a microsecond to several minutes."""
 
-Sample = tuple[int, float, float | None]
+WriteHistorySample = tuple[int, float, float | None]
 """One sample of the write history: (time in ms since 1970, entries per second, p99 commit latency in ms).
 
 The rate covers the time since the previous sample. The latency is the time from appending a log block to applying it.
@@ -551,14 +558,14 @@ class WriteHistory:
     """
 
     def __init__(self, clock: Clock) -> None:
-        self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
+        self.samples: deque[WriteHistorySample] = deque(maxlen=SAMPLES_MAX)
         self._clock = clock
         self.entries_written = 0
         self._applied_entries_at_last_update = 0  # `executor.written` at the last update
         self._was_caught_up = False
         self._last_sample_at: float | None = None
         self._entries_at_last_sample = 0
-        self._last_bucket_counts = [0] * len(LATENCY_BUCKET_BOUNDS_LOG2_NS)
+        self._last_bucket_counts = [0] * len(LATENCY_BUCKET_EXPONENTS)
 
     def update(self, driver: Driver) -> None:
         """Count the newly applied entries, and record a sample if the sampling interval has passed."""
@@ -572,7 +579,7 @@ class WriteHistory:
         passed = 0.0 if self._last_sample_at is None else now - self._last_sample_at
         if self._last_sample_at is not None and passed < SAMPLE_INTERVAL_SECONDS:
             return
-        counts = driver.commit_times.durations.cumulative_counts(LATENCY_BUCKET_BOUNDS_LOG2_NS)
+        counts = driver.commit_times.durations.cumulative_counts(LATENCY_BUCKET_EXPONENTS)
         if self._last_sample_at is not None:
             new = [after - before for after, before in zip(counts, self._last_bucket_counts, strict=True)]
             writes = (self.entries_written - self._entries_at_last_sample) / passed
@@ -584,18 +591,18 @@ def quantile_ms(counts: list[int], q: float) -> float | None:
     """Estimate the `q` quantile of a latency histogram in milliseconds, or return None if it is empty.
 
     Args:
-        counts: The cumulative number of samples up to each bound in `LATENCY_BUCKET_BOUNDS_LOG2_NS`.
+        counts: The cumulative number of samples up to each bound in `LATENCY_BUCKET_EXPONENTS`.
     """
     if not counts[-1]:
         return None
     wanted = q * counts[-1]
     before = 0
-    for bits, count in zip(LATENCY_BUCKET_BOUNDS_LOG2_NS, counts, strict=True):
+    for bits, count in zip(LATENCY_BUCKET_EXPONENTS, counts, strict=True):
         if count >= wanted:
-            low, high = (1 << bits - 1, 1 << bits) if bits > LATENCY_BUCKET_BOUNDS_LOG2_NS.start else (0, 1 << bits)
+            low, high = (1 << bits - 1, 1 << bits) if bits > LATENCY_BUCKET_EXPONENTS.start else (0, 1 << bits)
             return (low + (high - low) * (wanted - before) / (count - before)) / 1e6
         before = count
-    return (1 << LATENCY_BUCKET_BOUNDS_LOG2_NS.stop - 1) / 1e6
+    return (1 << LATENCY_BUCKET_EXPONENTS.stop - 1) / 1e6
 
 
 CLOCK_SKEW_MS_MAX: Final = 60_000

@@ -24,7 +24,7 @@ from msgspec import Struct
 
 from copycat.errors import ForeignDirectoryError, HandshakeError
 from copycat.raft.core.follower import Follower
-from copycat.raft.core.leader import Leader, quorum_contact_ms
+from copycat.raft.core.leader import Leader, last_quorum_contact_ms
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Hello
@@ -32,20 +32,20 @@ from copycat.raft.server.identity import Identity
 
 _log = logging.getLogger(__name__)
 
-SUSPECT_RETENTION_MS: Final = 10_000
+SUSPECT_PEER_RETENTION_MS: Final = 10_000
 """How long a peer that is suspected of being left over from another cluster is remembered after its last handshake.
 
 A rejected peer that is still running redials within a second.
 """
 
-REJECT_WITHOUT_QUORUM_MS_MAX: Final = 30_000
+TRUST_CONFIGURATION_WITHOUT_QUORUM_MS: Final = 30_000
 """How long this member trusts its own configuration after it has lost contact with a quorum.
 
 During this time, it rejects peers that contradict the configuration. After a longer outage, the configuration may be
 outdated, and such a peer may be the new leader.
 """
 
-ELECTION_TIMEOUTS_TO_DISPROVE_CLAIM: Final = 2
+ELECTION_TIMEOUTS_BEFORE_REJECTING_PEER: Final = 2
 """How long to wait, in election timeouts, for a membership change that a peer reports to reach the local log.
 
 The wait starts at the peer's first handshake. If this member is up to date after the wait and still lacks the change,
@@ -53,7 +53,7 @@ the change was never committed in this cluster, and the peer is rejected.
 """
 
 
-class _SuspectedStray(Struct):
+class _SuspectPeer(Struct):
     """A peer that may be left over from a former or copied cluster.
 
     This records the times of its first and latest handshake, and whether its rejection was logged.
@@ -73,10 +73,10 @@ class StrayMemberFilter:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._suspects: dict[tuple[bytes, str], _SuspectedStray] = {}  # by cluster and member id
+        self._suspect_peers: dict[tuple[bytes, str], _SuspectPeer] = {}  # by cluster and member id
         self._last_quorum_contact_ms: int | None = None
 
-    def reject_if_stray(self, identity: Identity, hello: Hello) -> None:
+    def reject_leftover_peer(self, identity: Identity, hello: Hello) -> None:
         """Reject a peer that is left over from a former cluster, or from a copy of this cluster.
 
         Call this before acting on the peer's handshake message `hello`, which could otherwise halt this member.
@@ -96,12 +96,12 @@ class StrayMemberFilter:
     def _check_former_cluster_peer(self, identity: Identity, hello: Hello) -> None:
         name = identity.member.id
         former = hello.cluster_id.hex()[:8]
-        caller = self._record_suspect(hello)
-        if len(identity.ids) > 1 and not self._has_sender_quorum_connected(hello):
-            raise _stray_error(
+        caller = self._record_suspect_peer(hello)
+        if len(identity.ids) > 1 and not self._has_quorum_of_senders_cluster_connected(hello):
+            raise _peer_rejection_error(
                 caller,
                 f"{hello.member_id} belongs to cluster {former}, which had another {name}, and {name} belongs to "
-                f"cluster {identity.cluster_name}: stop {hello.member_id} if it is left over from a former cluster",
+                f"cluster {identity.short_cluster_id}: stop {hello.member_id} if it is left over from a former cluster",
             )
         raise ForeignDirectoryError(
             f"{name}'s directory is new, and began a cluster of its own, but cluster {former} of {hello.member_id} "
@@ -132,17 +132,17 @@ class StrayMemberFilter:
             )
         else:
             return
-        caller = self._record_suspect(hello)
+        caller = self._record_suspect_peer(hello)
         confirmed_ms = self._update_quorum_contact(raft)
-        if confirmed_ms is None or self._has_sender_quorum_connected(hello):
+        if confirmed_ms is None or self._has_quorum_of_senders_cluster_connected(hello):
             return
         timeout_ms = raft.config.election_timeout_ms
         age_ms = self._now_ms() - confirmed_ms
         if (
-            confirmed_ms - caller.first_hello_ms > ELECTION_TIMEOUTS_TO_DISPROVE_CLAIM * timeout_ms
-            and age_ms <= REJECT_WITHOUT_QUORUM_MS_MAX
+            confirmed_ms - caller.first_hello_ms > ELECTION_TIMEOUTS_BEFORE_REJECTING_PEER * timeout_ms
+            and age_ms <= TRUST_CONFIGURATION_WITHOUT_QUORUM_MS
         ):
-            raise _stray_error(caller, why)
+            raise _peer_rejection_error(caller, why)
         if age_ms <= timeout_ms:
             # The change may have been committed a moment ago, so no warning is logged yet.
             raise HandshakeError(why)
@@ -154,7 +154,7 @@ class StrayMemberFilter:
         """
         role = raft.role
         if type(role) is Leader and raft.is_ready_leader:
-            self._last_quorum_contact_ms = quorum_contact_ms(raft, role)
+            self._last_quorum_contact_ms = last_quorum_contact_ms(raft, role)
         elif (
             type(role) is Follower
             and role.serializable_reads_until_ms
@@ -163,30 +163,32 @@ class StrayMemberFilter:
             self._last_quorum_contact_ms = role.serializable_reads_until_ms - raft.config.freshness_ms
         return self._last_quorum_contact_ms
 
-    def _record_suspect(self, hello: Hello) -> _SuspectedStray:
+    def _record_suspect_peer(self, hello: Hello) -> _SuspectPeer:
         """Record a handshake from a peer that may be left over from another cluster, and return the peer's record.
 
         This also drops the records of peers that have not connected recently.
         """
         now = self._now_ms()
-        self._suspects = {
-            key: each for key, each in self._suspects.items() if now - each.last_hello_ms <= SUSPECT_RETENTION_MS
+        self._suspect_peers = {
+            key: each
+            for key, each in self._suspect_peers.items()
+            if now - each.last_hello_ms <= SUSPECT_PEER_RETENTION_MS
         }
-        caller = self._suspects.setdefault((hello.cluster_id, hello.member_id), _SuspectedStray(now, now))
+        caller = self._suspect_peers.setdefault((hello.cluster_id, hello.member_id), _SuspectPeer(now, now))
         caller.last_hello_ms = now
         return caller
 
-    def _has_sender_quorum_connected(self, hello: Hello) -> bool:
+    def _has_quorum_of_senders_cluster_connected(self, hello: Hello) -> bool:
         """Return whether a quorum of the voters that `hello` lists have recently connected to this member.
 
         At least two voters must have connected.
         """
         voters = set(hello.members) - set(hello.learners)
-        calling = sum((hello.cluster_id, name) in self._suspects for name in voters)
+        calling = sum((hello.cluster_id, name) in self._suspect_peers for name in voters)
         return calling > 1 and calling >= quorum_size(len(voters))
 
 
-def _stray_error(caller: _SuspectedStray, why: str) -> HandshakeError:
+def _peer_rejection_error(caller: _SuspectPeer, why: str) -> HandshakeError:
     """Create the error that rejects a peer left over from another cluster, and log its first rejection."""
     if not caller.is_logged:
         caller.is_logged = True

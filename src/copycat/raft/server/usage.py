@@ -39,19 +39,19 @@ Expensive measurements are thus reused for longer. Even if clients keep writing 
 measuring takes only a few percent of the leader's time.
 """
 
-COUNT_VALIDITY_TO_COOLDOWN_RATIO: Final = 16
+RECOUNT_DELAY_DIVISOR: Final = 16
 """Sets the minimum pause between two measurements of quota usage, even if commands are waiting for the second.
 
 The pause is the time for which the first measurement stays valid, divided by this number.
 """
 
-RECOUNT_COOLDOWN_MS: Final = 10
+PROVISIONAL_RECOUNT_DELAY_MS: Final = 10
 """The minimum delay before measuring quota usage again, if the last measurement included expired entries.
 
 Such a measurement may be too high, so it is repeated until timers have removed the expired entries.
 """
 
-REPORTED_COUNT_VALIDITY_MS_MIN: Final = 1000
+REMAINING_VALIDITY_FOR_REPORT_MS: Final = 1000
 """The threshold for reusing an outdated measurement of quota usage in a report.
 
 Expensive measurements stay valid for longer. If more than this time is left, the report uses the measurement even
@@ -141,18 +141,18 @@ class UsageMeter:
         self._uncounted_amount = 0  # added by admitted batches that `counted` does not include
         self._last_admitted_ticket = 0  # the ticket of the latest admitted batch
         self._first_uncounted_ticket = 0  # `counted` includes all batches with a lower ticket
-        self._is_provisional = False
+        self._count_includes_expired_entries = False
         self._valid_until_ms = 0
-        self._cooldown_until_ms = 0
+        self._earliest_recount_ms = 0
         self._count_request_ticket: int | None = None  # the next count must include all batches with a lower ticket
-        self._running_count: _RunningCount | None = None
+        self._count_in_progress: _CountInProgress | None = None
 
     def admit(self, ticket: int, amount: int) -> None:
         """Add the `amount` of an admitted batch to the estimated usage."""
         self._last_admitted_ticket = ticket
         self._uncounted_amount += amount
-        if self._running_count is not None:
-            self._running_count.uncounted_amount += amount
+        if self._count_in_progress is not None:
+            self._count_in_progress.uncounted_amount += amount
 
     def check_limit(self, amount: int, limit: int, ticket: int, now_ms: int) -> QuotaVerdict:
         """Check whether a batch that would add `amount` fits within `limit`.
@@ -165,7 +165,7 @@ class UsageMeter:
         if self.counted + self._uncounted_amount + amount <= limit:
             return QuotaVerdict.UNKNOWN if self.is_reserved_for_deferred_batch else QuotaVerdict.FITS
         if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):
-            return QuotaVerdict.UNKNOWN if self._is_provisional else QuotaVerdict.EXCEEDS
+            return QuotaVerdict.UNKNOWN if self._count_includes_expired_entries else QuotaVerdict.EXCEEDS
         return QuotaVerdict.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
@@ -179,7 +179,7 @@ class UsageMeter:
         # Entries also expire without any batch, so a count of an idle path is trusted only for a while.
         return self._last_admitted_ticket < self._first_uncounted_ticket and now_ms < self._valid_until_ms
 
-    def defer(self, ticket: int) -> None:
+    def record_deferred_batch(self, ticket: int) -> None:
         """Record that a batch of commands is waiting for a new measurement of the usage.
 
         If the batch has already waited for one measurement, all later batches are made to wait too. Otherwise a stream
@@ -191,14 +191,14 @@ class UsageMeter:
         if ticket < self._first_uncounted_ticket:
             self.is_reserved_for_deferred_batch = True
 
-    def needs_count_to_report(self, ticket: int, now_ms: int) -> bool:
+    def needs_recount_before_report(self, ticket: int, now_ms: int) -> bool:
         """Return whether the usage must be counted again before it is reported.
 
         Args:
             ticket: The position of the report request in the order of arrival.
         """
         return (
-            not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REPORTED_COUNT_VALIDITY_MS_MIN
+            not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REMAINING_VALIDITY_FOR_REPORT_MS
         )
 
     def is_outdated(self, now_ms: int) -> bool:
@@ -211,12 +211,12 @@ class UsageMeter:
         Args:
             ticket: A sequence number. The measurement will include all admitted batches that have a lower number.
         """
-        if self._count_request_ticket is not None or self._running_count is not None:
+        if self._count_request_ticket is not None or self._count_in_progress is not None:
             return
         self._count_request_ticket = ticket
-        if now_ms < self._cooldown_until_ms:
+        if now_ms < self._earliest_recount_ms:
             # The extra millisecond covers the rounding of `now_ms`.
-            delay = (self._cooldown_until_ms - now_ms + 1) / 1000
+            delay = (self._earliest_recount_ms - now_ms + 1) / 1000
             asyncio.get_running_loop().call_later(delay, self._scanner.wake)
         else:
             self._scanner.wake()
@@ -227,9 +227,9 @@ class UsageMeter:
         Args:
             ticket: The next number in the sequence that orders batches and counts. It marks when the count starts.
         """
-        if self._running_count is None:
+        if self._count_in_progress is None:
             self._start_count_if_ready(ticket, now_ms)
-        count = self._running_count
+        count = self._count_in_progress
         if count is None or count.result is None:
             return False
         pass_end = count.total + COUNT_BYTES_PER_PASS
@@ -244,26 +244,26 @@ class UsageMeter:
         self.counted = count.total
         self._uncounted_amount = count.uncounted_amount
         self._first_uncounted_ticket = count.first_uncounted_ticket
-        self._is_provisional = count.result.is_provisional
+        self._count_includes_expired_entries = count.result.is_provisional
         self._valid_until_ms = now_ms + validity_ms
-        least_ms = RECOUNT_COOLDOWN_MS if self._is_provisional else 0
-        self._cooldown_until_ms = now_ms + max(least_ms, validity_ms // COUNT_VALIDITY_TO_COOLDOWN_RATIO)
-        self._running_count = None
+        least_ms = PROVISIONAL_RECOUNT_DELAY_MS if self._count_includes_expired_entries else 0
+        self._earliest_recount_ms = now_ms + max(least_ms, validity_ms // RECOUNT_DELAY_DIVISOR)
+        self._count_in_progress = None
         return True
 
     def _start_count_if_ready(self, ticket: int, now_ms: int) -> None:
-        if self._count_request_ticket is None or now_ms < self._cooldown_until_ms or self._scanner.is_scanning:
+        if self._count_request_ticket is None or now_ms < self._earliest_recount_ms or self._scanner.is_scanning:
             return
         in_flight = self._get_unapplied_batches()
         includes_before = in_flight[0][0] if in_flight else ticket
         if includes_before < self._count_request_ticket:
             return
         self._count_request_ticket = None
-        self._running_count = _RunningCount(includes_before, added=sum(amount for _, amount in in_flight))
-        self._scanner.start_scan(self._running_count.run(self._scan()))
+        self._count_in_progress = _CountInProgress(includes_before, added=sum(amount for _, amount in in_flight))
+        self._scanner.start_scan(self._count_in_progress.run(self._scan()))
 
 
-class _RunningCount:
+class _CountInProgress:
     """A measurement of quota usage that is in progress.
 
     It has two phases. The first captures the state, and blocks the applying of log entries. The second adds up the
@@ -309,7 +309,7 @@ class PathUsage:
         self.entries.admit(ticket, entries)
         self.size.admit(ticket, size)
 
-    def entries_added_by(self, commands: int, paths: set[str]) -> int:
+    def estimate_added_entries(self, commands: int, paths: set[str]) -> int:
         """Estimate how many entries a number of `commands` on the resources at `paths` may add.
 
         An empty resource already counts as one entry, so its first entry adds nothing.
@@ -327,7 +327,7 @@ class PathUsage:
 
     def _scan_entries(self) -> Steps[ScanResult]:
         # One step suffices, because each resource knows its number of entries.
-        hosts = self._executor.machines.hosts_below(self._path)
+        hosts = self._executor.machines.hosts_under_path(self._path)
         counts = {host.path: max(0, host.count_entries() - _count_expired_entries(host)) for host in hosts}
         self._empty_resource_paths = {path for path, count in counts.items() if not count}
         yield from ()
@@ -336,11 +336,11 @@ class PathUsage:
     def _scan_bytes(self) -> Steps[ScanResult]:
         states = list[Iterator[bytes]]()
         is_provisional = False
-        for host in self._executor.machines.hosts_below(self._path):
+        for host in self._executor.machines.hosts_under_path(self._path):
             is_provisional = is_provisional or _count_expired_entries(host) > 0
             # A user's `snapshot` may raise anything. Snapshots report that; a count must not halt the leader.
             with suppress(Exception):
-                states.append((yield from host.encode_parts()))
+                states.append((yield from host.encode_snapshot_parts()))
             yield None
         return ScanResult(_encoded_part_sizes(states), len(states), is_provisional)
 

@@ -52,7 +52,7 @@ _log = logging.getLogger(__name__)
 LEADER_SECONDS = 60.0  # a cluster without faults must elect a leader within this time
 POLL_SECONDS = 0.02
 # A session may expire slightly early, because injected clock drift makes the leader's and client's clocks differ.
-SESSION_TIMEOUT_FRACTION_MIN = 0.97
+EARLIEST_EXPIRY_TIMEOUT_FRACTION = 0.97
 FIRST_PORT = 5001
 MEMBERS_MAX = 7
 MEMBER_NAMES = "abcdefghijklmnopqrstuvwxyz"
@@ -122,21 +122,24 @@ class SimulatedCluster:
         self.invariants.on_session_expired = self._check_session_expiry
         self._wiped_members: set[str] = set()  # members that were wiped and not restored since
         # If all initial members are wiped, they start a new log that reuses indices, so it is checked separately.
-        self._fresh_cluster_invariants = Invariants()
+        self._wiped_members_invariants = Invariants()
         latest = Release(machines) if machines is not None else Release.of(*resources)
         self.releases = Releases(self, latest, releases or {})
-        self.invariants.on_levels_raised, self.invariants.has_mixed_releases = self.releases.check, bool(releases)
+        self.invariants.on_feature_levels_raised, self.invariants.has_mixed_releases = (
+            self.releases.check,
+            bool(releases),
+        )
         self.invariants.marks.is_member_down = lambda name: name in self.nodes and not self.nodes[name].is_up
         self.config = config if config is not None else RaftConfig()
         self.configs = dict(configs or {})  # changes take effect at a member's next start
         self.hindrances = PermanentFaults(self)
         self.rush = asyncio.Event()  # set briefly to make all waiting clients send a burst of requests
-        self._late_members = frozenset(late)
+        self._late_starting_members = frozenset(late)
         self.members = [Member(name, f"host-{name}", FIRST_PORT) for name in MEMBER_NAMES[:members]]
         self.membership = SimulatedMembership(self)
         self._storage_options = storage if storage is not None else {}
-        self._level_raise_delay_ms = quiet_ms
-        self._scan_step_seconds_max = step_seconds
+        self._feature_level_delay_ms = quiet_ms
+        self._state_scan_delay_seconds_max = step_seconds
         self.nodes = {member.id: self._create_node(member) for member in self.members}
         self.hosts: dict[str, Host] = {}  # by client name
         self._transports: dict[str, Transport] = {}  # by client name
@@ -154,8 +157,8 @@ class SimulatedCluster:
             on_disk=self._on_disk_job_done,
             on_fatal=self._on_fatal_error,
             storage=self._storage_options,
-            quiet_ms=self._level_raise_delay_ms,
-            step_seconds=self._scan_step_seconds_max,
+            quiet_ms=self._feature_level_delay_ms,
+            step_seconds=self._state_scan_delay_seconds_max,
             joins=joins,
             vote=vote,
         )
@@ -164,8 +167,8 @@ class SimulatedCluster:
 
     async def __aenter__(self) -> Self:
         self.loop.set_exception_handler(self._on_unhandled_exception)
-        self.start(*(name for name in self.nodes if name not in self._late_members))
-        if not self._late_members:
+        self.start(*(name for name in self.nodes if name not in self._late_starting_members))
+        if not self._late_starting_members:
             await self.elected()
         return self
 
@@ -188,7 +191,7 @@ class SimulatedCluster:
         self._is_closing = True  # ignore errors from here on
         hosts = [host for node in self.nodes.values() for host, _ in node.previous_hosts_and_servers]
         hosts += [node.host for node in self.nodes.values() if node.host is not None]
-        hosts += [self.membership.host] if self.membership.host is not None else []
+        hosts += [self.membership.admin_host] if self.membership.admin_host is not None else []
         for host in (*hosts, *dict.fromkeys(self.hosts.values())):
             await host.cancel_remaining_tasks()
 
@@ -249,7 +252,7 @@ class SimulatedCluster:
                 continue  # a suspended host's clock catches up only when the host wakes
             silence = host.call(engine._now) - engine.session.keep_alive.confirmed_at
             check(
-                silence >= engine.session.keep_alive.timeout * SESSION_TIMEOUT_FRACTION_MIN,
+                silence >= engine.session.keep_alive.timeout * EARLIEST_EXPIRY_TIMEOUT_FRACTION,
                 "18: a session expired too early (client, seconds of silence, timeout)",
                 name,
                 silence,
@@ -473,7 +476,7 @@ class SimulatedCluster:
                 release = self.releases[name]
                 known = self.members if node.member in self.members else [*self.membership.members, node.member]
                 is_apart = self._wiped_members.issuperset(member.id for member in known)
-                invariants = self._fresh_cluster_invariants if is_apart else self.invariants
+                invariants = self._wiped_members_invariants if is_apart else self.invariants
                 node.start(
                     list(dict.fromkeys(known)),
                     release.machines,
@@ -534,7 +537,7 @@ class SimulatedCluster:
             A function that resumes the paused processes. If a member was restarted meanwhile, the function does not
             affect its new process.
         """
-        hosts = [self._host(name) for name in names]
+        hosts = [self._host_by_name(name) for name in names]
         for host in hosts:
             self.note("process paused", host.name)
             host.pause()
@@ -549,7 +552,7 @@ class SimulatedCluster:
         """Undo one `pause` of each named host."""
         for name in names:
             self.trace.record(self.loop.now, "resume", name)
-            self._host(name).resume()
+            self._host_by_name(name).resume()
 
     def suspend(self, name: str, seconds: float) -> None:
         """Suspend a host for `seconds`, like a virtual machine.
@@ -557,7 +560,7 @@ class SimulatedCluster:
         The host's timers stop during the suspension, but its wall clock has advanced when it resumes.
         """
         self.note("machine suspended", name)
-        self._host(name).suspend(seconds)
+        self._host_by_name(name).suspend(seconds)
 
     def skew(self, name: str, *, jump: float = 0.0, rate: float | None = None) -> None:
         """Make a host's clock jump or drift.
@@ -650,7 +653,7 @@ class SimulatedCluster:
         self.note("disk wiped", name)
         self.nodes[name].wipe()
         self._wiped_members.add(name)
-        self._fresh_cluster_invariants = Invariants()
+        self._wiped_members_invariants = Invariants()
 
     def renew(self, name: str) -> None:
         """Kill a member, and give it an empty data directory, as if it had never run.
@@ -715,7 +718,7 @@ class SimulatedCluster:
                     host.resume()
         self.hindrances.reapply()
 
-    def _host(self, name: str) -> Host:
+    def _host_by_name(self, name: str) -> Host:
         host = self.nodes[name].host if name in self.nodes else self.hosts[name]
         if host is None:
             raise ConfigurationError(f"{name} was never started")
@@ -732,7 +735,7 @@ def _summarize_status(node: Node) -> str:
     )
 
 
-def check_reported_session_expiry(cluster: SimulatedCluster, name: str) -> None:
+def monitor_session_expiry_reports(cluster: SimulatedCluster, name: str) -> None:
     """Install a listener that detects a client that wrongly reports its session as expired (invariant 18).
 
     If the named client reports an expiry while the session is still open in the cluster, a message is added to

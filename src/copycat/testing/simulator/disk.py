@@ -39,9 +39,9 @@ class _Inode:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.cached = bytearray()
-        self.durable = bytearray()
-        self.dirty: set[int] = set()
+        self.cached_contents = bytearray()
+        self.durable_contents = bytearray()
+        self.dirty_pages: set[int] = set()
 
 
 class FaultyDisk:
@@ -164,11 +164,11 @@ class FaultyDisk:
             if chooser.random() < chance:
                 self._persist_directory_change(change)
         for inode in dict.fromkeys(self._durable_inodes_by_path.values()):
-            for page in sorted(inode.dirty):
+            for page in sorted(inode.dirty_pages):
                 if chooser.random() < chance:
-                    self._write_back(inode, page)
-            inode.cached = bytearray(inode.durable)
-            inode.dirty.clear()
+                    self._persist_page(inode, page)
+            inode.cached_contents = bytearray(inode.durable_contents)
+            inode.dirty_pages.clear()
         self._inodes_by_path = dict(self._durable_inodes_by_path)
         self._unsynced_directory_changes.clear()
         self.end_process()
@@ -180,17 +180,17 @@ class FaultyDisk:
 
     def contents(self, path: str) -> bytes:
         """Return the current contents of a file, including unsynced writes."""
-        return bytes(self._inodes_by_path[path].cached)
+        return bytes(self._inodes_by_path[path].cached_contents)
 
     def overwrite(self, path: str, offset: int, data: bytes) -> None:
         """Corrupt a file by overwriting bytes both in the page cache and on the durable medium."""
         inode = self._inodes_by_path[path]
-        for copy in (inode.cached, inode.durable):
+        for copy in (inode.cached_contents, inode.durable_contents):
             copy[offset : offset + len(data)] = data
 
     def flip_bit(self, path: str, offset: int, bit: int = 0) -> None:
         """Corrupt a single bit of a file."""
-        self.overwrite(path, offset, bytes([self._inodes_by_path[path].cached[offset] ^ (1 << bit)]))
+        self.overwrite(path, offset, bytes([self._inodes_by_path[path].cached_contents[offset] ^ (1 << bit)]))
 
     def step(self, operation: str) -> None:
         """Count one disk operation, and apply the `stop_after` and `delay` faults to it."""
@@ -214,26 +214,26 @@ class FaultyDisk:
             self.free_bytes -= len(data)
         else:
             short = False
-        if len(inode.cached) < offset:
-            inode.cached.extend(bytes(offset - len(inode.cached)))
-        inode.cached[offset : offset + len(data)] = data
+        if len(inode.cached_contents) < offset:
+            inode.cached_contents.extend(bytes(offset - len(inode.cached_contents)))
+        inode.cached_contents[offset : offset + len(data)] = data
         if data:
-            inode.dirty.update(range(offset // PAGE_BYTES, (offset + len(data) - 1) // PAGE_BYTES + 1))
+            inode.dirty_pages.update(range(offset // PAGE_BYTES, (offset + len(data) - 1) // PAGE_BYTES + 1))
         if short:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def sync(self, inode: _Inode, epoch: int) -> None:
         self.require_epoch(epoch)
-        self.step("sync" if inode.dirty else "sync of nothing")  # an empty sync takes no time
+        self.step("sync" if inode.dirty_pages else "sync of nothing")  # an empty sync takes no time
         try:
             self._raise_if_syncs_fail()
         except OSError:
             # As on Linux, the pages stay readable and are marked clean, although they never reached the disk.
-            inode.dirty.clear()
+            inode.dirty_pages.clear()
             raise
-        for page in inode.dirty:
-            self._write_back(inode, page)
-        inode.dirty.clear()
+        for page in inode.dirty_pages:
+            self._persist_page(inode, page)
+        inode.dirty_pages.clear()
 
     def require_epoch(self, epoch: int) -> None:
         if epoch != self._process_generation:
@@ -250,12 +250,12 @@ class FaultyDisk:
         if new_path is not None:
             self._durable_inodes_by_path[new_path] = inode
 
-    def _write_back(self, inode: _Inode, page: int) -> None:
+    def _persist_page(self, inode: _Inode, page: int) -> None:
         start = page * PAGE_BYTES
-        data = inode.cached[start : start + PAGE_BYTES]
-        if len(inode.durable) < start:
-            inode.durable.extend(bytes(start - len(inode.durable)))
-        inode.durable[start : start + len(data)] = data
+        data = inode.cached_contents[start : start + PAGE_BYTES]
+        if len(inode.durable_contents) < start:
+            inode.durable_contents.extend(bytes(start - len(inode.durable_contents)))
+        inode.durable_contents[start : start + len(data)] = data
 
 
 class FaultyFile:
@@ -276,7 +276,7 @@ class FaultyFile:
 
     def read(self, offset: int, size: int) -> bytes:
         self._require_open()
-        return bytes(memoryview(self._inode.cached)[offset : offset + size])
+        return bytes(memoryview(self._inode.cached_contents)[offset : offset + size])
 
     def sync(self) -> None:
         self._require_open()
@@ -289,12 +289,12 @@ class FaultyFile:
             raise
 
     def size(self) -> int:
-        return len(self._inode.cached)
+        return len(self._inode.cached_contents)
 
     def truncate(self) -> None:
         """Discard the contents of the file."""
         self._require_open()
-        self._inode.cached.clear()
+        self._inode.cached_contents.clear()
 
     def close(self) -> None:
         self._closed = True
@@ -324,7 +324,7 @@ class FaultyLock:
         self._locks.discard(self._path)
 
 
-INTERRUPTED_JOB_OPERATIONS_MAX = 12  # a crash stops a job after fewer disk operations than this
+DISK_OPERATIONS_BEFORE_CRASH_MAX = 12  # a crash stops a job after fewer disk operations than this
 
 
 class SimulatedWorker:
@@ -364,7 +364,7 @@ class SimulatedWorker:
         The current job performs a random number of its disk operations, and its result is never reported.
         """
         if self._jobs:
-            self._disk.stop_after = rng.randrange(INTERRUPTED_JOB_OPERATIONS_MAX)
+            self._disk.stop_after = rng.randrange(DISK_OPERATIONS_BEFORE_CRASH_MAX)
             try:
                 self._jobs[0][0]()
             except (PowerFailure, Exception):  # no process is left to receive the error
@@ -397,10 +397,10 @@ class SimulatedWorker:
         self._host.call(self._loop.call_soon, done, error)
 
 
-NOTHING_TO_DAMAGE = "nothing: there is too little"
+NOTHING_CORRUPTED_MESSAGE = "nothing: there is too little"
 SECTOR_BYTES = 512
 SNAPSHOT_SUFFIX = ".snapshot"
-HEADER_DAMAGE_FRACTION = 0.05  # the fraction of bit flips that hit the segment header
+HEADER_CORRUPTION_PROBABILITY = 0.05  # the fraction of bit flips that hit the segment header
 HEADER_SIGNIFICANT_BYTES = 64  # the length of the header prefix in which every bit matters
 
 
@@ -411,13 +411,13 @@ def corrupt_file(disk: FaultyDisk, directory: str, kind: str, place: float) -> s
     """
     names = disk.list(directory) if disk.exists(directory) else []
     if not names:
-        return NOTHING_TO_DAMAGE  # the disk was wiped
+        return NOTHING_CORRUPTED_MESSAGE  # the disk was wiped
     if kind in ("metadata", "snapshot"):
         chosen = next((name for name in names if name.startswith("metadata")), "")
         if kind == "snapshot":  # the newest
             chosen = max((name for name in names if name.endswith(SNAPSHOT_SUFFIX)), default="")
         if not chosen:
-            return NOTHING_TO_DAMAGE
+            return NOTHING_CORRUPTED_MESSAGE
         path = f"{directory}/{chosen}"
         offset = int(place * (len(disk.contents(path)) - 1))
         disk.flip_bit(path, offset, bit=offset % 8)
@@ -428,17 +428,17 @@ def corrupt_file(disk: FaultyDisk, directory: str, kind: str, place: float) -> s
             (path, end - record.record_bytes) for path in logs for record, end in _valid_records(disk.contents(path))
         ]
         if not starts:
-            return NOTHING_TO_DAMAGE
+            return NOTHING_CORRUPTED_MESSAGE
         path, offset = max(starts)
         disk.flip_bit(path, offset)
         return f"{path} at {offset}"
     end, path = max(((synced_end_offset(disk.contents(path)), path) for path in logs), default=(0, ""))
     sectors = (end - SEGMENT_HEADER_BYTES) // SECTOR_BYTES
     if sectors < 2:
-        return NOTHING_TO_DAMAGE
+        return NOTHING_CORRUPTED_MESSAGE
     if kind == "bit":
-        if place < HEADER_DAMAGE_FRACTION:
-            offset = int(place / HEADER_DAMAGE_FRACTION * HEADER_SIGNIFICANT_BYTES)
+        if place < HEADER_CORRUPTION_PROBABILITY:
+            offset = int(place / HEADER_CORRUPTION_PROBABILITY * HEADER_SIGNIFICANT_BYTES)
         else:
             offset = SEGMENT_HEADER_BYTES + int(place * (end - SEGMENT_HEADER_BYTES - 1))
         disk.flip_bit(path, offset, bit=offset % 8)

@@ -33,7 +33,7 @@ class PermanentFaults:
     def __init__(self, cluster: "SimulatedCluster") -> None:
         self.members: dict[str, Hindrance] = {}
         self._cluster = cluster
-        self._heal_partition_by_member: dict[str, Callable[[], object]] = {}
+        self._heal_callbacks_by_member: dict[str, Callable[[], object]] = {}
 
     def begin(self, hindrance: Hindrance, *names: str) -> None:
         """Apply a permanent fault to the named members."""
@@ -49,7 +49,7 @@ class PermanentFaults:
     def reapply(self) -> None:
         """Apply the permanent faults again after the cluster was healed."""
         for name in self.members:
-            self._apply_fault(name, is_cut=name in self._heal_partition_by_member)
+            self._apply_fault(name, is_cut=name in self._heal_callbacks_by_member)
 
     def _apply_fault(self, name: str, *, is_cut: bool) -> None:
         cluster = self._cluster
@@ -58,7 +58,7 @@ class PermanentFaults:
         if is_cut:
             others = [other for other in (*cluster.nodes, *cluster.hosts) if other != name]
             # For a full disk, reset the connections, so that no data is still in flight to the member when it returns.
-            self._heal_partition_by_member[name] = cluster.partition(
+            self._heal_callbacks_by_member[name] = cluster.partition(
                 [name], others, refusing=hindrance is Hindrance.FULL
             )
         if hindrance is Hindrance.DEAD:
@@ -73,7 +73,7 @@ class PermanentFaults:
         for name in self.members:
             self._cluster.nodes[name].is_permanently_down = False
         self.members.clear()
-        self._heal_partition_by_member.clear()
+        self._heal_callbacks_by_member.clear()
 
     def _restart_with_full_disk(self, name: str) -> None:
         """Reconnect a member whose disk is full, and keep restarting it whenever its process exits."""
@@ -81,7 +81,7 @@ class PermanentFaults:
         loop = self._cluster.loop
         if self.members.get(name) is not Hindrance.FULL or cluster.nodes[name].has_left:
             return
-        if (heal := self._heal_partition_by_member.pop(name, None)) is not None:
+        if (heal := self._heal_callbacks_by_member.pop(name, None)) is not None:
             heal()
         if not cluster.nodes[name].is_up:
             cluster.start(name)

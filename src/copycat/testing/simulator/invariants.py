@@ -62,7 +62,7 @@ LOG_NAME = "copycat"  # the name of the log in each member's data directory
 STATE_COMPARISON_INTERVAL_BLOCKS = 128
 """The number of blocks between the expensive comparisons of full states. Outcomes are compared for every block."""
 
-BLOCKS_REPLAYED_PER_SNAPSHOT = 32
+BLOCKS_CHECKED_AFTER_RESTORE = 32
 """The number of log blocks that are used to test a new snapshot.
 
 The snapshot is restored into a second replica. That replica then applies this many blocks, and must produce the same
@@ -76,7 +76,7 @@ class Invariants:
     A violation raises InvariantError inside the offending member, which stops that member.
 
     Attributes:
-        replays_snapshots: Whether to test every snapshot by restoring it immediately, applying the next blocks to it,
+        should_test_snapshot_restores: Whether to test every snapshot by restoring it immediately, applying the next blocks to it,
             and comparing the outcomes with the member's. Otherwise a snapshot is tested only if a member restarts from
             it.
         marks: Counters of the rare situations that the simulation has reached.
@@ -87,15 +87,17 @@ class Invariants:
         self.cluster = ClusterChecker()
         self.membership = MembershipChecker(self.cluster)
         self.reads = ReadChecker()
-        self.replays_snapshots = False
+        self.should_test_snapshot_restores = False
         self.steps = 0
         self.states_compared = 0
         self.snapshots_compared = 0
         self.on_session_expired: Callable[[int], object] = lambda _session: None  # called once per session
         self.ended_sessions: set[int] = set()  # never iterated, so the order does not matter
         self.levels: Mapping[str, int] = {}  # the most recently raised feature levels
-        self.on_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None  # called once per raise
-        self._level_raise_indices: set[int] = set()  # last indices of blocks, never iterated
+        self.on_feature_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: (
+            None
+        )  # called once per raise
+        self._feature_level_change_indices: set[int] = set()  # last indices of blocks, never iterated
         self._acknowledged_state_by_member: dict[str, AcknowledgedState] = {}
         # By the last index of each block: the digest of its outcomes, and the first member that applied it.
         self._block_digests: dict[int, tuple[int, str]] = {}
@@ -144,10 +146,10 @@ class Invariants:
                 self.ended_sessions.add(outcome.session)
                 if outcome.why is SessionEndReason.EXPIRED:
                     self.on_session_expired(outcome.session)
-            elif isinstance(outcome, LevelsRaised) and index not in self._level_raise_indices:
-                self._level_raise_indices.add(index)
+            elif isinstance(outcome, LevelsRaised) and index not in self._feature_level_change_indices:
+                self._feature_level_change_indices.add(index)
                 self.levels = outcome.levels
-                self.on_levels_raised(outcome.levels)
+                self.on_feature_levels_raised(outcome.levels)
         comparable_outcomes = [
             ("registered", o.session.id) if isinstance(o, SessionRegistered) else o for o in outcomes
         ]
@@ -279,10 +281,10 @@ class MemberObserver(Observer):
         A member that later restores the snapshot must have the same state.
         """
         self._invariants.compare_state(driver.raft.member_id, driver.executor)
-        if self._invariants.replays_snapshots:
+        if self._invariants.should_test_snapshot_restores:
             self._restored_executor = driver.snapshots.receiver._make_executor()
             restore(self._restored_executor, decode_chunks(encode_chunks(capture(driver.executor))))
-            self._blocks_to_replay = BLOCKS_REPLAYED_PER_SNAPSHOT
+            self._blocks_to_replay = BLOCKS_CHECKED_AFTER_RESTORE
         if getattr(driver.executor, "has_overdue_timers", False):  # members of earlier releases fire all timers at once
             self._invariants.marks.reach("a snapshot was taken during a mass expiry")
 
@@ -396,10 +398,12 @@ class ClusterChecker:
 
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
-    committed: dict[int, tuple[int, int]] = field(default_factory=dict)  # end of a block -> (term, chain)
+    term_and_checksum_by_index: dict[int, tuple[int, int]] = field(
+        default_factory=dict
+    )  # end of a block -> (term, chain)
     committed_indices: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
     # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
-    completeness_checked_up_to: tuple[int, int] = (0, 0)
+    last_leader_completeness_check: tuple[int, int] = (0, 0)
     # The commit index at which each member was last checked. The log below it can change only through a Truncate, which
     # StepChecker rejects.
     checked_commit_indices: dict[int, tuple[Raft, int]] = field(default_factory=dict)
@@ -410,9 +414,12 @@ class ClusterChecker:
             known = self.leaders.setdefault(raft.term, raft.member_id)
             if known != raft.member_id:
                 raise broken("1: two leaders in a term", raft.term, known, raft.member_id)
-            if raft.term >= self.completeness_checked_up_to[0]:
+            if raft.term >= self.last_leader_completeness_check[0]:
                 self._check_leader_completeness(
-                    raft, self.completeness_checked_up_to[1] if raft.term == self.completeness_checked_up_to[0] else 0
+                    raft,
+                    self.last_leader_completeness_check[1]
+                    if raft.term == self.last_leader_completeness_check[0]
+                    else 0,
                 )
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, VoteResponse) and effect.message.granted:
@@ -424,10 +431,10 @@ class ClusterChecker:
         self.checked_commit_indices[id(raft)] = (raft, raft.commit_index)
         # Compare known indices too: every member must have committed the same entry there.
         end = raft.log.block_end_at_or_below(raft.commit_index)
-        position = (raft.log.term_at(end) or 0, raft.log.chain_at(end) or 0)
-        if end not in self.committed:
+        position = (raft.log.term_at(end) or 0, raft.log.checksum_at(end) or 0)
+        if end not in self.term_and_checksum_by_index:
             self.committed_indices.append(end)
-        known_position = self.committed.setdefault(end, position)
+        known_position = self.term_and_checksum_by_index.setdefault(end, position)
         check(known_position == position, "6: two members committed different entries", end)
 
     def _check_leader_completeness(self, raft: Raft, verified_count: int) -> None:
@@ -440,10 +447,10 @@ class ClusterChecker:
         for index in self.committed_indices[verified_count:]:
             if index < raft.log.base_index:
                 continue  # covered by a snapshot, whose last entry is compared instead
-            term, chain = self.committed[index]
+            term, chain = self.term_and_checksum_by_index[index]
             check(raft.log.term_at(index) == term, "5: a leader lacks a committed entry", index)
-            check(raft.log.chain_at(index) == chain, "4: a leader has a different entry at a committed index", index)
-        self.completeness_checked_up_to = (raft.term, len(self.committed_indices))
+            check(raft.log.checksum_at(index) == chain, "4: a leader has a different entry at a committed index", index)
+        self.last_leader_completeness_check = (raft.term, len(self.committed_indices))
 
 
 @dataclass(slots=True)
@@ -454,7 +461,7 @@ class MembershipChecker:
     because this class reads the votes that it records.
     """
 
-    cluster: ClusterChecker
+    cluster_checker: ClusterChecker
     configurations: dict[tuple[int, int], bytes] = field(default_factory=dict)  # by index and term of their entries
     sorted_configuration_keys: list[tuple[int, int]] = field(default_factory=list)  # the keys of `configurations`
 
@@ -471,7 +478,7 @@ class MembershipChecker:
         """Check invariant 36: a leader is elected by a quorum of the voters, not counting learners."""
         name = raft.member_id
         voters = raft.membership.voters
-        granted = [voter for voter in voters if voter == name or self.cluster.votes.get((voter, term)) == name]
+        granted = [voter for voter in voters if voter == name or self.cluster_checker.votes.get((voter, term)) == name]
         check(len(granted) >= quorum_size(len(voters)), "36: elected without a majority of the voters", name, granted)
 
     def _record_configuration(self, raft: Raft, effect: AppendToLog) -> None:

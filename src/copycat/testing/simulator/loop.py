@@ -61,7 +61,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._ready_callbacks: deque[tuple[asyncio.Handle, Host | None]] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle, Host | None]] = []
         self._timer_sequence = itertools.count()
-        self._callbacks_this_instant = 0
+        self._callbacks_since_time_advanced = 0
         self._is_stopping = False
         self._loop_thread_id = threading.get_ident()
         # Set after a deadlock or an infinite loop, when it is pointless to wait for an orderly shutdown.
@@ -178,13 +178,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
         while timers and timers[0][0] <= self.now:
             _, _, timer, owner = heapq.heappop(timers)
             queue.append((timer, owner))
-        self._callbacks_this_instant += len(queue)
-        if self._callbacks_this_instant > CALLBACKS_PER_INSTANT_MAX:
+        self._callbacks_since_time_advanced += len(queue)
+        if self._callbacks_since_time_advanced > CALLBACKS_PER_INSTANT_MAX:
             self._abort_loop(f"{CALLBACKS_PER_INSTANT_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
         for _ in range(len(queue)):
             handle, host = queue.popleft()
-            # The common cases of `cancelled` and `admit_or_defer` are inlined, because this runs for every callback.
-            if not handle._cancelled and (host is None or host._state is _RUNNING or host.admit_or_defer(handle)):
+            # The common cases of `cancelled` and `may_run_else_queue` are inlined, because this runs for every callback.
+            if not handle._cancelled and (host is None or host._state is _RUNNING or host.may_run_else_queue(handle)):
                 if self.step_count is None:
                     handle._run()
                 else:
@@ -198,12 +198,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._abort_loop(f"deadlock: {self._describe_waiting_tasks()}")
         if timers[0][0] > self.now:
             self.now = timers[0][0]
-            self._callbacks_this_instant = 0
+            self._callbacks_since_time_advanced = 0
 
     def _abort_loop(self, reason: str) -> NoReturn:
         """Abort the loop with VirtualLoopError, and reset the callback counter so that cancelled tasks can clean up."""
         self.has_failed = True
-        self._callbacks_this_instant = 0
+        self._callbacks_since_time_advanced = 0
         raise VirtualLoopError(reason)
 
     def _describe_waiting_tasks(self) -> str:
@@ -332,7 +332,7 @@ class Host:
         self.blocked_until = 0.0  # the true time at which the current blocking call returns
         self._state = _HostState.RUNNING
         self._pause_count = 0  # calls of `pause` that have not been undone
-        self._active_stop_count = 0  # active pauses, suspensions and blocking calls
+        self._not_running_reason_count = 0  # active pauses, suspensions and blocking calls
         self._deferred_callbacks: list[asyncio.Handle] = []
         self._suspended_timers: list[tuple[float, asyncio.TimerHandle]] = []
         self._tasks: dict[asyncio.Task[object], None] = {}
@@ -371,7 +371,7 @@ class Host:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
-    def admit_or_defer(self, handle: asyncio.Handle) -> bool:
+    def may_run_else_queue(self, handle: asyncio.Handle) -> bool:
         """Return whether this host may run the callback now. If it may not, queue the callback for later."""
         if self._state in (_HostState.RUNNING, _HostState.CLEANING_UP):
             return True
@@ -395,13 +395,13 @@ class Host:
             self._continue_running()
 
     def _stop_running(self) -> None:
-        self._active_stop_count += 1
+        self._not_running_reason_count += 1
         if self._state is _HostState.RUNNING:
             self._state = _HostState.PAUSED
 
     def _continue_running(self) -> None:
-        self._active_stop_count -= 1
-        if self._active_stop_count == 0 and self._state is _HostState.PAUSED:
+        self._not_running_reason_count -= 1
+        if self._not_running_reason_count == 0 and self._state is _HostState.PAUSED:
             self._state = _HostState.RUNNING
             self._requeue_deferred_callbacks()
 
@@ -430,9 +430,9 @@ class Host:
             return
         self._stop_running()
         self._suspended_timers += self.loop.take_timers(self)
-        self.loop.call_at_true(self.loop.now + seconds, self._wake, seconds)
+        self.loop.call_at_true(self.loop.now + seconds, self._end_suspension, seconds)
 
-    def _wake(self, seconds: float) -> None:
+    def _end_suspension(self, seconds: float) -> None:
         if self.is_dead:
             return
         self.clock.record_suspension(seconds)
@@ -468,7 +468,7 @@ class Host:
             self.loop._ready_callbacks.appendleft((handle, self))
 
 
-EPOCH_MS = 1_767_225_600_000  # 2026-01-01, the true wall time at which every simulation starts
+SIMULATION_START_WALL_MS = 1_767_225_600_000  # 2026-01-01, the true wall time at which every simulation starts
 
 
 class SimulatedClock:
@@ -554,7 +554,7 @@ class SimulatedClock:
 
     def wall_ms(self) -> int:
         """Return this host's wall time, in milliseconds since 1970."""
-        return EPOCH_MS + self.boottime_ms() + round(self.offset * 1000)
+        return SIMULATION_START_WALL_MS + self.boottime_ms() + round(self.offset * 1000)
 
     def to_loop_time(self, monotonic: float) -> float:
         """Return the loop's time at which this clock will read `monotonic`, assuming that its rate stays the same."""

@@ -105,7 +105,7 @@ MARKS: Final = (
 MANY_REMOVED_MEMBERS_THRESHOLD = 500
 LARGE_IN_FLIGHT_BYTES = 1 << 19
 
-MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
+COVERAGE_MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
     InstallSnapshot: "a member continued from its leader's snapshot",
     Truncate: "a conflicting tail was truncated",
     ReadReady: "a read was confirmed by a later round",
@@ -114,7 +114,7 @@ MARK_BY_EFFECT_TYPE: Final[dict[type[Effect], str]] = {
 }
 """Maps a type of Raft effect to the name of the test-coverage counter that such an effect increments."""
 
-MARK_BY_SESSION_END: Final = {
+COVERAGE_MARK_BY_SESSION_END_REASON: Final = {
     SessionEndReason.EXPIRED: "a session expired",
     SessionEndReason.UNREGISTERED: "a session ended in order",
 }
@@ -134,7 +134,7 @@ class Marks:
         self._committed_configuration: tuple[int, Configuration | None] = (0, None)  # with its log index
         self._expired_clients: set[str] = set()  # clients that lost a session and have no new session yet
         self._transferee_by_leader: dict[str, str | None] = {}
-        self._first_member_config: RaftConfig | None = None
+        self._first_seen_raft_config: RaftConfig | None = None
         self.is_member_down: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
@@ -146,7 +146,7 @@ class Marks:
         for event in events:
             if isinstance(event, Received):
                 self.messages[type(event.message).__name__] += 1
-                self._mark_slow_response(raft, event.message)
+                self._count_slow_response(raft, event.message)
             elif isinstance(event, SnapshotTaken):
                 self.reach("a snapshot was taken")
             elif isinstance(event, FaultMarkerCleared):
@@ -159,24 +159,24 @@ class Marks:
             previous_role: The member's role before the step.
             term: The member's term before the step.
         """
-        self._mark_abandoned_transfer(raft)
+        self._count_abandoned_transfer(raft)
         before: Effect | None = None
         for effect in effects:
             if isinstance(effect, Send):
-                self._mark_sent_message(effect)
-            elif (mark := MARK_BY_EFFECT_TYPE.get(type(effect))) is not None:
+                self._count_refusal_or_transfer(effect)
+            elif (mark := COVERAGE_MARK_BY_EFFECT_TYPE.get(type(effect))) is not None:
                 self.reach(mark)
             elif isinstance(effect, MembershipChanged) and isinstance(before, Truncate):
                 self.reach("a list of members was taken back")
             elif isinstance(effect, StoreChunk) and effect.offset > 0:
                 self.reach("a snapshot came to a member in several pieces")
             elif isinstance(effect, Replicate):
-                self._mark_replication(raft, effect)
+                self._count_resent_or_large_append(raft, effect)
             elif isinstance(effect, RoleChanged):
-                self._mark_role_change(raft, previous_role, term, effect)
+                self._count_role_change(raft, previous_role, term, effect)
             before = effect
 
-    def _mark_slow_response(self, raft: Raft, message: object) -> None:
+    def _count_slow_response(self, raft: Raft, message: object) -> None:
         if isinstance(message, AppendResponse) and isinstance(raft.role, Leader):
             for number, sent_ms in raft.role.round_send_times:
                 if number == message.round:
@@ -184,7 +184,7 @@ class Marks:
                         self.reach("an answer took longer than a heartbeat")
                     return
 
-    def _mark_abandoned_transfer(self, raft: Raft) -> None:
+    def _count_abandoned_transfer(self, raft: Raft) -> None:
         """Count a failed leadership transfer: the member is still the leader, but no longer has a transferee."""
         transferee = raft.role.transferee if isinstance(raft.role, Leader) else None
         before = self._transferee_by_leader.get(raft.member_id)
@@ -193,7 +193,7 @@ class Marks:
         if before != transferee:
             self._transferee_by_leader[raft.member_id] = transferee
 
-    def _mark_replication(self, raft: Raft, effect: Replicate) -> None:
+    def _count_resent_or_large_append(self, raft: Raft, effect: Replicate) -> None:
         progress = raft.role.members.get(effect.member) if isinstance(raft.role, Leader) else None
         if progress is not None and progress.inflight_bytes > LARGE_IN_FLIGHT_BYTES:
             self.reach("half a megabyte was on its way to a member")
@@ -202,7 +202,7 @@ class Marks:
             self.reach("an append was sent again")
         self._last_replicated_index[place] = max(effect.last_index, self._last_replicated_index.get(place, 0))
 
-    def _mark_sent_message(self, effect: Send) -> None:
+    def _count_refusal_or_transfer(self, effect: Send) -> None:
         message = effect.message
         if isinstance(message, AppendResponse):
             if not message.accepted:
@@ -215,7 +215,7 @@ class Marks:
         elif isinstance(message, TimeoutNow):
             self.reach("a leader handed over")
 
-    def _mark_role_change(self, raft: Raft, previous_role: object, term: int, effect: RoleChanged) -> None:
+    def _count_role_change(self, raft: Raft, previous_role: object, term: int, effect: RoleChanged) -> None:
         if isinstance(previous_role, Leader) and effect.role != "leader":
             self.reach("a leader met a later term" if raft.term > term else "a leader stepped down without a majority")
         elif isinstance(previous_role, Candidate) and not previous_role.is_pre_vote and effect.role == "candidate":
@@ -228,8 +228,10 @@ class Marks:
 
     def on_member_started(self, raft: Raft, torn_path: str | None) -> None:
         """Update the test-coverage counters when a member starts, for example with a torn log or from a snapshot."""
-        self._first_member_config = self._first_member_config if self._first_member_config is not None else raft.config
-        if raft.config != self._first_member_config:
+        self._first_seen_raft_config = (
+            self._first_seen_raft_config if self._first_seen_raft_config is not None else raft.config
+        )
+        if raft.config != self._first_seen_raft_config:
             self.reach("members had settings unlike one another's")
         if isinstance(raft.role, Recovering):
             self.reach("a member began with a hole in its log")
@@ -271,12 +273,12 @@ class Marks:
         for outcome in outcomes:
             if isinstance(outcome, Results) and outcome.event_index:
                 self.reach("events waited for a client's word")
-            elif isinstance(outcome, SessionTerminated) and outcome.why in MARK_BY_SESSION_END:
-                self.reach(MARK_BY_SESSION_END[outcome.why])
+            elif isinstance(outcome, SessionTerminated) and outcome.why in COVERAGE_MARK_BY_SESSION_END_REASON:
+                self.reach(COVERAGE_MARK_BY_SESSION_END_REASON[outcome.why])
             elif isinstance(outcome, ConfigurationCommitted):
-                self._mark_configuration_change(outcome.index, decode_configuration(outcome.body))
+                self._count_configuration_change(outcome.index, decode_configuration(outcome.body))
 
-    def _mark_configuration_change(self, index: int, now: Configuration) -> None:
+    def _count_configuration_change(self, index: int, now: Configuration) -> None:
         """Count the members that joined, left, or gained or lost a vote since the previous committed configuration."""
         known, before = self._committed_configuration
         if index <= known:

@@ -39,9 +39,9 @@ ACK_TIMEOUT_SECONDS = 30.0
 ADMIN_CERTIFICATE = Principal(Role.USER, "admin", "1")
 """The default identity of simulated clients."""
 
-ACK_BATCH_BYTES = 16 << 10  # the sender is notified of consumed bytes in batches of this size
+READ_REPORT_THRESHOLD_BYTES = 16 << 10  # the sender is notified of consumed bytes in batches of this size
 
-SLOW_LINK_CHUNK_SECONDS = 0.05  # a slow link delivers data at this interval
+THROTTLED_DELIVERY_INTERVAL_SECONDS = 0.05  # a slow link delivers data at this interval
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,10 +72,10 @@ class Link:
     source: str
     target: str
     rule: LinkRule | None = None  # None means the network's default rule
-    active_block_count: int = 0
-    active_refusal_count: int = 0  # the number of active faults that refuse connections
+    blocking_fault_count: int = 0
+    refusing_fault_count: int = 0  # the number of active faults that refuse connections
     busy_until: float = 0.0  # when a slow link finishes transmitting its backlog
-    held_deliveries: list[tuple[int, "ConnectionEnd", Callable[..., object], tuple[object, ...]]] = field(
+    blocked_deliveries: list[tuple[int, "ConnectionEnd", Callable[..., object], tuple[object, ...]]] = field(
         default_factory=list
     )
 
@@ -164,11 +164,11 @@ class SimulatedNetwork:
     def is_open(self, source: str, target: str) -> bool:
         """Return whether the link from `source` to `target` is neither blocked nor refusing connections."""
         link = self.link(source, target)
-        return not (link.active_block_count or link.active_refusal_count)
+        return not (link.blocking_fault_count or link.refusing_fault_count)
 
     def block(self, source: str, target: str) -> None:
         """Drop all traffic from `source` to `target` until `unblock` has been called once for each `block`."""
-        self.link(source, target).active_block_count += 1
+        self.link(source, target).blocking_fault_count += 1
 
     def unblock(self, source: str, target: str) -> None:
         """Undo one call of `block`.
@@ -176,10 +176,10 @@ class SimulatedNetwork:
         Once the link is fully unblocked, each connection delivers its pending data at its next TCP retransmission.
         """
         link = self.link(source, target)
-        link.active_block_count = max(0, link.active_block_count - 1)
-        if not link.active_block_count:
-            held = sorted(link.held_deliveries, key=itemgetter(0))
-            link.held_deliveries = []
+        link.blocking_fault_count = max(0, link.blocking_fault_count - 1)
+        if not link.blocking_fault_count:
+            held = sorted(link.blocked_deliveries, key=itemgetter(0))
+            link.blocked_deliveries = []
             for number, wire, callback, arguments in held:
                 wire.retransmit_at = wire.next_retransmission_time()
                 self._schedule_delivery(link, number, wire, callback, arguments)
@@ -198,7 +198,7 @@ class SimulatedNetwork:
         self, link: Link, number: int, wire: "ConnectionEnd", callback: Callable[[*Ts], object], arguments: tuple[*Ts]
     ) -> None:
         """Queue a delivery on a blocked link until the link is unblocked."""
-        link.held_deliveries.append((number, wire, callback, arguments))
+        link.blocked_deliveries.append((number, wire, callback, arguments))
         self._start_ack_timeout(wire)
 
     def _start_ack_timeout(self, wire: "ConnectionEnd") -> None:
@@ -240,15 +240,15 @@ class SimulatedNetwork:
         """
         cut = [self.link(*pair) for pair in _pairs_across_groups(groups)]
         for link in cut:
-            link.active_refusal_count += 1
+            link.refusing_fault_count += 1
         for wires in list(self._connection_ends_by_host.values()):
             for wire in list(wires):
-                if self.link(wire.host.name, wire.other.host.name).active_refusal_count:
+                if self.link(wire.host.name, wire.other.host.name).refusing_fault_count:
                     wire.fail_connection(ConnectionResetError("the network refused"))
 
         def heal_partition() -> None:
             for link in cut:
-                link.active_refusal_count = max(0, link.active_refusal_count - 1)
+                link.refusing_fault_count = max(0, link.refusing_fault_count - 1)
             cut.clear()
 
         return heal_partition
@@ -258,8 +258,8 @@ class SimulatedNetwork:
         self.set_rule(replace(self.rule, stall=0.0, cut=0.0, bytes_per_second=None, latency=LinkRule().latency))
         for link in list(self._links.values()):
             link.busy_until = 0.0
-            link.active_refusal_count = 0
-            while link.active_block_count:
+            link.refusing_fault_count = 0
+            while link.blocking_fault_count:
                 self.unblock(link.source, link.target)
 
     # -- hosts -------------------------------------------------------------------------------------------------------
@@ -307,14 +307,14 @@ class SimulatedNetwork:
         def on_request_arrived() -> None:
             host = self._hosts_by_address.get(address)
             server = self.registry.find(address)
-            if target in self._powered_off_hosts or self.link(source.name, target).active_block_count:
+            if target in self._powered_off_hosts or self.link(source.name, target).blocking_fault_count:
                 return  # no answer
-            if self.link(source.name, target).active_refusal_count:
+            if self.link(source.name, target).refusing_fault_count:
                 host = server = None
             self._call_after_latency(self.link(target, source.name), source, on_response_arrived, host, server)
 
         def on_response_arrived(host: Host | None, server: LocalServer | None) -> None:
-            if answer.done() or self.link(target, source.name).active_block_count:
+            if answer.done() or self.link(target, source.name).blocking_fault_count:
                 return
             if host is None or server is None:
                 answer.set_exception(DialError(address, "connection refused", refused=True))
@@ -351,7 +351,7 @@ class SimulatedNetwork:
         link = self.link(wire.host.name, wire.other.host.name)
         if wire.drops_traffic:
             self._start_ack_timeout(wire)
-        elif link.active_block_count:
+        elif link.blocking_fault_count:
             self._hold_for_retransmission(link, self._delivery_sequence, wire, callback, arguments)
         else:
             self._schedule_delivery(link, self._delivery_sequence, wire, callback, arguments)
@@ -359,7 +359,11 @@ class SimulatedNetwork:
     def chunk_bytes(self, wire: "ConnectionEnd") -> int | None:
         """Return the chunk size in which the connection `wire` delivers data, or None for unlimited bandwidth."""
         rule = self.link(wire.host.name, wire.other.host.name).rule or self.rule
-        return None if rule.bytes_per_second is None else max(1, int(rule.bytes_per_second * SLOW_LINK_CHUNK_SECONDS))
+        return (
+            None
+            if rule.bytes_per_second is None
+            else max(1, int(rule.bytes_per_second * THROTTLED_DELIVERY_INTERVAL_SECONDS))
+        )
 
     def _schedule_delivery(
         self,
@@ -380,11 +384,11 @@ class SimulatedNetwork:
         if data is not None and rule.stall and rng.random() < rule.stall:
             when += rng.uniform(*rule.stall_seconds)
             self.faults["stalled write"] += 1
-        wire.last_arrival_at = max(wire.last_arrival_at, when)
+        wire.last_scheduled_arrival_at = max(wire.last_scheduled_arrival_at, when)
         if data is not None and rule.cut and rng.random() < rule.cut:
             self._break_connection(link, number, wire, data)
         else:
-            self._schedule_arrival(wire.last_arrival_at, link, number, wire, callback, arguments)
+            self._schedule_arrival(wire.last_scheduled_arrival_at, link, number, wire, callback, arguments)
 
     def _schedule_arrival(
         self,
@@ -406,7 +410,7 @@ class SimulatedNetwork:
         arguments: tuple[object, ...],
     ) -> None:
         """Pass a delivery to the target host, unless the link was blocked or the host died while it was in flight."""
-        if link.active_block_count:  # blocked after the data was sent
+        if link.blocking_fault_count:  # blocked after the data was sent
             self._hold_for_retransmission(link, number, wire, callback, arguments)
             return
         wire.unacknowledged_since = None
@@ -442,7 +446,7 @@ class SimulatedNetwork:
         self.faults[f"connection broken: {manner}"] += 1
         error = ConnectionResetError("the network broke the connection")
         other = wire.other
-        at = wire.last_arrival_at
+        at = wire.last_scheduled_arrival_at
         if manner == "cut within a write":
             self._schedule_arrival(at, link, number, wire, other._on_data, (data[: rng.randrange(len(data))],))
         elif manner == "late":  # the data arrives after its copy was resent on another connection
@@ -450,7 +454,7 @@ class SimulatedNetwork:
             self._schedule_arrival(at, link, number, wire, other._on_data, (data,))
         elif manner == "half open":
             at += rng.uniform(*HALF_OPEN_DETECTION_SECONDS)
-        wire.last_arrival_at = at
+        wire.last_scheduled_arrival_at = at
         self._schedule_arrival(at, link, number, wire, other._on_end, (error,))
         wire.fail_connection(error)
 
@@ -506,7 +510,7 @@ class ConnectionEnd(Pipe):
         super().__init__(network.loop, protocol, peer=peer)
         self.host = host
         self.connection_id = 0
-        self.last_arrival_at = 0.0  # when the most recently sent data arrives
+        self.last_scheduled_arrival_at = 0.0  # when the most recently sent data arrives
         self.unacknowledged_since: float | None = None  # when sent data stopped arriving
         self.retransmit_at = 0.0  # in true time
         self.is_initiator = False
@@ -553,7 +557,7 @@ class ConnectionEnd(Pipe):
         control.
         """
         self._unreported_read_bytes += size
-        if self._unreported_read_bytes > ACK_BATCH_BYTES:
+        if self._unreported_read_bytes > READ_REPORT_THRESHOLD_BYTES:
             self._tell(self.other._on_consumed, self._unreported_read_bytes)
             self._unreported_read_bytes = 0
 

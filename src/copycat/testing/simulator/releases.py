@@ -83,7 +83,7 @@ class Releases:
         return self._release_by_member.get(name, self.latest)
 
     @property
-    def behind(self) -> list[str]:
+    def members_to_upgrade(self) -> list[str]:
         """The names of the members that still need an upgrade to the latest release.
 
         Members that have stopped permanently are omitted.
@@ -95,7 +95,7 @@ class Releases:
     def upgrade(self, name: str, to: Release | None = None) -> None:
         """Switch a member to the release `to`, by default the latest, and restart the member if it is running."""
         cluster = self._cluster
-        if self.behind == [name] and self[name].machines is self.latest.machines:
+        if self.members_to_upgrade == [name] and self[name].machines is self.latest.machines:
             cluster.invariants.marks.reach("one member held a level back")
         cluster.note("member upgraded", name)
         self._was_any_member_upgraded = True
@@ -111,7 +111,7 @@ class Releases:
         states = [status_of(node.server) for _, node in sorted(self._cluster.nodes.items())]
         return [status.levels.get(name, Level.FIRST) for status in states if status is not None]
 
-    def are_level(self) -> bool:
+    def are_feature_levels_at_max(self) -> bool:
         """Return whether all running members use the highest feature levels that the latest release supports."""
         return all(set(self.in_force(name)) == {level} for name, level in self.latest.max_levels.items())
 

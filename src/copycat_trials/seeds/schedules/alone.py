@@ -12,14 +12,14 @@ from copycat.client import CopycatClient
 from copycat.errors import CopycatError
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.stale import StaleClient
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.ledger import Ledger
 from copycat_trials.workload.reads import ReadsWorkload, record_stale_read
 
 LEADER_SIDE_CLIENT, MAJORITY_SIDE_CLIENT = "near", "far"
 STALE_READ_COUNT = 12
-PAUSE_SECONDS = 0.25
+READ_INTERVAL_SECONDS = 0.25
 
 
 class StaleReadClient(CopycatClient):
@@ -37,7 +37,9 @@ class StaleReadClient(CopycatClient):
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three members with default timeouts, and two clients that write and read."""
-    return settings_for_timeout(work=(ReadsWorkload.path,), pace=0.2, snapshot_log_size=rng.choice((2 << 10, 32 << 20)))
+    return settings_from_election_timeout(
+        work=(ReadsWorkload.path,), pace=0.2, snapshot_log_size=rng.choice((2 << 10, 32 << 20))
+    )
 
 
 async def play(context: ScheduleContext) -> None:
@@ -72,7 +74,7 @@ async def _read_stale_repeatedly(context: ScheduleContext, name: str, member: st
                 await record_stale_read(work, ledger, lambda alone=alone: alone.age)  # type: ignore[misc]  # binds it
         except CopycatError:  # the member has just started, or has only an early snapshot
             pass
-        await asyncio.sleep(PAUSE_SECONDS)
+        await asyncio.sleep(READ_INTERVAL_SECONDS)
 
 
 ISOLATED_LEADER_SCHEDULE = Schedule(

@@ -6,7 +6,7 @@ The client cannot know the outcome of these commands. It must not report them as
 import asyncio
 from random import Random
 
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 CLIENTS = ("deaf", "other")
@@ -16,7 +16,7 @@ PARTITION_COUNT = 2
 def settings(rng: Random) -> Settings:
     """Draw the settings: three members with default timeouts, and write-heavy clients with short sessions."""
     work = rng.sample(("ledger", "map", "counter", "value", "queue"), 3)
-    return settings_for_timeout(work=tuple(work), session_timeout=1.0, pace=0.1)
+    return settings_from_election_timeout(work=tuple(work), session_timeout=1.0, pace=0.1)
 
 
 async def play(context: ScheduleContext) -> None:

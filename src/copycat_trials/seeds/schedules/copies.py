@@ -10,7 +10,7 @@ from random import Random
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.recovering import latest_peer_acknowledgements
 from copycat.testing.simulator.cluster import SimulationError
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 OLD_LEADER_CLIENT, NEW_LEADER_CLIENT = "client-1", "client-2"
@@ -19,7 +19,7 @@ ACKNOWLEDGEMENT_TIMEOUT_SECONDS = 30.0
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three members, so that a rolled-back member and a lagging member form a quorum."""
-    return settings_for_timeout(work=("map", "reads"), snapshot_log_size=rng.choice((8 << 10, 32 << 20)))
+    return settings_from_election_timeout(work=("map", "reads"), snapshot_log_size=rng.choice((8 << 10, 32 << 20)))
 
 
 async def play(context: ScheduleContext) -> None:
@@ -41,12 +41,12 @@ async def _roll_back_across_election(context: ScheduleContext) -> None:
     back, other = context.other_members(old)
     await asyncio.sleep(context.seconds(0, 1))
     files = cluster.nodes[back].copy()
-    copied = _raft(context, back).log.last_index
+    copied = _raft_core_of(context, back).log.last_index
     await asyncio.sleep(context.seconds(0.5, 1.5))
     # Wait until the old leader can detect the loss. Otherwise only the partitioned member could, which is a documented
     # limitation; see docs/topics/durability.md.
     await cluster.until(
-        lambda: latest_peer_acknowledgements(_raft(context, old))[back].match_index > copied,
+        lambda: latest_peer_acknowledgements(_raft_core_of(context, old))[back].match_index > copied,
         ACKNOWLEDGEMENT_TIMEOUT_SECONDS,
         "more acknowledgements",
     )
@@ -66,7 +66,7 @@ async def _roll_back_across_election(context: ScheduleContext) -> None:
     await asyncio.sleep(context.seconds(2, 6))
 
 
-def _raft(context: ScheduleContext, name: str) -> Raft:
+def _raft_core_of(context: ScheduleContext, name: str) -> Raft:
     server = context.cluster.nodes[name].server
     if server is None or server.driver is None:
         raise SimulationError(f"{name} does not run")

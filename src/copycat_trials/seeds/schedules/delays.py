@@ -10,11 +10,11 @@ from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.network import LinkRule
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 NORMAL_LATENCY = (0.004, 0.006)  # one-way, in seconds, as between two data centres
-WRITER = "writer"
+WRITER_CLIENT = "writer"
 VALUE_BYTES = (200_000, 900_000)
 
 ELECTION_TIMEOUTS_TO_STEP_DOWN_MAX = 5
@@ -29,7 +29,7 @@ WRITE_TIMEOUT_SECONDS = 5.0
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three or five members with default timeouts."""
-    return settings_for_timeout(
+    return settings_from_election_timeout(
         members=rng.choice((3, 3, 5)),
         clients=1,
         session_timeout=30.0,
@@ -44,8 +44,8 @@ async def play(context: ScheduleContext) -> None:
     cluster = context.cluster
     leader = await cluster.elected()
     others = context.other_members(leader)
-    heal = cluster.partition([WRITER], others)  # so that it is connected to the leader
-    client = await cluster.client(WRITER, session_timeout=60)
+    heal = cluster.partition([WRITER_CLIENT], others)  # so that it is connected to the leader
+    client = await cluster.client(WRITER_CLIENT, session_timeout=60)
     values = await client.create("values", DistributedMap[str, bytes])
     await context.start_clients(["client-1"])
     late = context.seconds(0.05, 0.2)
@@ -56,7 +56,7 @@ async def play(context: ScheduleContext) -> None:
     heal()
     if cluster.leader() != leader:
         return  # the latency spike caused an election, which is allowed
-    sent = cluster.run_on(WRITER, _put_large_value(values, round(context.seconds(*VALUE_BYTES))))
+    sent = cluster.run_on(WRITER_CLIENT, _put_large_value(values, round(context.seconds(*VALUE_BYTES))))
     await asyncio.sleep(context.seconds(0.001, 0.02))
     cluster.partition([leader], others, refusing=context.with_probability(0.5))
     await _check_step_down(context, leader, sent)

@@ -19,7 +19,7 @@ from copycat.testing.simulator import invariants
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError
 from copycat.testing.simulator.loop import ExecutedLineCounter
 from copycat.util.tasks import TaskOwner
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 CLIENT_NAME = "user"
@@ -36,7 +36,7 @@ POLL_SECONDS = 0.1
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three members with default timeouts."""
-    return settings_for_timeout(
+    return settings_from_election_timeout(
         work=("map",),
         snapshot_log_size=rng.choice((2 << 10, 32 << 20)),
     )
@@ -159,6 +159,6 @@ async def run_mass_expiry(context: ScheduleContext) -> None:
 
 MASS_EXPIRY_SCHEDULE = Schedule(
     description="very many entries end at one moment, and the steps of each turn are counted",
-    settings=lambda _: settings_for_timeout(work=("map",), snapshot_log_size=32 << 20),
+    settings=lambda _: settings_from_election_timeout(work=("map",), snapshot_log_size=32 << 20),
     play=run_mass_expiry,
 )

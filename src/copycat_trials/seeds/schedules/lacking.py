@@ -8,9 +8,9 @@ from random import Random
 from copycat.resource import Executor
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.releases import Release
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.ledger import LISTEN, LedgerMachine
+from copycat_trials.workload.ledger import LISTEN_COMMAND_ID, LedgerMachine
 from copycat_trials.workload.slow_commands import SlowMachine
 
 HALT_TIMEOUT_SECONDS = 20.0
@@ -25,12 +25,12 @@ class IncompleteLedgerMachine(LedgerMachine, name="copycat.testing.ledger", vers
 
     def configure(self, executor: Executor) -> None:
         self._executor = executor
-        executor.register_command(LISTEN, self._listen)
+        executor.register_command(LISTEN_COMMAND_ID, self._listen)
 
 
 def settings(rng: Random) -> Settings:
     """Draw the settings. Some seeds take frequent snapshots, so that the member restarts from a snapshot."""
-    return settings_for_timeout(work=("ledger", "map"), snapshot_log_size=rng.choice((2 << 10, 32 << 20)))
+    return settings_from_election_timeout(work=("ledger", "map"), snapshot_log_size=rng.choice((2 << 10, 32 << 20)))
 
 
 async def play(context: ScheduleContext) -> None:

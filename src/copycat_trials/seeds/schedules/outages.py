@@ -14,7 +14,7 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Change
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.network import LinkRule
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 ELECTION_TIMEOUTS_WITHOUT_LEADER_MAX = 6
@@ -26,12 +26,12 @@ ELECTION_WAIT_SECONDS = 60.0
 POLL_SECONDS = 0.005
 LOW_BANDWIDTH_LINK = LinkRule(latency=(0.001, 0.002), bytes_per_second=1_000_000.0)
 WRITER_TASK_COUNT = 8
-VALUE = "." * 2000
+WRITE_PAYLOAD = "." * 2000
 
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three to seven members with default timeouts."""
-    return settings_for_timeout(
+    return settings_from_election_timeout(
         members=rng.choice((3, 3, 5, 7)),
         session_timeout=10.0,
         latency=rng.choice(((0.0005, 0.005), (0.002, 0.03))),
@@ -65,7 +65,7 @@ async def _crash_leader_during_catch_up(context: ScheduleContext) -> None:
     cluster.crash(away)
     for _ in range(context.rng.randint(2, 5)):
         old = cluster.leader()
-        cluster.membership.ask(Change.TRANSFER, "")
+        cluster.membership.request_change_if_safe(Change.TRANSFER, "")
         await cluster.until(lambda old=old: cluster.leader() != old, 5, "leadership to be handed over")  # type: ignore[misc]  # binds it
         await asyncio.sleep(context.seconds(0.2, 0.5))
     cluster.network.set_rule(LOW_BANDWIDTH_LINK, *((other, away) for other in context.other_members(away)))
@@ -78,7 +78,7 @@ async def _crash_leader_during_catch_up(context: ScheduleContext) -> None:
 async def _write_forever(values: DistributedMap[int, str], key: int) -> None:
     while True:
         try:
-            await values.put(key, VALUE, timeout=60)
+            await values.put(key, WRITE_PAYLOAD, timeout=60)
         except CopycatError:
             await asyncio.sleep(0.1)
 

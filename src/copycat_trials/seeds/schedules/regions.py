@@ -11,7 +11,7 @@ from random import Random
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.network import LinkRule
 from copycat_trials.seeds.schedules.outages import crash_and_replace_leader, is_ready_leader, wait_for_new_leader
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
 ROUND_TRIP_SECONDS_MIN, ROUND_TRIP_SECONDS_MAX = 0.02, 0.15
@@ -25,7 +25,7 @@ SETTLE_SECONDS = 2.0
 
 def settings(rng: Random) -> Settings:
     """Draw the settings: three to seven members, with clients that have low latency to all of them."""
-    return settings_for_timeout(ELECTION_TIMEOUT_MS, members=rng.choice((3, 5, 7)), work=("map",))
+    return settings_from_election_timeout(ELECTION_TIMEOUT_MS, members=rng.choice((3, 5, 7)), work=("map",))
 
 
 def wide_area_link_rule(round_trip_seconds: float) -> LinkRule:

@@ -18,15 +18,18 @@ from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Change
 from copycat.resource import ConsistencyLevel
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError
-from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_for_timeout
+from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.reads import staleness_seconds
 
-READER, WRITER = "reader", "writer"  # the reader uses the member that will be isolated, and the writer the others
-PAUSE_SECONDS = 0.01
+READER_CLIENT, WRITER_CLIENT = (
+    "reader",
+    "writer",
+)  # the reader uses the member that will be isolated, and the writer the others
+CALL_INTERVAL_SECONDS = 0.01
 READ_TIMEOUT_SECONDS = 1.0
-PATH = "growing"
-KEY = "number"
+COUNTER_MAP_PATH = "growing"
+COUNTER_KEY = "number"
 
 
 class StalenessProbe:
@@ -48,30 +51,30 @@ class StalenessProbe:
 
     async def start(self) -> None:
         """Connect the writer and the reader, and run them in the background."""
-        for name, work in ((WRITER, self._write), (READER, self._read_continuously)):
+        for name, work in ((WRITER_CLIENT, self._write), (READER_CLIENT, self._read_continuously)):
             client = await self._cluster.client(name, session_timeout=60)
-            number = await client.create(PATH, DistributedMap[str, int])
+            number = await client.create(COUNTER_MAP_PATH, DistributedMap[str, int])
             self._cluster.run_on(name, work(number))
 
     async def _write(self, number: DistributedMap[str, int]) -> None:
         while True:
             try:
-                await number.put(KEY, len(self._ack_time_by_value))
+                await number.put(COUNTER_KEY, len(self._ack_time_by_value))
             except CopycatError:
                 continue
             self._ack_time_by_value.append(self._cluster.loop.now)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(CALL_INTERVAL_SECONDS)
 
     async def _read_continuously(self, number: DistributedMap[str, int]) -> None:
         """Keep starting reads without awaiting them, because some reads hang while the reader is partitioned."""
         while True:
-            self._cluster.run_on(READER, self._read(number))
-            await asyncio.sleep(PAUSE_SECONDS)
+            self._cluster.run_on(READER_CLIENT, self._read(number))
+            await asyncio.sleep(CALL_INTERVAL_SECONDS)
 
     async def _read(self, number: DistributedMap[str, int]) -> None:
         called = self._cluster.loop.now
         try:
-            found = await number.get(KEY, consistency=self._consistency, timeout=READ_TIMEOUT_SECONDS) or 0
+            found = await number.get(COUNTER_KEY, consistency=self._consistency, timeout=READ_TIMEOUT_SECONDS) or 0
         except CopycatError:
             return
         if found + 1 < len(self._ack_time_by_value):
@@ -83,10 +86,10 @@ class StalenessProbe:
         Raises:
             SimulationError: If a read was staler than the limit.
         """
-        self._cluster.crash(WRITER, READER)
+        self._cluster.crash(WRITER_CLIENT, READER_CLIENT)
         if self._max_staleness > self._staleness_limit_seconds:
             raise SimulationError(
-                f"13: {READER} read a value at {self._consistency.name} that was {self._max_staleness:.2f} s stale, "
+                f"13: {READER_CLIENT} read a value at {self._consistency.name} that was {self._max_staleness:.2f} s stale, "
                 f"but the limit is {self._staleness_limit_seconds:.2f} s"
             )
 
@@ -101,8 +104,8 @@ def settings(rng: Random) -> Settings:
     than an election.
     """
     if rng.random() < 0.4:
-        return settings_for_timeout(work=("map",))
-    return settings_for_timeout(
+        return settings_from_election_timeout(work=("map",))
+    return settings_from_election_timeout(
         4000,
         heartbeat_ms=100,
         members=rng.choice((2, 3)),
@@ -128,8 +131,8 @@ async def _start_probe(
 
     The reading client can reach only that member, and the writing client can reach only the other members.
     """
-    context.cluster.partition([READER], context.other_members(read_member), refusing=True)
-    context.cluster.partition([WRITER], [read_member], refusing=True)
+    context.cluster.partition([READER_CLIENT], context.other_members(read_member), refusing=True)
+    context.cluster.partition([WRITER_CLIENT], [read_member], refusing=True)
     number = StalenessProbe(context.cluster, level, limit)
     await number.start()
     await asyncio.sleep(context.seconds(0.5, 2))
@@ -181,7 +184,7 @@ async def _restart_as_sole_voter(context: ScheduleContext) -> None:
     last = context.other_members(leader)[0]
     number = await _start_probe(context, leader, ConsistencyLevel.LINEARIZABLE_LEASE)
     server = cluster.nodes[last].server
-    cluster.membership.ask(Change.REMOVE, leader)
+    cluster.membership.request_change_if_safe(Change.REMOVE, leader)
     await cluster.until(
         lambda: server is not None and server.driver is not None and server.driver.raft.voters == (last,),
         5,

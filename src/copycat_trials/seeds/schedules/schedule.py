@@ -41,7 +41,7 @@ class ScheduleContext:
             await self.workload.start_client(name, session_timeout=self.settings.session_timeout)
 
 
-def settings_for_timeout(election_timeout_ms: int = 500, **others: Any) -> Settings:
+def settings_from_election_timeout(election_timeout_ms: int = 500, **others: Any) -> Settings:
     """Create Settings from an election timeout, deriving the heartbeat and the lease as a server does by default.
 
     Args:
