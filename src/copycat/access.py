@@ -144,9 +144,8 @@ class Access:
         """
         if rights is None:
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
-            rights = granted.get(
-                path.rstrip("/"), _ALL_RESOURCE_RIGHTS
-            )  # if the user has none, the cluster reports that
+            # If the user has none, the cluster reports that.
+            rights = granted.get(path.rstrip("/"), _ALL_RESOURCE_RIGHTS)
         await self._administer(AdminCommand.REVOKE, user, path, int(rights))
 
     async def open_etcd(self) -> None:

@@ -69,7 +69,7 @@ def loaded(program: str, *rooms: str) -> set[str]:
 
 @pytest.mark.long
 def test_short_lived_shared_directory_client_imports_no_server_modules() -> None:
-    """It would take twice as long. Who stays loads the rest a moment later: see `ReplicaHost.schedule_server_import`."""
+    """That would take twice as long. The rest is loaded later: see `ReplicaHost.schedule_server_import`."""
     for program in (SHORT, GET):
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}
         assert loaded(program, "io.storage") == {

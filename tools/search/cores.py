@@ -296,9 +296,8 @@ class CoreNode(FakeDisk):
     name: str
     raft: Raft | None = None
     checker: StepChecker = field(default_factory=StepChecker)
-    promises: AcknowledgedState = field(
-        default_factory=AcknowledgedState
-    )  # the promises made to peers, across all restarts
+    # The promises made to peers, across all restarts.
+    promises: AcknowledgedState = field(default_factory=AcknowledgedState)
     metadata: tuple[int, str] = (0, "")
     faulty: bool = False  # durable blocks were lost
     start_count: int = 0  # used to discard events that were scheduled before a restart

@@ -185,9 +185,8 @@ class FaultInjectingTrace(Trace):
         if kind in DATA_LOSS_FAULTS:
             leaders = cluster.invariants.leaders
             self.data_losses[name] = self.data_losses.get(name, False) or leaders[max(leaders)] == name
-            if is_failure_permitted(
-                self.data_losses, is_stalled=False
-            ):  # the run passes regardless of the remaining steps
+            # The run passes regardless of the remaining steps.
+            if is_failure_permitted(self.data_losses, is_stalled=False):
                 self._forker.exit_if_forked(passed=True)
         if kind in ("kill", "power", "away"):
             cluster.crash(name, power=kind == "power")

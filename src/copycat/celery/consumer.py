@@ -113,9 +113,8 @@ class Consumer:
         self._tasks_awaiting_message: set[Task[None] | None] = set()  # tasks that wait for a message
         # For each delivery tag, the future outcome of the message and the task that holds the message.
         self._reserved_by_tag: dict[str, tuple[Future[MessageOutcome], Task[None]]] = {}
-        self._undelivered_queue_by_tag: dict[
-            str, str
-        ] = {}  # queue name by tag, for messages that the application has not seen
+        # Queue name by tag, for messages that the application has not seen.
+        self._undelivered_queue_by_tag: dict[str, str] = {}
         self._requeuing_tasks: set[Task[None]] = set()
         # The queue name and message of each task whose message is held but not yet dispatched.
         self._prefetched_messages: dict[Task[None] | None, tuple[str, Message]] = {}

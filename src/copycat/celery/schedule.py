@@ -60,9 +60,8 @@ class Scheduler(beat.Scheduler):
         self._application_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
         self._lock_context: AbstractContextManager[HeldLock] | None = None  # set while this beat holds the lock
         self._lock_grant: HeldLock | None = None
-        self._loaded_entry_names: set[Hashable] | None = (
-            None  # the names whose times were loaded since the lock was acquired
-        )
+        # The names whose times were loaded since the lock was acquired.
+        self._loaded_entry_names: set[Hashable] | None = None
         self._standby_tick_count = 0
         # The entries that the last check found unsent, with their last-sent times.
         self._unsent_entries: dict[Hashable, datetime | None] = {}

@@ -80,8 +80,8 @@ def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member,
         raise SettingError(f"{target!r} is a directory: name the servers as host:port,...")
     if location.namespace:
         raise SettingError(
-            f"{target!r} names a namespace, and commands see the whole cluster: write {URL_SCHEME + location.members!r}, "
-            f"and begin paths with {location.namespace + '/'!r}"
+            f"{target!r} names a namespace, and commands see the whole cluster: write "
+            f"{URL_SCHEME + location.members!r}, and begin paths with {location.namespace + '/'!r}"
         )
     try:
         return parse_servers(location.members)

@@ -98,9 +98,8 @@ def format_cluster_status(cluster: JsonObject) -> str:
     elif refusal := why_certificate_refused(cluster["members"]):
         line = refusal
     else:
-        is_silent = not any(
-            map(is_status_of_reachable_member, cluster["members"].values())
-        )  # the table already shows why
+        # The table already shows why.
+        is_silent = not any(map(is_status_of_reachable_member, cluster["members"].values()))
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     # Feature levels cannot rise without a leader.
     levels = format_feature_level_lines(cluster["members"]) if cluster["leader"] else []

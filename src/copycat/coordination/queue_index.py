@@ -37,9 +37,8 @@ class ExpiringItems(Derived):
 
     def __init__(self) -> None:
         self._ids_by_expiry: dict[int, list[int]] = {}  # expiry time -> heap of ids, never empty
-        self._lowest_id_per_expiry: list[
-            tuple[int, int]
-        ] = []  # heap of (lowest id, expiry time) of each group, and stale entries
+        # Heap of (lowest id, expiry time) of each group, and stale entries.
+        self._lowest_id_per_expiry: list[tuple[int, int]] = []
 
     def add(self, id_: int, expires_at: int) -> None:
         """Add an item that expires at log time `expires_at`."""

@@ -107,9 +107,8 @@ class WaitQueueMachine(StateMachine, Generic[C]):
     """
 
     _executor: Executor
-    _first_version_with_request_ages: ClassVar[int] = (
-        2  # the first version whose snapshots include the ages of requests
-    )
+    # The first version whose snapshots include the ages of requests.
+    _first_version_with_request_ages: ClassVar[int] = 2
 
     def __init__(self) -> None:
         # The queue does not include holders. It is an OrderedDict because a plain dict is slow to pop from the front.

@@ -92,9 +92,8 @@ def matches_type(key: Any, annotation: Any) -> bool:
     """Return whether `key` matches a type annotation. The match is strict: for example, True does not match `int`."""
     if annotation is Any or key.__class__ is annotation:
         return True
-    named = getattr(annotation, "__supertype__", None) or getattr(
-        annotation, "__value__", None
-    )  # a NewType, a type alias
+    # A NewType, a type alias.
+    named = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
     if named is not None:
         return matches_type(key, named)
     if isinstance(annotation, TypeVar):  # used in the user's generic code

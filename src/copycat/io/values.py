@@ -556,9 +556,9 @@ class ValueEncoding:
     def decode_in_chunks(self, data: bytes, target_type: TypeHint, count: int) -> Any:
         """Decode a large dict or list as `target_type`, `count` items at a time, so that other threads can run.
 
-        The result is the same as that of `decode_without_depth_check` followed by `convert`. A dict is first split into a flat list
-        of encoded keys and values. No other thread runs during the split, which would take three times as long if it
-        built a dict.
+        The result is the same as that of `decode_without_depth_check` followed by `convert`. A dict is first split into
+        a flat list of encoded keys and values. No other thread runs during the split, which would take three times as
+        long if it built a dict.
         """
         is_dict = get_origin(target_type) is dict
         try:

@@ -253,9 +253,8 @@ async def _require_feature_level(
         NoLeaderError: When the timeout expires, and none of the responding servers is up to date.
     """
     loop = asyncio.get_running_loop()
-    seconds = (
-        RESPONSE_TIMEOUT_SECONDS if timeout is None else min(RESPONSE_TIMEOUT_SECONDS, timeout / 2)
-    )  # leave time for the command
+    # Leave time for the command.
+    seconds = RESPONSE_TIMEOUT_SECONDS if timeout is None else min(RESPONSE_TIMEOUT_SECONDS, timeout / 2)
     last_at = inf if timeout is None else loop.time() + timeout - seconds
     while short := await _servers_below_feature_level(transport, addresses, level, seconds):
         if None in short.values():

@@ -49,9 +49,8 @@ IMPOSSIBLE: Final = _StepResult.IMPOSSIBLE
 
 Impossible: TypeAlias = Literal[_StepResult.IMPOSSIBLE]
 
-OrderedOperationsLinkedList: TypeAlias = (
-    "tuple[int, OrderedOperationsLinkedList] | None"  # a linked list of the ordered operations, last first
-)
+# A linked list of the ordered operations, last first.
+OrderedOperationsLinkedList: TypeAlias = "tuple[int, OrderedOperationsLinkedList] | None"
 
 
 class Whole(enum.Enum):
@@ -298,9 +297,8 @@ class _LinearizationSearch(Generic[S]):
         unknown_mask = 0
         seen: dict[tuple[int, int, S], list[int]] = {(ordered_prefix_length, ordered_mask, state): [unknown_mask]}
         line: OrderedOperationsLinkedList = None
-        back: list[
-            tuple[int, S, int, int, int, OrderedOperationsLinkedList, Iterator[int]]
-        ] = []  # the backtracking stack
+        # The backtracking stack.
+        back: list[tuple[int, S, int, int, int, OrderedOperationsLinkedList, Iterator[int]]] = []
         moves = iter(self._next_candidates(unknown_mask))
         while left:
             for move in moves:

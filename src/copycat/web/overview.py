@@ -384,9 +384,8 @@ def collect_problems(cluster: JsonObject) -> list[dict[str, JsonValue]]:
     elif refused_for == "no_leader" and "no_leader" not in names:
         found.append({"name": "no_leader", "member": "", "text": cluster["why_no_leader"], "todo": ""})
         names.add("no_leader")
-    if names.isdisjoint(
-        ("no_leader", "no_spare", CERTIFICATE_REFUSED_PROBLEM)
-    ):  # these already name the unreachable members
+    # These already name the unreachable members.
+    if names.isdisjoint(("no_leader", "no_spare", CERTIFICATE_REFUSED_PROBLEM)):
         found += [
             {
                 "name": "unreachable",

@@ -42,9 +42,8 @@ RECOVERY_STEP_TIMEOUT_SECONDS = 60.0  # the time limit for each step of the reco
 OPERATIONS_AFTER_HEALING_MIN = 20  # operations that each client must complete after the faults
 POLL_SECONDS = 0.25
 ACKNOWLEDGED_FRACTION_MIN = 0.5  # a run with fewer acknowledged operations proves little
-FINAL_READER_PROCESS_NUMBER = (
-    PROCESS_NUMBER_STEP - 1
-)  # the first history process number of the client that reads the final state
+# The first history process number of the client that reads the final state.
+FINAL_READER_PROCESS_NUMBER = PROCESS_NUMBER_STEP - 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

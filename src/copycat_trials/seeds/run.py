@@ -345,9 +345,8 @@ async def check_recovery(cluster: SimulatedCluster, workload: WorkloadRunner, se
     await heal_and_restart(cluster)
     for name in cluster.stranded():
         cluster.crash(name)
-    if len(workload.active_clients) < min(
-        2, settings.clients
-    ):  # a single surviving client makes too few calls to check
+    # A single surviving client makes too few calls to check.
+    if len(workload.active_clients) < min(2, settings.clients):
         await workload.start_client("client-anew", session_timeout=settings.session_timeout)
     if settings.upgrade:
         await _finish_upgrade(cluster, settings)

@@ -171,19 +171,16 @@ class ReadAnalysis:
     def __init__(self, history: History) -> None:
         self.reads: list[ReadResult] = []
         self._newest_observed_summary = LedgerSummary()
-        self._newest_summary_over_time = [
-            (0, self._newest_observed_summary)
-        ]  # (time in ns, state) for each increase of the newest observed state
+        # (time in ns, state) for each increase of the newest observed state.
+        self._newest_summary_over_time = [(0, self._newest_observed_summary)]
         self._newest_summary_by_client: dict[str, LedgerSummary] = defaultdict(LedgerSummary)  # by client
         self._append_positions: dict[str, list[int]] = defaultdict(list)  # by client, in call order
-        self._open_appends: dict[
-            int | str, tuple[str, int]
-        ] = {}  # by process: the client, and the number of its append
+        # By process: the client, and the number of its append.
+        self._open_appends: dict[int | str, tuple[str, int]] = {}
         # By process: the invocation, the newest state seen by then, and the client's number of earlier appends.
         self._open_reads: dict[int | str, tuple[Event, LedgerSummary, int]] = {}
-        self.single_member_reads: list[
-            tuple[ReadResult, float | None]
-        ] = []  # with the staleness that the member reported
+        # With the staleness that the member reported.
+        self.single_member_reads: list[tuple[ReadResult, float | None]] = []
         for event in history.events:
             if event.f == "append":
                 self._add_append_event(event)

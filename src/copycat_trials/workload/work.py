@@ -103,8 +103,8 @@ class WorkloadContext:
     Args:
         pace: The mean interval between two calls of each workload, in seconds.
         lock_check_interval_max: The maximum interval between two uses of a held lock, in seconds.
-        rotation_count: The interval at which clients switch to new keys and resources, in seconds. Switching keeps each history
-            short enough to check. 0 means never.
+        rotation_count: The interval at which clients switch to new keys and resources, in seconds. Switching keeps each
+            history short enough to check. 0 means never.
     """
 
     def __init__(

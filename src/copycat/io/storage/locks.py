@@ -307,9 +307,8 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
 
     Only names that `is_own` accepts are changed. Orphaned temporary files are removed.
     """
-    listed = os.open(
-        ".", _OPEN_DIRECTORY_FLAGS, dir_fd=directory
-    )  # a new descriptor, so that threads do not share its offset
+    # A new descriptor, so that threads do not share its offset.
+    listed = os.open(".", _OPEN_DIRECTORY_FLAGS, dir_fd=directory)
     try:
         names = os.listdir(listed)
     finally:

@@ -1,9 +1,9 @@
 """The connection class that all transports share: handshake, batching, back-pressure and shutdown.
 
 `FramedConnection` is an asyncio protocol, so the same code runs over a socket, over TLS, and over an in-process pipe
-between two event loops. A connection goes through stages, and `_current_frame_handler` is the frame handler of the current
-stage. `_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames until
-`connect` has returned. After that, the user's own handler is called directly, so a batch of frames on an open
+between two event loops. A connection goes through stages, and `_current_frame_handler` is the frame handler of the
+current stage. `_handle_handshake` expects the peer's hello. On the client side, `_buffer_frames` then holds frames
+until `connect` has returned. After that, the user's own handler is called directly, so a batch of frames on an open
 connection costs only one decoding pass and one call.
 
 An exception from user code (handlers, callbacks or `accept`) affects only its own connection.
@@ -67,9 +67,9 @@ in flight. On a high-latency link, the target rises to a third of the link's bas
 ROUND_TRIPS_BETWEEN_RTT_PROBES, RTT_PROBE_WINDOW_FRACTION = 10, 0.7
 """How often, and how far, the send window is shrunk to empty the network's buffers and remeasure the round-trip time.
 
-This happens only while small frames compete with a bulk transfer: every ROUND_TRIPS_BETWEEN_RTT_PROBES round trips, and at
-most once per WINDOW_IDLE_RESET_SECONDS. For one round trip, the window is RTT_PROBE_WINDOW_FRACTION of the size that keeps
-the link busy.
+This happens only while small frames compete with a bulk transfer: every ROUND_TRIPS_BETWEEN_RTT_PROBES round trips, and
+at most once per WINDOW_IDLE_RESET_SECONDS. For one round trip, the window is RTT_PROBE_WINDOW_FRACTION of the size that
+keeps the link busy.
 """
 
 WINDOW_BYTES_MIN = 16 << 10
@@ -121,8 +121,8 @@ class CongestionWindow:
         "_ping_interval_bytes",
         "_pings_in_flight",
         "_written_bytes",
-        "_written_bytes_at_last_rtt_probe",
         "_written_bytes_at_last_ping",
+        "_written_bytes_at_last_rtt_probe",
         "acknowledged_bytes",
         "has_small_frame_bypassed_queue",
         "round_trip_seconds",

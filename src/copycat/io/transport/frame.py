@@ -153,9 +153,8 @@ class FrameDecoder:
         self._fragment_total_bytes = 0
         self._max_frame_bytes = min(max_frame, LAST_FRAGMENT_FLAG - 1)
         self._unparsed_bytes = bytearray()  # a bytearray, so that many tiny reads do not waste memory
-        self._bytes_needed = (
-            _PROTOCOL_DETECTION_BYTES  # the size that `_unparsed_bytes` must reach before it is parsed again
-        )
+        # The size that `_unparsed_bytes` must reach before it is parsed again.
+        self._bytes_needed = _PROTOCOL_DETECTION_BYTES
         self._has_preamble = False
         self._has_handshake = False
 

@@ -499,9 +499,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._ssl_object: ssl.SSLObject | None = None
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._handle_incoming: Callable[[bytes], object] = (
-            self._on_handshake_data
-        )  # handles incoming bytes in the current stage
+        # Handles incoming bytes in the current stage.
+        self._handle_incoming: Callable[[bytes], object] = self._on_handshake_data
 
     # Transport methods, called by the FramedConnection
 

@@ -147,9 +147,8 @@ class DirectMode:
         # The calling thread and its call. This is a dict with at most one entry, because `setdefault` is atomic.
         self._current_caller: dict[None, tuple[int, PreparedCall]] = {}
         self._lock = get_unpatched_attribute("_thread", "allocate_lock")()
-        self._call_in_flight: tuple[PreparedCall, int, int] | None = (
-            None  # the unanswered call, and the sequence and request numbers before it
-        )
+        # The unanswered call, and the sequence and request numbers before it.
+        self._call_in_flight: tuple[PreparedCall, int, int] | None = None
         self._frames_left_for_event_loop: list[bytes] = []
         # Whether a thread has started to write or read, and has not finished.
         self._is_io_in_progress = False
@@ -197,9 +196,8 @@ class DirectMode:
         session = self._session
         tap = self._socket
         with self._lock:
-            if (
-                self._has_ended or self._is_io_in_progress or self._call_in_flight is not None
-            ):  # has ended, or is about to end
+            # Has ended, or is about to end.
+            if self._has_ended or self._is_io_in_progress or self._call_in_flight is not None:
                 return False
             tap.begin_thread_use()
             self._is_io_in_progress = True

@@ -36,10 +36,10 @@ class KeepAlive:
         "_lost_after_seconds",
         "confirmed_at",
         "is_awaiting_response",
-        "session_lost_at",
         "next_send_at",
         "oldest_unacked_event_at",
         "sent_at",
+        "session_lost_at",
         "timeout",
     )  # fmt: skip
 

@@ -535,9 +535,8 @@ class ClientSession:
         if self._batch_operations_max < BATCH_OPERATIONS_MAX or len(frame) > count * SMALL_RESULT_BYTES_MAX:
             self._batch_operations_max = next_batch_operations_max(self._batch_operations_max, count, len(frame))
         if results[-1].__class__ is OperationFailure and results[-1].kind in (RESULT_TOO_LARGE, RESULTS_TOO_LARGE):
-            self._batch_operations_max = max(
-                1, min(self._batch_operations_max, count // 2)
-            )  # the results of a smaller batch may fit
+            # The results of a smaller batch may fit.
+            self._batch_operations_max = max(1, min(self._batch_operations_max, count // 2))
         self.is_bound = True
         return self._take_ready_command_results(now)
 

@@ -179,8 +179,8 @@ class Progress(Struct, kw_only=True):
         sent_commit_index: The commit index last sent to the follower.
         echo_ms: The follower's clock reading from its latest response. It is negative if the follower's data directory
             was rolled back.
-        round_required_after_rollback: The round that a quorum must acknowledge before a rolled-back follower may trust this
-            leader.
+        round_required_after_rollback: The round that a quorum must acknowledge before a rolled-back follower may trust
+            this leader.
         outgoing_snapshot: The snapshot being sent because the follower needs entries that were compacted.
         inflight: The last index and the size in bytes of each unacknowledged append.
         last_activity_ms: The time of the follower's latest response or other activity. Only CheckQuorum uses it,

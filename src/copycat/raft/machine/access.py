@@ -337,9 +337,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.mode = Mode.OFF.value
         self.grants: dict[str, dict[str, int]] = {}  # by user and path; replaced, never mutated
         self.revoked_user_by_serial: dict[str, str] = {}  # user name by certificate serial number
-        self.earlier_revoked_users_by_serial: dict[
-            str, list[str]
-        ] = {}  # further users for whom a serial number is revoked
+        # Further users for whom a serial number is revoked.
+        self.earlier_revoked_users_by_serial: dict[str, list[str]] = {}
         self.owners: dict[int, Caller] = {}  # by session
         self.evicted_sessions: set[int] = set()  # sessions to which no leader responds any more
         # Whether etcd clients need a right even though no user has one at the etcd path.
@@ -390,9 +389,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         The index is looked up in the history of admin commands, which has a limited length. If the history is full and
         holds no such change, the index of its oldest command is returned as an upper bound.
         """
-        oldest = (
-            self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
-        )  # older commands were dropped
+        # Older commands were dropped.
+        oldest = self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
         return next((act[0] for act in reversed(self.admin_history) if act[4] in PERMISSION_CHANGING_COMMANDS), oldest)
 
     def is_administrator(self, caller: Caller) -> bool:
@@ -548,8 +546,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         before = self.grants.get(name, {})
         if not before.get(path, 0) & rights:
             raise ConfigurationError(
-                f"{name} was not granted {format_rights(rights)} {describe_path_scope(path)}: `copycat access show` has "
-                "all grants"
+                f"{name} was not granted {format_rights(rights)} {describe_path_scope(path)}: `copycat access show` "
+                "has all grants"
             )
         after = {each: held for each, held in {**before, path: before[path] & ~rights}.items() if held}
         self.grants = {each: held for each, held in {**self.grants, name: after}.items() if held}

@@ -28,8 +28,8 @@ class ResultBudget:
 
     Attributes:
         measure_result_bytes: Returns the encoded size of a result. The executor sets this function.
-        uncounted_result_length_max: The length up to which a result need not be counted, because even a whole batch of such
-            results fits in a response.
+        uncounted_result_length_max: The length up to which a result need not be counted, because even a whole batch of
+            such results fits in a response.
         next_result_bytes_max: The size in bytes above which the next result is too large.
     """
 

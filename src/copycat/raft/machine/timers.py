@@ -78,7 +78,7 @@ class _MethodTimers:
         count_by_due_time: The number of pending timers that are due at each log time.
     """
 
-    __slots__ = ("count_by_due_time", "has_repeating_timer", "pending", "owner")
+    __slots__ = ("count_by_due_time", "has_repeating_timer", "owner", "pending")
 
     def __init__(self, timers: "Timers") -> None:
         self.owner: Timers | None = timers

@@ -35,7 +35,8 @@ class StatusDetailsRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defau
     the same keys.
 
     Attributes:
-        history: Whether to return the write activity of the last hour, as rows of `raft.server.status.WriteHistorySample`.
+        history: Whether to return the write activity of the last hour, as rows of
+            `raft.server.status.WriteHistorySample`.
         sessions: The sessions for which to return rows of session id, connected member, and milliseconds since the last
             contact. Only the leader has this information.
         quotas: Whether to return the usage of each quota, in the row format of `Quotas.usage`. Only the leader has this

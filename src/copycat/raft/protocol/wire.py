@@ -584,9 +584,8 @@ def decode_chunks(chunks: Iterable[bytes]) -> Iterator[SnapshotRecord]:
 
 _UNSIGNED_INT_PATTERN = rb"(?:[\x00-\x7f]|\xcc.|\xcd..|\xce....|\xcf.{8})"
 _ARRAY_HEADER_PATTERN = rb"(?:[\x90-\x9f]|\xdc..|\xdd....)"
-_EVENTS_RECORD_HEADER_PATTERN = re.compile(
-    rb"\x94\x04" + 2 * _UNSIGNED_INT_PATTERN + _ARRAY_HEADER_PATTERN, re.DOTALL
-)  # [EVENTS, index, previous, [
+# [EVENTS, index, previous, [.
+_EVENTS_RECORD_HEADER_PATTERN = re.compile(rb"\x94\x04" + 2 * _UNSIGNED_INT_PATTERN + _ARRAY_HEADER_PATTERN, re.DOTALL)
 _EVENT_HEADER_PATTERN = re.compile(_ARRAY_HEADER_PATTERN + 2 * _UNSIGNED_INT_PATTERN, re.DOTALL)  # [target, instance,
 _BYTES_HEADER_PATTERN = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 

@@ -193,9 +193,8 @@ class Administration:
                 self._pending_revocations.remove(certificate)
             is_final = done.refusal is not None and not _is_temporary_refusal(done)
             found = done.result
-            if (
-                command.act == AdminCommand.LOG and found is not None
-            ):  # denials are not replicated, so add the leader's own
+            # Denials are not replicated, so add the leader's own.
+            if command.act == AdminCommand.LOG and found is not None:
                 latest = self._state.executor.access.refusals.latest()
                 refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # release 0.3's format
                 found = {**found, "refusals": refusals, "attempts": [each.attempt for _, each in latest]}
@@ -221,9 +220,8 @@ class Administration:
         """
         retry = AccessOutcome(error="another admin command is in flight")
         if not is_admin:
-            return (
-                retry if self._callbacks_awaiting_apply else None
-            )  # a command in flight may make this caller an admin
+            # A command in flight may make this caller an admin.
+            return retry if self._callbacks_awaiting_apply else None
         if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
             return retry
         before = self._state.executor.access.revoked_user_by_serial.get(certificate.serial, certificate.name)

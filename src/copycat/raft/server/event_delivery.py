@@ -218,9 +218,8 @@ def _encode_next_batch_part(session_id: int, cursor: Cursor, batch: EventBatch) 
 
     A part has about `FRAME_BYTES_MAX` bytes, and at least one event.
     """
-    first = end = min(
-        cursor.partial_batch_events_sent, len(batch.events) - 1
-    )  # a client may claim more events than exist
+    # A client may claim more events than exist.
+    first = end = min(cursor.partial_batch_events_sent, len(batch.events) - 1)
     size = 0
     while end < len(batch.events) and (end == first or size + len(batch.events[end]) <= FRAME_BYTES_MAX):
         size += len(batch.events[end])

@@ -499,13 +499,13 @@ class Identity(Struct, kw_only=True):
         known = self.incarnations.get(hello.member_id)
         if self.member.id in hello.removed and hello.cluster_id == self.cluster_id:
             raise ForeignDirectoryError(
-                f"{self.member.id} was removed from cluster {self.short_cluster_id}: its directory is no longer needed; to "
-                "come back, join under another id with an empty one"
+                f"{self.member.id} was removed from cluster {self.short_cluster_id}: its directory is no longer "
+                "needed; to come back, join under another id with an empty one"
             )
         if hello.member_id in self.removed:
             raise HandshakeError(
-                f"{hello.member_id} was removed from cluster {self.short_cluster_id}: to come back it joins with an empty "
-                "directory and another id, as by copycat server --renew"
+                f"{hello.member_id} was removed from cluster {self.short_cluster_id}: to come back it joins with an "
+                "empty directory and another id, as by copycat server --renew"
             )
         if hello.cluster_id and hello.cluster_id != self.cluster_id:
             raise HandshakeError(

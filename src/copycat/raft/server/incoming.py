@@ -504,9 +504,8 @@ class IncomingFrames:
             client.send(self._server.status_frame(request, details, is_whole=may_see_all, stale=stale))
             return
         status = self._server.status().as_dict()
-        response = {
-            name: status[name] for name in (*PUBLIC_STATUS_FIELDS, "why_no_leader", "why_not_ready")
-        }  # health checks need these
+        # Health checks need these.
+        response = {name: status[name] for name in (*PUBLIC_STATUS_FIELDS, "why_no_leader", "why_not_ready")}
         if stale is not None:
             response["details"] = {"queries": stale}
         client.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, request) + encode_msgpack(response))

@@ -194,7 +194,7 @@ class MemoryMonitor:
 
 
 def default_memory_limit(root: Path = Path("/")) -> int:
-    """Return `DEFAULT_FRACTION_OF_AVAILABLE_MEMORY` of the memory available to this process, or 0 if that is unknown."""
+    """Return `DEFAULT_FRACTION_OF_AVAILABLE_MEMORY` of the memory that this process may use, or 0 if unknown."""
     return int(min(_system_memory_limits(root), default=0) * DEFAULT_FRACTION_OF_AVAILABLE_MEMORY)
 
 

@@ -225,9 +225,8 @@ class Quotas:
         self._has_path_quotas = False
         self._quota_keys_by_path: dict[str, list[str]] = {}  # the teams whose quotas cover each path
         self._event_order_counter = itertools.count(1)  # orders batches, usage requests and counts
-        self._meters_being_recounted: dict[
-            UsageMeter, None
-        ] = {}  # meters with a count that is requested or in progress
+        # Meters with a count that is requested or in progress.
+        self._meters_being_recounted: dict[UsageMeter, None] = {}
         self._callbacks_awaiting_usage: list[tuple[int, Callable[[], object]]] = []
         self._have_limits_changed = False
         self._buckets_with_deferred_batches: set[TokenBucket] = set()
@@ -241,8 +240,8 @@ class Quotas:
             ticket: The ticket of a deferred batch that is being retried, or 0 for a new batch.
 
         Returns:
-            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `DeferredBatch` if it must wait for a usage
-            count.
+            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `DeferredBatch` if it must wait for a
+            usage count.
         """
         known = self._current_teams()
         paths = self._executor.paths_written_by(blob, count) if self._has_path_quotas else set[str]()

@@ -68,9 +68,8 @@ class AccessRulesTracker:
         self._driver = driver
         self._is_state_up_to_date = is_current
         self._send_to_leader = send_to_leader
-        self._required_rules_index: int | None = (
-            None  # None until the member was up to date once, or a leader has responded
-        )
+        # None until the member was up to date once, or a leader has responded.
+        self._required_rules_index: int | None = None
         # Start above the request ids of earlier runs, whose responses may still arrive.
         self._last_request_id = driver.now_ms() * 1000
         self._pending_responses: dict[int, asyncio.Future[int]] = {}

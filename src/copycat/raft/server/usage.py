@@ -287,9 +287,8 @@ class PathUsage:
         self._path = path
         self._executor = executor
         self._batches: deque[InFlightBatch] = deque()
-        self._empty_resource_paths: set[str] = (
-            set()
-        )  # paths of resources without entries, each of which counts as one entry
+        # Paths of resources without entries, each of which counts as one entry.
+        self._empty_resource_paths: set[str] = set()
         self.entries = UsageMeter(
             self._scan_entries,
             lambda: [(each.ticket, each.entries) for each in self._unapplied_batches()],

@@ -76,9 +76,9 @@ class Invariants:
     A violation raises InvariantError inside the offending member, which stops that member.
 
     Attributes:
-        should_test_snapshot_restores: Whether to test every snapshot by restoring it immediately, applying the next blocks to it,
-            and comparing the outcomes with the member's. Otherwise a snapshot is tested only if a member restarts from
-            it.
+        should_test_snapshot_restores: Whether to test every snapshot by restoring it immediately, applying the next
+            blocks to it, and comparing the outcomes with the member's. Otherwise a snapshot is tested only if a member
+            restarts from it.
         marks: Counters of the rare situations that the simulation has reached.
     """
 
@@ -94,9 +94,8 @@ class Invariants:
         self.on_session_expired: Callable[[int], object] = lambda _session: None  # called once per session
         self.ended_sessions: set[int] = set()  # never iterated, so the order does not matter
         self.levels: Mapping[str, int] = {}  # the most recently raised feature levels
-        self.on_feature_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: (
-            None
-        )  # called once per raise
+        # Called once per raise.
+        self.on_feature_levels_raised: Callable[[Mapping[str, int]], object] = lambda _levels: None
         self._feature_level_change_indices: set[int] = set()  # last indices of blocks, never iterated
         self._acknowledged_state_by_member: dict[str, AcknowledgedState] = {}
         # By the last index of each block: the digest of its outcomes, and the first member that applied it.
@@ -398,9 +397,8 @@ class ClusterChecker:
 
     leaders: dict[int, str] = field(default_factory=dict)
     votes: dict[tuple[str, int], str] = field(default_factory=dict)
-    term_and_checksum_by_index: dict[int, tuple[int, int]] = field(
-        default_factory=dict
-    )  # end of a block -> (term, chain)
+    # End of a block -> (term, chain).
+    term_and_checksum_by_index: dict[int, tuple[int, int]] = field(default_factory=dict)
     committed_indices: list[int] = field(default_factory=list)  # the keys of `committed`, in the order of discovery
     # The latest term with a leader, and how many of `committed_indices` were verified in that leader's log.
     last_leader_completeness_check: tuple[int, int] = (0, 0)

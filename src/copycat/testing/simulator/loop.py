@@ -183,7 +183,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._abort_loop(f"{CALLBACKS_PER_INSTANT_MAX} callbacks ran and no time passed: {queue[0][0]!r} is next")
         for _ in range(len(queue)):
             handle, host = queue.popleft()
-            # The common cases of `cancelled` and `may_run_else_queue` are inlined, because this runs for every callback.
+            # The common cases of `cancelled` and `may_run_else_queue` are inlined, because this runs for every
+            # callback.
             if not handle._cancelled and (host is None or host._state is _RUNNING or host.may_run_else_queue(handle)):
                 if self.step_count is None:
                     handle._run()

@@ -28,9 +28,8 @@ TTL_SECONDS = (5.0, 50.0)
 CRASH_INTERVAL_SECONDS = (10.0, 25.0)
 MEMBER_DOWNTIME_SECONDS = (0.1, 3.0)
 EXPIRY_LATENESS_SECONDS_MAX = 1.0  # a heartbeat, plus the time to commit an entry while other members start
-EXTRA_LATENESS_AFTER_RESTART_SECONDS = (
-    0.5  # the extra allowance for a restarted leader, which is the interval at which log time is persisted
-)
+# The extra allowance for a restarted leader, which is the interval at which log time is persisted.
+EXTRA_LATENESS_AFTER_RESTART_SECONDS = 0.5
 POLL_SECONDS = 0.1
 
 

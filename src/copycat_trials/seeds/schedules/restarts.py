@@ -89,8 +89,8 @@ class StalenessProbe:
         self._cluster.crash(WRITER_CLIENT, READER_CLIENT)
         if self._max_staleness > self._staleness_limit_seconds:
             raise SimulationError(
-                f"13: {READER_CLIENT} read a value at {self._consistency.name} that was {self._max_staleness:.2f} s stale, "
-                f"but the limit is {self._staleness_limit_seconds:.2f} s"
+                f"13: {READER_CLIENT} read a value at {self._consistency.name} that was {self._max_staleness:.2f} s "
+                f"stale, but the limit is {self._staleness_limit_seconds:.2f} s"
             )
 
 
