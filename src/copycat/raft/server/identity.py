@@ -1,20 +1,15 @@
-"""The identities of this member, its peers and their cluster, and the protocol that forms a cluster. Sans-IO.
+"""The identities of the members and of their cluster, and the protocol that forms a cluster. Sans-IO.
 
-A new data directory gets a random id, its *incarnation*. A member with a new directory neither votes nor campaigns,
-because it cannot tell a first start from a wiped disk. It waits until the cluster forms:
+Each new data directory gets a random id, called its *incarnation*. A member with a new directory cannot tell a first
+start from a wiped disk. It therefore neither votes nor campaigns until the cluster has formed:
 
 1. The listed members connect to each other. All must have new directories and the same member list.
-2. Each member announces the incarnations of the members that it is connected to, whenever they change.
-3. A member that knows all incarnations hashes them, and announces the hash as the proposed cluster id.
-4. A member forms the cluster when all other members have announced the same id, on connections that are still open.
+2. Each member announces the incarnations of its connected peers, and repeats this after every change.
+3. A member that knows all incarnations hashes them, and proposes the hash as the cluster id.
+4. The cluster has formed once a member sees that all its peers are connected and propose the same id.
 
-A single round of handshakes would not be enough. A member may lose power and restart with another directory while its
-old connections still appear open. Agreement on the hash proves that every process was still alive when the last
-incarnation appeared.
-
-It is enough for one member to reach every other, because the rest can learn the incarnations from that member. A member
-that connects after the formation adopts the cluster if the cluster lists its incarnation, and halts if the cluster
-lists a different one.
+A member may connect after the cluster has formed. If the cluster has recorded this member's incarnation, the member
+adopts the cluster id. If the cluster has recorded a different incarnation, the member halts.
 
 Source: protocol §2.
 """
@@ -46,23 +41,21 @@ from copycat.raft.protocol.members import (
 
 
 class MemberAddresses:
-    """Chooses the address at which to dial each member.
+    """Chooses the address at which to dial each peer.
 
-    The sources are, in order of preference:
+    The candidates are, in order of preference:
 
-    1. The address that the peer announced in its handshake, if it differs from the address in the log.
-    2. The address in this member's startup arguments, which may be the only one that works from this host. It is
-       skipped if the log lists it as a former address of the peer.
-    3. The address in the log.
+    1. The address that the peer announced in its handshake, if the log has a different address.
+    2. The peer's address in this member's startup arguments, unless the log shows that the peer has left that address.
+    3. The peer's address in the log.
 
-    If a peer does not respond at its announced address, it may have moved back, so the other addresses are tried too.
+    If the peer does not respond at the preferred address, the other addresses are tried too.
 
     Source: protocol §2.4.
 
     Attributes:
-        announced: The addresses that members have announced in their handshakes since this process started.
-        recorded: The addresses in the log's configuration, which members announced earlier. For a newly formed cluster,
-            they come from the handshakes.
+        announced: The addresses that peers have announced in their handshakes since this process started.
+        recorded: The addresses in the log's cluster configuration. A new cluster takes them from the first handshakes.
     """
 
     def __init__(self, recorded: Iterable[Member] = ()) -> None:
@@ -76,7 +69,12 @@ class MemberAddresses:
         self.recorded = {member.id: self.announced.get(member.id, member) for member in members} | {own.id: own}
 
     def update_from_configuration(self, configuration: Configuration, configured: Sequence[Member]) -> None:
-        """Update the addresses from the log's current `configuration` and from the `configured` startup arguments."""
+        """Update the addresses after the cluster configuration has changed.
+
+        Args:
+            configuration: The current cluster configuration in the log.
+            configured: The members in this member's startup arguments.
+        """
         before, self.recorded = self.recorded, {member.id: member for member in configuration.all_members}
         self._configured = {member.id: member for member in configured}
         self._former_addresses = configuration.former
@@ -108,6 +106,7 @@ class MemberAddresses:
 
         The address in `dialled` comes first, then the address in the startup arguments, then the address in the log.
         """
+        # A peer that does not respond at its announced address may have moved back to an earlier address.
         known = [each[dialled.id] for each in (self._configured, self.recorded) if dialled.id in each]
         return list(dict.fromkeys([dialled, *known]))
 
@@ -120,6 +119,7 @@ class MemberAddresses:
         configured = self._configured.get(recorded.id)
         if announced is not None and announced != recorded:
             return announced
+        # The address in the startup arguments may be the only one that works from this host.
         if configured is not None and configured.address not in self._former_addresses.get(recorded.id, ()):
             return configured
         return recorded
@@ -213,9 +213,9 @@ class Identity(Struct, kw_only=True):
 
     @property
     def may_be_unknown_to_peers(self) -> bool:
-        """Whether a peer that restarts from an old copy of its data directory might not know this member's address.
+        """Whether the member list or this member's address has changed since the cluster formed.
 
-        That is possible if the member list or this member's address has changed since the cluster formed.
+        If so, a peer that restarts from an old copy of its data directory might not know this member's address.
         """
         is_as_formed = self.cluster_id == cluster_id_of(self.incarnations) and not self.addresses.has_address_changed(
             self.member
@@ -328,18 +328,20 @@ class Identity(Struct, kw_only=True):
         return False
 
     def restarted_members(self, hello: Hello) -> list[str]:
-        """Return the ids of the members whose restart this member learns of from a peer's handshake message `hello`.
+        """Return the ids of the members that have restarted, according to a peer's handshake message `hello`.
 
-        This member and the sender of `hello` are excluded.
+        Only restarts that are new to this member count. The result never includes this member or the sending peer.
         """
         known = self.starts.keys() - {hello.member_id, self.member.id}
         return [name for name, start in hello.lives.items() if name in known and start.supersedes(self.starts[name])]
 
     def merge_process_starts(self, hello: Hello) -> bool:
-        """Update the records of the members' process starts from a peer's `hello`, and drop the obsolete records.
+        """Merge a peer's records of when each member was started into this member's own records.
+
+        The peer's records come from its handshake message `hello`. Obsolete records are dropped.
 
         Returns:
-            Whether anything has changed that must be saved.
+            Whether the records have changed, and must be saved to disk.
         """
         before = dict(self.earlier_starts)
         later = {
@@ -361,9 +363,10 @@ class Identity(Struct, kw_only=True):
         return bool(later) or self.earlier_starts != before
 
     def _prune_process_start_history(self, hello: Hello) -> None:
-        """Drop the records of earlier process starts that can no longer reveal a rolled-back data directory.
+        """Drop obsolete records of earlier process starts, both for this member and for the sender of `hello`.
 
-        This covers the records of this member and of the sender of `hello`.
+        The records are used to detect a data directory that was restored from an old copy. A record is obsolete once it
+        can no longer reveal such a restore.
         """
         own = self.member.id
         sender = hello.member_id
@@ -384,10 +387,10 @@ class Identity(Struct, kw_only=True):
             self.earlier_starts.pop(own, None)
 
     def find_forgotten_process_start(self, hello: Hello) -> MemberStart | None:
-        """Return a start of this member's process that a peer remembers but the local data directory does not.
+        """Return a peer's record of an earlier run of this member, if this member has no record of that run.
 
-        Such a record in the peer's handshake message `hello` shows that the directory was rolled back or copied. The
-        result is None if there is no such record.
+        The peer's records come from its handshake message `hello`. A missing run shows that this member's data
+        directory was rolled back or copied. The result is None if no run is missing.
         """
         own = self.member.id
         known = [*hello.earlier_starts.get(own, ()), *([hello.lives[own]] if own in hello.lives else [])]
@@ -395,10 +398,9 @@ class Identity(Struct, kw_only=True):
         return next((start for start in known if start.conflicts_with(history)), None)
 
     def record_address(self, hello: Hello) -> bool:
-        """Record the address that a peer announces in `hello`, and return whether the address is new.
+        """Record the address that a peer announces in its handshake, and return whether the address is new.
 
-        The address is ignored unless the sender is the member's latest known process, and runs on the member's known
-        data directory.
+        The address is ignored if it comes from an outdated process of that peer, or from an unknown data directory.
         """
         name = hello.member_id
         is_known = self.incarnations.get(name) == hello.incarnation and self.starts.get(name) == hello.lives.get(name)
@@ -412,9 +414,10 @@ class Identity(Struct, kw_only=True):
         return configuration.with_addresses({**self.addresses.announced, self.member.id: self.member})
 
     def advance_start_counter(self, hello: Hello) -> None:
-        """Raise the count of this member's process starts above the count that a peer reports in `hello`.
+        """Advance this member's start counter past the value that a peer remembers for this member.
 
-        Call this after detecting that the local data directory was rolled back, which also rolled back the count.
+        The counter records how often this member has been started, so a rollback of the data directory lowers it. Call
+        this method after detecting such a rollback in the peer's handshake message `hello`.
         """
         name = self.member.id
         latest = max(self._start_counter_of(name), hello.lives[name].number if name in hello.lives else 0)
@@ -431,12 +434,14 @@ class Identity(Struct, kw_only=True):
         return max(map(self._start_counter_of, self.ids))
 
     def common_types(self, recorded: Iterable[Capability] = ()) -> list[Capability] | None:
-        """Return the state machine types that every member supports, or None if a member has not announced its types.
-
-        The result is in the format of the log entry that lists them. See `capabilities_to_record`.
+        """Return the state machine types that every member supports.
 
         Args:
-            recorded: The types that the log currently lists.
+            recorded: The types that the log currently lists as supported.
+
+        Returns:
+            The list to record in the log (see `capabilities_to_record`), or None if some member has not announced its
+            types yet.
         """
         others = [member_id for member_id in self.ids if member_id != self.member.id]
         if any(member_id not in self.announced_types for member_id in others):
@@ -457,11 +462,12 @@ class Identity(Struct, kw_only=True):
         return {name: min(each.get(name, Level.FIRST) for each in known) for name in self.levels}
 
     def why_cannot_join(self, change: ChangeRequest) -> str:
-        """Return why a joining member is too old for the cluster's active feature levels, or "" if it is not.
+        """Return why a joining member's software is too old for this cluster, or "" if the member may join.
 
-        Each state machine type has its own feature level. The request does not say which types the joining member runs,
-        so it is assumed to run the same types as this member.
+        The joining member must support all feature levels that are active in the cluster.
         """
+        # Each state machine type has its own feature level. The request does not say which types the joining member
+        # runs, so it is assumed to run the same types as this member.
         in_force = {
             name: level for name, level in self.active_levels.items() if name == CORE_LEVEL_NAME or name in self.levels
         }
@@ -479,6 +485,9 @@ class Identity(Struct, kw_only=True):
         if self.is_formed or self.is_joining or sorted(known) != sorted(self.ids):
             return False
         cluster_id = cluster_id_of(known)
+        # One round of handshakes would not be enough. A member may lose power and restart with another directory while
+        # its old connections still appear open. Agreement on the hash proves that every process was still alive when
+        # the last incarnation appeared.
         if not all_agree_on_cluster_id(known.keys() - {self.member.id}, cluster_id, self.hellos_before_formation):
             return False
         self.cluster_id = cluster_id
@@ -527,29 +536,29 @@ class Identity(Struct, kw_only=True):
             raise HandshakeError(why)
 
     def check_not_stale_directory_copy(self, hello: Hello) -> None:
-        """Check that this data directory is not a stale copy from before the sender of `hello` joined the cluster.
+        """Check that this member's data directory is not an old copy, made before a peer joined the cluster.
 
-        A member that runs on such a copy could act as the leader under its old configuration. The directory is stale if
-        the sender is a voter that this member has never heard of, and this member is one of the following:
+        A member that runs on such a copy could act as the leader under an outdated configuration.
 
-        - The only voter in its configuration.
-        - A leader whose term is at least the sender's.
-
-        Either of those must know every voter, because a member becomes a voter only after its addition is committed. In
-        a single-member cluster, an unknown learner counts as evidence too. Such a cluster stores no history of process
-        starts, which would otherwise reveal the copy.
+        Args:
+            hello: The peer's handshake message.
 
         Raises:
-            ForeignDirectoryError: When the directory is such a copy.
+            ForeignDirectoryError: When this member is a leader or the only voter, and should know the peer, but has no
+                record of it.
         """
         raft, (last_term, _) = self.raft, hello.log_end
         if raft is None or hello.cluster_id != self.cluster_id or hello.member_id in self.ids:
             return
+        # Normally only an unknown voter counts as evidence. In a single-member cluster, an unknown learner counts too.
+        # Such a cluster stores no history of process starts, which would otherwise reveal the copy.
         if not last_term and len(self.ids) > 1:
             return
         if raft.role.name == "passive" and not raft.is_rolled_back:
             # The log is short because it is corrupt, and this member cannot become leader before it has caught up.
             return
+        # A member becomes a voter only after its addition is committed. So a sole voter must know every voter, and so
+        # must a leader whose term is at least the sender's.
         if raft.voters != (self.member.id,) and not (raft.is_leader and last_term <= raft.term):
             return
         if decode_configuration(raft.membership.body).was_never_member(hello.member_id):
@@ -622,17 +631,19 @@ def announced_incarnations(hellos: Iterable[Hello]) -> Incarnations:
 def incarnations_for_new_cluster(ids: Sequence[str], known: Incarnations, hellos: Iterable[Hello]) -> Incarnations:
     """Return the incarnation (data directory id) of every member of the cluster that is about to form.
 
-    If this member is connected to all members, the result is `known`. Otherwise it is copied from a peer that is
-    connected to all members. The result is {} if there is no such peer, or if such peers contradict each other or
-    `known`.
-
     Args:
-        ids: The ids of all listed members.
-        known: The incarnations of this member and of the members connected to it.
-        hellos: The latest handshake messages of the connected members.
+        ids: The ids of all members.
+        known: The incarnations of this member and of its connected peers.
+        hellos: The latest handshake messages of the connected peers. Each lists the incarnations that its sender knows.
+
+    Returns:
+        `known` if it covers all members, or else a complete mapping from one of the `hellos`. The result is {} if no
+        mapping is complete, or if the mappings conflict.
     """
     if len(known) == len(ids):
         return known
+    # The cluster can form as long as one member reaches all others, because the rest learn the incarnations from that
+    # member.
     complete = [hello.incarnations for hello in hellos if sorted(hello.incarnations) == sorted(ids)]
     if not complete or any(each != complete[0] for each in complete) or not known.items() <= complete[0].items():
         return {}

@@ -1,19 +1,12 @@
 """Accepts connections, authorizes callers, and routes incoming frames.
 
-A caller identifies itself in its hello, the first message of the handshake. It is either a member, which sends Raft
-messages, or a client, which sends requests. A malformed frame closes its own connection and affects nothing else.
-`Authorizer` decides which callers may connect, also on the member's ports for other protocols.
+Each caller identifies itself in a *hello*, the first message of the handshake. A caller is either another member, which
+sends Raft messages, or a client, which sends requests. A malformed frame closes only the connection that carried it.
 
-The handshake also detects a data directory that was rolled back. Raft assumes that a member never loses data, but an
-operator may restore a directory from an old copy, or run a copy on another host. Each directory therefore counts how
-often a process has started on it. A member knows that it was rolled back if a peer's hello shows either of these:
+`Authorizer` decides which callers may connect. The member's ports for other protocols use the same authorizer.
 
-- The peer remembers a later process start of this member than the directory does.
-- The peer has received an acknowledgement from this member for data that the directory lacks.
-
-The member then raises its start counter above all known values, and does not vote until a leader has caught it up. It
-learns of the rollback before it can send that peer a vote, because the hello precedes all Raft messages on a
-connection.
+The handshake also lets this member detect that its data directory was restored from an old copy. Such a member has lost
+data, so it stops voting until a leader has caught it up. See `find_rollback_evidence`.
 
 Source: protocol §2.5, §2.8; reliability §4 "Network".
 """
@@ -70,8 +63,8 @@ RULES_RESPONSE_TIMEOUT_SECONDS = 0.5
 RULES_APPLY_TIMEOUT_SECONDS = 0.2
 """How long a status or metrics request waits for this member to apply the latest changes of the access rules.
 
-This wait follows a query to the leader, which may take `RULES_RESPONSE_TIMEOUT_SECONDS`. The sum must stay below 1 s,
-the timeout of external health checks.
+The request first waits up to `RULES_RESPONSE_TIMEOUT_SECONDS` for the leader to report those changes. The two timeouts
+together must stay below 1 s, which is the timeout of external health checks.
 """
 
 
@@ -96,11 +89,10 @@ class Authorizer:
         return driver is not None and driver.executor.access.mode == Mode.ON
 
     def check_caller_allowed(self, principal: Principal | None, role: str = "client") -> None:
-        """Check that the caller's certificate is not revoked, and does not belong to a removed member.
+        """Check that the caller's certificate is not revoked, and that a removed member does not connect as a client.
 
         Args:
-            role: The role in the caller's hello. A removed member may connect as a "member", so that the handshake
-                informs it of its removal. It may not connect as a "client", because it would have all permissions.
+            role: The role that the caller claims in its handshake, either "member" or "client".
 
         Raises:
             AuthenticationError: When the caller is not allowed to connect.
@@ -113,6 +105,8 @@ class Authorizer:
             raise AuthenticationError(
                 f"{NOT_ALLOWED_MESSAGE_PREFIX}certificate {caller.serial} of {caller.name} is revoked"
             )
+        # As a client, a removed member would have all permissions. It may still connect as a "member", so that the
+        # handshake informs it of its removal.
         if role == "client" and is_removed_member(self._server.identity, caller):
             raise AuthenticationError(f"{NOT_ALLOWED_MESSAGE_PREFIX}{caller.name} has left the cluster")
 
@@ -142,10 +136,10 @@ class Authorizer:
         return await driver.requests.access_rules.wait_for_current_rules(wait_seconds, answer_seconds)
 
     async def refresh_access_rules(self) -> None:
-        """Bring this member's access rules up to date, or confirm that they are, giving up after a short time.
+        """Try for a short time to make sure that this member has applied the latest access rules.
 
-        This asks the leader for the latest rule change, and waits until that change is applied. If there is no leader,
-        it searches the local log for unapplied rule changes.
+        If there is a leader, this asks the leader for the latest rule change, and waits until that change is applied
+        locally. Without a leader, this searches the local log for rule changes that are not applied yet.
         """
         driver = self._server.driver
         if driver is None or not self.should_refresh_access_rules:
@@ -158,7 +152,11 @@ class Authorizer:
 
     @property
     def should_refresh_access_rules(self) -> bool:
-        """Whether this member's access rules may be stale, and `refresh_access_rules` has a way to find out."""
+        """Whether calling `refresh_access_rules` would be useful.
+
+        That is the case if this member's access rules may be stale, and either the leader or the local log can be
+        consulted.
+        """
         driver = self._server.driver
         if driver is None or self.is_state_up_to_date:
             return False
@@ -198,19 +196,18 @@ class Authorizer:
     def etcd_caller_gets_member_rights(self, principal: Principal | None) -> bool:
         """Return whether an etcd client's calls run with this member's permissions instead of the client's own.
 
-        The result is true in two cases:
+        The result is true if the server uses neither certificates nor access control. It is also true for a client
+        without etcd permissions, until an administrator makes those permissions mandatory.
 
-        - The server uses neither certificates nor access control.
-        - Access control is on, but no administrator has required permissions for the etcd port yet, and the client
-          lacks them. Existing etcd clients thus keep working when access control is introduced.
-
-        Otherwise the calls are authorized like any other command, at their position in the log. This may be called from
-        any thread.
+        This may be called from any thread.
         """
         driver = self._server.driver
         if driver is None or not driver.executor.access.is_used:
             return self.is_unsecured(principal)
         access = driver.executor.access
+        # Existing etcd clients must keep working when access control is introduced, until an administrator requires
+        # permissions for the etcd port. A call that runs with the client's own permissions is authorized like any other
+        # command, at its position in the log.
         if access.mode == Mode.OFF or access.etcd_requires_rights:
             return False
         rights = access.rights_of(caller_of(principal))
@@ -241,7 +238,10 @@ _log = logging.getLogger(__name__)
 
 
 STATUS_BYTES_MAX = 1 << 20
-"""The number of bytes reserved for the status itself in a response that also carries stale read results."""
+"""The number of bytes that a status response reserves for the server status.
+
+The rest of the frame is available for the results of stale reads, which a client can attach to a status request.
+"""
 
 
 class IncomingFrames:
@@ -355,6 +355,8 @@ class IncomingFrames:
             self._member_connections.disconnect_superseded_processes(identity.starts)
         if identity.record_address(hello):
             server.links.own_membership.on_address_changed(hello.member_id)
+        # The hello precedes all Raft messages on a connection. This member therefore learns of a rollback before it can
+        # send the peer a vote.
         if server.driver is not None and (why := find_rollback_evidence(identity, server.driver.raft, hello)):
             server.links.own_membership.handle_directory_rollback(hello, why)
         if server.driver is not None:
@@ -362,12 +364,10 @@ class IncomingFrames:
         server.health.clock_comparison.record_peer_time(hello.member_id, hello.wall_ms)
 
     def register_member_connection(self, hello: Hello, connection: Connection) -> None:
-        """Attribute all further frames on `connection` to the peer that sent the handshake message `hello`.
-
-        If the peer has an outdated address for some third member, the peer cannot dial that member. This server then
-        broadcasts its own hello, which prompts the third member to dial the peer instead.
-        """
+        """Register `connection` as belonging to the member that sent the handshake message `hello`."""
         connection.on_close.append(self._on_member_disconnected)
+        # If the peer has an outdated address for some third member, the peer cannot dial that member. This server's
+        # hello prompts the third member to dial the peer instead.
         if any(lacks_peer_address(hello, each) for each in self._member_connections.open_connections.values()):
             self.broadcast_hello()
         self._record_hello(hello, connection)
@@ -403,7 +403,10 @@ class IncomingFrames:
                 connection.close()
 
     def _on_member_connected(self, member: str) -> None:
-        """Make clients resend their requests if the leader has reconnected, because responses may have been lost."""
+        """Tell clients to resend their requests if `member`, which has just connected, is the leader.
+
+        The leader's responses may have been lost with its previous connection.
+        """
         driver = self._server.driver
         if driver is not None and driver.raft.leader == member:
             driver.requests.announce_leader(again=True)
@@ -429,11 +432,11 @@ class IncomingFrames:
             self._server.driver.requests.on_disconnected(client)
 
     def register_clients_connected_at_startup(self, requests: ClientRequests) -> None:
-        """Register the clients that connected before the driver started.
+        """Register the clients that connected during startup, before this server could handle requests.
 
-        Clients that connected before the cluster formed are disconnected instead. They must reconnect to check the
-        cluster id, because they may belong to another cluster.
+        A client that connected even earlier, before the cluster had formed, is disconnected instead.
         """
+        # These clients must reconnect to check the cluster id, because they may belong to another cluster.
         for connection in [*self._clients_before_formation]:
             del self._clients[connection]
             connection.close()
@@ -584,11 +587,9 @@ REQUEST_FRAME_HANDLERS: dict[int, Callable[[ClientRequests, str, bytes], None]] 
 
 
 def _status_needs_recent_access_rules(caller: Caller) -> bool:
-    """Return whether the caller may see the full status only if this member's access rules are up to date.
-
-    The result is false for operators, who must be able to see why a member is behind. An operator is the user `admin`,
-    another member, or a caller without a certificate in a cluster that uses none.
-    """
+    """Return whether this member needs up-to-date access rules before it shows `caller` the full status."""
+    # Operators are exempt, because they must be able to see why a member is behind. An operator is the user `admin`,
+    # another member, or a caller without a certificate in a cluster that uses no certificates.
     return bool(caller.name) and not is_superuser(caller.name)
 
 
@@ -598,9 +599,14 @@ def principal_of(connection: Connection) -> Principal | None:
 
 
 def lacks_peer_address(hello: Hello, other: Hello) -> bool:
-    """Return whether the sender of `hello` lacks the current address of the sender of `other`.
+    """Return whether one peer has a missing or outdated address for another peer.
 
-    Both arguments are handshake messages. The result is false if the sender of `hello` belongs to no cluster yet.
+    Args:
+        hello: The handshake message of the first peer, which lists the addresses that this peer knows.
+        other: The handshake message of the second peer, which contains that peer's current address.
+
+    Returns:
+        Whether the two addresses differ. The result is false if the first peer belongs to no cluster yet.
     """
     address = other.places.get(other.member_id)
     return bool(hello.cluster_id and hello.places and address) and hello.places.get(other.member_id) != address
@@ -614,6 +620,8 @@ def find_rollback_evidence(identity: Identity, raft: Raft, hello: Hello) -> str 
         member, or an acknowledgement of entries that this member no longer has.
     """
     name = identity.member.id
+    # Raft assumes that a member never loses data. But an operator may restore a directory from an old copy, or run a
+    # copy on another host. Each directory therefore counts how often a process has started on it.
     latest = hello.lives.get(name)
     if latest is not None and latest.supersedes(identity.starts[name]):
         return f"{hello.member_id} knows of a later start of {name}"

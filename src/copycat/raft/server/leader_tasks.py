@@ -1,11 +1,13 @@
-"""The leader's periodic tasks, such as expiring idle sessions and logging the time for pending timers.
+"""The leader's periodic tasks.
 
-The leader also appends log entries for changed member addresses, and for the state machine types, commands and feature
-levels that all members support. A resource can be created only after its type is in the log, so no member ever
-encounters an unknown type.
+The leader expires idle sessions. It also appends log entries that record the following:
 
-These tasks run on each heartbeat, when the leader is awake anyway. The leader of a single-member cluster sends no
-heartbeats. It sleeps until a task is due, or at most until the process's shared periodic timer next fires.
+- The current time, so that pending timers fire.
+- The new addresses of members that have moved.
+- The state machine types, commands and feature levels that all members support.
+
+The tasks run on each heartbeat, when the leader is awake anyway. The leader of a single-member cluster sends no
+heartbeats, so it sets a timer for the tasks instead.
 
 Source: protocol §2.4, §3.4, §4.2, §4.3, §7.2, §7.3.
 """
@@ -35,11 +37,12 @@ BUILTIN_TYPE_PREFIX = "copycat."
 QUIET_MS = 600_000
 TICK_INTERVAL_MS_MIN = 500
 TICK_INTERVAL_DIVISOR = 100
-"""Sets how often the leader appends a TICK entry, which records the current time, while a timer is pending.
+"""Sets how often the leader records the current time in the log (as a TICK entry) while a timer is pending.
 
-The interval is the time until the timer is due, divided by this number, but at least `TICK_INTERVAL_MS_MIN`. For
-example, a timer that is due in 100 minutes causes a TICK after one minute. If the whole cluster stops, the timer fires
-late by at most one interval plus the downtime.
+The interval between two TICK entries is the timer's remaining time divided by this number. For example, a timer that is
+due in 100 minutes causes a TICK after one minute. The interval is at least `TICK_INTERVAL_MS_MIN`.
+
+If the whole cluster stops, the timer fires late by at most the downtime plus one interval.
 """
 
 
@@ -58,11 +61,9 @@ def propose_address_changes(raft: Raft, identity: Identity, post: Callable[[Even
 def propose_machine_types(admission: Admission, machines: Machines, identity: Identity) -> None:
     """Propose a log entry that lists the state machine types and commands that every member supports.
 
-    Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
+    A resource can be created only after its type is listed in the log, so no member ever encounters an unknown type.
 
-    A built-in type that is new in this release is left out until the release's feature level is active. Until then, a
-    member may be downgraded to the previous release, which would halt on a resource of that type. This works because
-    every release that adds a type also adds a feature level.
+    Nothing is proposed if the list is unchanged, or if some member has not announced its types yet.
     """
     allowed = machines.recorded_capabilities
     common = identity.common_types(allowed)
@@ -71,16 +72,24 @@ def propose_machine_types(admission: Admission, machines: Machines, identity: Id
         and allowed
         and not admission.has_feature_level(identity.levels.get(CORE_LEVEL_NAME, Level.FIRST))
     ):
+        # Leave out the built-in types that are new in this release until the release's feature level is active. Until
+        # then, a member may be downgraded to the previous release, which would halt on a resource of a new type. This
+        # works because every release that adds a type also adds a feature level.
         common = [each for each in common if each in allowed or not each[0].startswith(BUILTIN_TYPE_PREFIX)]
     if common is not None and common != allowed:
         admission.add(ItemKind.TYPES, blob=pack_types(common))
 
 
 def next_tick_time(timers: Timers, log_time: int) -> float:
-    """Return the log time at which the leader should append a TICK entry, or infinity if no timer is pending.
+    """Return when the leader should next record the current time in the log, as a TICK entry.
+
+    Both `log_time` and the result are in log time, the replicated clock.
 
     Args:
-        log_time: The log time of the latest entry.
+        log_time: The time of the latest log entry.
+
+    Returns:
+        The time for the next TICK entry, or infinity if no timer is pending.
     """
     due = timers.next_due_time()
     return (
@@ -91,22 +100,19 @@ def next_tick_time(timers: Timers, log_time: int) -> float:
 
 
 class FeatureLevelRaiser:
-    """Raises the cluster's feature levels once every member supports a higher level and the members have been stable.
+    """Enables new features after a rolling upgrade, by raising the cluster's feature levels.
 
-    A raised level locks out older releases permanently. The leader therefore leaves time to revert a rolling upgrade.
-    It waits until all members have been reachable for ten minutes, without restarting or announcing different levels.
-    There are two exceptions:
+    A raised level permanently locks out older releases, so the leader leaves time to revert the upgrade. It raises a
+    level only after all members support that level and have been stable for `quiet_ms`. A member is stable while it
+    stays reachable, does not restart, and announces the same levels.
 
-    - A new cluster, in which no member has restarted yet, has no older release to return to. Its levels are raised at
-      once.
-    - The process of a single-member cluster may be short-lived, such as a script. The ten minutes therefore count from
-      the first run that supported the new levels, across restarts.
+    In a new cluster, the levels are raised at once.
 
     Source: protocol §7.3.
 
     Args:
-        is_up: Returns whether the connection to a given member is established.
-        quiet_ms: How long the members must stay unchanged before levels are raised.
+        is_up: Returns whether a given member is connected.
+        quiet_ms: How long the members must be stable. The default is ten minutes.
     """
 
     def __init__(self, identity: Identity, is_up: Callable[[str], bool], quiet_ms: int = QUIET_MS) -> None:
@@ -123,11 +129,7 @@ class FeatureLevelRaiser:
         self._proposed_levels: list[tuple[str, int]] = []
 
     def propose(self, admission: Admission, in_force: Mapping[str, int], log_time: int, now_ms: int) -> None:
-        """Propose the feature levels that all members support, if the members have been stable for long enough.
-
-        Copycat's own level is proposed first, then the levels of the state machine types. All are proposed together, so
-        that no client of a new cluster sees a resource whose features are not enabled yet.
-        """
+        """Propose the feature levels that all members support, if the members have been stable for long enough."""
         identity = self._identity
         others = [name for name in identity.ids if name != identity.member.id]
         peer_states = {
@@ -136,7 +138,10 @@ class FeatureLevelRaiser:
         }
         if peer_states != self._last_peer_states:
             self._last_peer_states = peer_states
+            # The process of a single-member cluster may be short-lived, such as a script. Its waiting time therefore
+            # counts across restarts, from the first run that supported the new levels.
             self._stable_since_ms = now_ms if others else identity.levels_stable_since_ms
+        # A new cluster, in which no member has restarted yet, has no older release to return to.
         is_new = log_time < self._required_stable_ms and identity.highest_start_counter <= 1
         is_early = not is_new and now_ms < self._stable_since_ms + self._required_stable_ms
         if is_early or not all(map(self._is_peer_connected, others)):
@@ -145,16 +150,18 @@ class FeatureLevelRaiser:
         rising = [(name, level) for name, level in common.items() if level > in_force.get(name, Level.FIRST)]
         rising = [each for each in rising if each not in self._proposed_levels]
         self._proposed_levels += rising
+        # Copycat's own level comes first, then the levels of the state machine types. All levels are proposed together,
+        # so that no client of a new cluster sees a resource whose features are not enabled yet.
         for is_own in (True, False):
             if levels := [each for each in rising if (each[0] == CORE_LEVEL_NAME) is is_own]:
                 admission.propose_feature_levels(levels)
 
 
 EXPIRY_WAKEUP_MARGIN_HEARTBEATS = 4
-"""How early a sleeping leader wakes up before a session expires, in heartbeat intervals.
+"""How long before a session's expiry an idle leader wakes up, in heartbeat intervals.
 
-Only the leader of a single-member cluster sleeps. The margin gives it time to read the session's waiting keep-alives,
-and to notice if its own process has stalled, before it expires the session.
+This applies only to a single-member cluster, where no heartbeats wake the leader. The margin lets the leader read any
+pending keep-alives before it expires the session. It also lets the leader notice that its own process has stalled.
 """
 
 
@@ -238,7 +245,7 @@ class LeaderTasks:
         self._feature_level_raiser.propose(admission, context.levels, context.time, self._driver.now_ms())
 
     def reschedule_after_apply(self, now: int) -> None:
-        """Bring the next run forward if the entries that were just applied set a timer that is due earlier."""
+        """Run the leader tasks earlier than planned if a newly applied entry has set a timer that is due sooner."""
         # Overdue timers are left, so the next block must be proposed at once.
         if self._driver.executor.has_overdue_timers:
             self.next_run_ms = now
@@ -265,6 +272,7 @@ class LeaderTasks:
     def _schedule_wakeup(self, now: int) -> None:
         loop = asyncio.get_running_loop()
         self.close()
+        # Sleep until a task is due, or at most until the process's shared periodic timer next fires.
         tick = next_tick_after(loop.time())
         self._timer = loop.call_at(tick, self._on_timer)
         beat_ms = (tick - loop.time()) * 1000

@@ -3,13 +3,13 @@
 A server creates state machines when it opens, and again to load a snapshot. `raft.offline` creates them to replay a
 log.
 
-An exception in a timer or a session hook has no caller to receive it, so it is logged as an ERROR. An exception in an
-operation reaches the caller, but without the traceback that the author of the state machine needs. It is logged as a
-WARNING if its type suggests a bug, as `KeyError` does. Other exceptions are the normal way to refuse a call, and are
-logged at DEBUG.
+The log level of an exception depends on its origin:
 
-A timer may fail a thousand times a minute, in each of a thousand resources. For each combination of class, method and
-exception type, only the 1st, 10th, 100th (and so on) occurrences are therefore logged, with their tracebacks.
+- ERROR for a timer or a session hook, because no caller receives the exception.
+- WARNING for an operation, if the exception type suggests a bug, as `KeyError` does.
+- DEBUG for any other exception in an operation, because raising is the normal way to refuse a call.
+
+A recurring exception is logged only the 1st, 10th, 100th (and so on) time, with its traceback.
 """
 
 import logging
@@ -69,12 +69,15 @@ class MachineErrorLogger:
             method: The name of the method that raised, or the id of the operation.
             has_caller: Whether a client receives the exception as the result of its call.
         """
+        # A timer may fail a thousand times a minute in each of a thousand resources, so exceptions are counted by class
+        # rather than by resource.
         kind = type(host.machine), method, type(error)
         self._error_counts[kind] += 1
         count = self._error_counts[kind]
         if count not in OCCURRENCE_COUNTS_TO_LOG:
             return
         level = logging.ERROR
+        # The caller receives the exception, but not the traceback that the author of the state machine needs.
         if has_caller:
             level = logging.WARNING if isinstance(error, _PROGRAMMING_ERRORS) else logging.DEBUG
         if _log.isEnabledFor(level):
@@ -120,9 +123,9 @@ def resolve_machine_factory(machine: Callable[[], StateMachine] | None, machines
 
 
 SLOW_OPERATION_MS = 250
-"""The duration above which an apply or a state scan is logged as slow.
+"""How long applying a log block or scanning a resource's state may take before a warning is logged.
 
-It is a quarter of the default minimum election timeout.
+The value is a quarter of the default minimum election timeout.
 """
 
 

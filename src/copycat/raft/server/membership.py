@@ -113,18 +113,19 @@ class OwnMembership:
             self._fail(error)
 
     async def require_same_cluster(self) -> None:
-        """Check that a member started with `join` does not already belong to a different cluster.
+        """Check that this member's data directory belongs to the cluster that the member was told to join.
 
-        This asks the servers in the startup arguments for their cluster id. The check is skipped if any of them is a
-        current or removed member of this member's cluster. The arguments may then simply be outdated, and another
-        cluster may now use those addresses.
+        This asks the servers in the startup arguments for their cluster id. The check is skipped if the data directory
+        already knows one of those servers.
 
         Raises:
-            ForeignDirectoryError: When a listed server belongs to a different cluster than this data directory.
+            ForeignDirectoryError: When one of the servers belongs to a different cluster than the data directory.
         """
         identity = self._identity
         others = [member for member in identity.configured if member.id != self._own_id]
         removed = [] if identity.raft is None else decode_configuration(identity.raft.membership.body).removed
+        # If the arguments name a current or removed member of this cluster, they may simply be outdated. Another
+        # cluster may use those addresses by now.
         if any(member.id in (*identity.ids, *removed) for member in others):
             return
         for member in others:
@@ -137,15 +138,17 @@ class OwnMembership:
                 )
 
     async def require_not_stale_directory_copy(self) -> None:
-        """If this member is the only voter, check that its data directory is not a copy from before others joined.
+        """Check at startup that this member is not running on an old copy of its data directory.
 
-        This runs before any client is served. It queries the servers that appear in the startup arguments but not in
-        the log, because those servers may have joined after the directory was copied.
+        The check applies only if the directory lists this member as the only voter. Other members may have joined since
+        the copy was made. To find out, this method contacts the servers that the startup arguments list but the log
+        does not.
 
         Raises:
-            ForeignDirectoryError: When the directory is a stale copy from before such a server joined.
+            ForeignDirectoryError: When one of those servers has joined this cluster, so the directory is outdated.
         """
         identity = self._identity
+        # This runs before any client is served.
         if identity.voters == [identity.member]:
             unknown = [each for each in identity.configured if each.id not in (*identity.ids, *identity.removed)]
             for hello in await asyncio.gather(*map(self._fetch_hello, unknown)):
@@ -163,18 +166,16 @@ class OwnMembership:
             return Hello(role="member")
 
     async def request_promotion(self) -> None:
-        """Ask the leader to promote this learner to a voter, and retry until it is promoted.
-
-        Even a refusal that the leader calls final is retried. The leader sends it when its log contains the removal of
-        this member, but that entry may still be overwritten. If the removal is committed, this member learns of it in a
-        handshake.
-        """
+        """Ask the leader to promote this learner to a voter, and retry until the promotion succeeds."""
         pauses = Backoff(1.0)
         while self._identity.awaits_promotion:
             try:
                 await self._request_change(ChangeRequest(Change.PROMOTE, self._own_id), None)
                 return
             except ConfigurationError as error:
+                # Retry even after a final refusal. The leader sends such a refusal when its log contains the removal of
+                # this member, but that entry may still be overwritten. If the removal is committed, this member learns
+                # of it in a handshake.
                 _log.warning("%s gets no vote: %s", self._own_id, error, extra={"member": self._own_id})
                 await pauses.pause()
 
@@ -271,10 +272,10 @@ class OwnMembership:
         self._save_metadata(self._directory.make_save_process_starts_job(self._identity))
 
     def handle_directory_rollback(self, hello: Hello, why: str) -> None:
-        """Stop voting until a leader has caught this member up, because its data directory was rolled back.
+        """Handle the discovery that this member's data directory was rolled back to an older copy.
 
-        The rollback has also lowered the stored count of this member's process starts. This raises the count again, and
-        announces it to the other members.
+        The member stops voting until a leader has caught it up. The member also corrects its start counter (the number
+        of times that it was started), and announces the new value to its peers.
         """
         identity = self._identity
         driver = self._driver
@@ -335,21 +336,18 @@ def ids_of_removed_members(raft: Raft) -> tuple[str, ...]:
 
 
 def check_is_member(raft: Raft, hello: Hello) -> None:
-    """Reject the sender of the handshake message `hello` if it is certainly not a member.
+    """Reject the peer that sent the handshake message `hello` if that peer is certainly not a member.
 
-    The sender is rejected if both of these hold:
-
-    - It is in neither the committed nor the latest configuration of this server.
-    - Its own configuration is no newer than this server's committed one.
-
-    This detects a removed member even after its id has dropped off the list of recent removals. A member that has just
-    joined and has no log yet may be rejected too, but only until its addition reaches this server's log.
+    A peer is accepted if this server's committed or latest configuration lists it. A peer with a newer configuration
+    than this server's committed one is accepted too.
 
     Raises:
-        HandshakeError: When the sender is not a member.
+        HandshakeError: When the peer is not a member.
     """
     certain = raft.memberships.at(raft.commit_index)
     is_known = hello.member_id in certain.members or hello.member_id in raft.membership.members
+    # This detects a removed member even after its id has dropped off the list of recent removals. A member that has
+    # just joined and has no log yet may be rejected too, but only until its addition reaches this server's log.
     if not is_known and 0 <= hello.list_index <= certain.index:
         raise HandshakeError(
             f"{hello.member_id} is not among the members as of index {certain.index}: if it was removed, its directory "

@@ -1,17 +1,14 @@
-"""Enforces a member's memory limit: above it, the leader accepts only commands that free memory.
+"""Enforces a member's memory limit. Above the limit, the leader accepts only commands that free memory.
 
-Every member holds the whole state in memory. If the state outgrew the memory, the operating system would kill all
-members at the same entry, and again after every restart. The leader therefore refuses commands before that point.
-Commands that remove data, session expiry, timers and keep-alives all continue.
+Every member holds the whole state in memory. If the state grew too large, the operating system would kill all members
+at the same log entry, and again after every restart. The leader therefore refuses commands before that point. Session
+expiry, timers and keep-alives are not affected.
 
-The limit applies to the private pages of the process, because file-backed pages can be evicted. Removing data may not
-lower the number of pages, because Python's allocator retains freed memory for reuse. Asking the allocator how much is
-free would block the process for more than a second.
+Python does not always return freed memory to the operating system. The monitor therefore also counts Python objects,
+and accepts commands again once that count has fallen by an eighth.
 
-The monitor therefore uses the number of Python objects to detect that data was removed. It accepts commands again once
-that number is an eighth below its peak. This is only an estimate, because objects differ in size. At a hard limit,
-slightly above the configured one, commands are refused regardless of the estimate, and the C library is asked to
-release its free pages.
+There is also a hard limit, slightly above the configured limit. At the hard limit, commands are refused whatever the
+object count is.
 
 Source: protocol §5.3.
 """
@@ -30,8 +27,12 @@ MEBIBYTE = 1 << 20
 DEFAULT_FRACTION_OF_AVAILABLE_MEMORY = 0.8
 """The default memory limit of a dedicated server process, as a fraction of the available memory.
 
-The hard limit is an eighth higher, at 90 % of the available memory. The remaining 10 % is for data in flight: 64 MiB of
-commands, another 64 MiB for each slow connection, and the growth between two measurements.
+With this default, the hard limit (an eighth above the limit) is 90 % of the available memory. The last 10 % leaves room
+for:
+
+- 64 MiB of commands in flight.
+- Another 64 MiB for each slow connection.
+- Growth between two memory measurements.
 """
 
 # At 1/8 below the limit, commands are accepted again. At 1/8 above it, only releasing pages helps.
@@ -77,6 +78,7 @@ class ProcessMemory:
                 _, resident, of_files, *_ = file.read().split()
         except OSError:
             return None
+        # Only private pages count, because file-backed pages can be evicted.
         return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
 
     def objects(self) -> int:
@@ -119,7 +121,11 @@ class MemoryMonitor:
         self._usage_samples: deque[tuple[float, int]] = deque(maxlen=USAGE_SAMPLES_MAX)  # (time, used bytes)
 
     def record_admitted_bytes(self, size: int) -> None:
-        """Count `size` bytes of admitted commands, and measure early if enough have accumulated to matter."""
+        """Record that the leader has accepted `size` bytes of commands.
+
+        After every `COMMAND_BYTES_BETWEEN_POLLS` bytes, this measures the memory usage without waiting for the next
+        poll.
+        """
         self._admitted_bytes_since_poll += size
         if self._admitted_bytes_since_poll >= COMMAND_BYTES_BETWEEN_POLLS:
             self.poll(self._last_poll_at)
@@ -151,6 +157,9 @@ class MemoryMonitor:
             self._peak_object_count = 0
             is_low = False
         else:
+            # Removing data may not lower the number of pages, because Python's allocator retains freed memory for
+            # reuse. Asking the allocator how much is free would block the process for more than a second. The number of
+            # objects is used instead, although it is only an estimate, because objects differ in size.
             objects = self._probe.objects()
             # While commands are refused, only entries that are already in the log add objects, as after a restart.
             if was_low or not self._peak_object_count:

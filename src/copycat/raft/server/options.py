@@ -190,8 +190,11 @@ class MemberOptions(Options):
 def listen_address(member: Member, listen: str | Address | None) -> Address:
     """Return the address on which the server should listen.
 
-    This is `listen` if it is given. Otherwise it is the member's advertised address if that is an IP address or
-    localhost, and all interfaces if it is a host name, which may not resolve yet.
+    The first rule that applies decides:
+
+    1. If `listen` is given, use it.
+    2. If the member's advertised address is an IP address or localhost, use that address.
+    3. Otherwise listen on all interfaces, because the advertised host name may not resolve yet.
     """
     if isinstance(listen, Address):
         return listen

@@ -1,21 +1,16 @@
 """Enforces quotas on the leader, which refuses excess commands before they enter the log.
 
 A quota applies to a *team*, which is either a user or a path with all resources below it. The quotas are part of the
-replicated state, so every leader knows them. Each leader measures the usage for itself, and no replicated result
-depends on that measurement.
+replicated state, but each leader measures the usage for itself. No replicated result depends on that measurement.
 
-**The entries and bytes under a path** are counted when they may have reached the limit. A batch of commands that might
-exceed the limit waits until that count is complete: see `usage.py`.
+- Limits on **entries and bytes** are checked against an estimate of the usage. Near the limit, commands wait for an
+  exact count. See `usage.py`.
+- Limits on **commands per second** use a token bucket that holds the tokens for one second.
 
-**Commands per second** are limited by a token bucket that holds one second's worth of tokens. A batch may overdraw a
-non-empty bucket by up to another second's worth, because a few large batches cost the leader less than many small ones.
+Commands that only remove or release something are always admitted.
 
-Commands that only remove or release something are always admitted. They still consume tokens, down to the overdraft
-limit.
-
-A batch is admitted or refused as a whole. After a refusal, the client resends the commands one by one, to find out how
-many fit. A program that retried like this in a loop would take much of the leader's time. After a burst of refusals,
-the leader therefore delays further refusals briefly, which slows the client down.
+A client sends its commands in batches, and each batch is admitted or refused as a whole. After a refusal, the client
+resends the commands one by one, to find out how many fit.
 
 Source: protocol §5.13.
 """
@@ -37,9 +32,9 @@ REFUSAL_REPORT_DURATION_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
 
 IMMEDIATE_REFUSALS_BURST, IMMEDIATE_REFUSALS_PER_SECOND = 100, 2
-"""The rate limit on the refusals that each quota sends immediately: a burst size, and a number per second.
+"""The burst size and the rate per second at which a quota may refuse requests without delay.
 
-Further refusals are delayed, to slow down a client that retries in a loop.
+Beyond this rate, the leader delays its refusals, to slow down a client that retries in a loop.
 """
 
 REFUSAL_DELAY_MS: Final = 250
@@ -69,9 +64,7 @@ class TokenBucket:
         capacity: The maximum number of tokens, and also the maximum overdraft.
 
     Attributes:
-        may_exceed_capacity: Whether the bucket may fill beyond its capacity. This is set while the leader holds
-            commands back. They are later charged all at once, and must not be refused if they arrived at an allowed
-            rate.
+        may_exceed_capacity: Whether the bucket may temporarily fill beyond its capacity.
     """
 
     def __init__(self, rate_per_second: int, capacity: int, now_ms: int) -> None:
@@ -93,6 +86,7 @@ class TokenBucket:
         filled = self._tokens + (now_ms - self._refilled_at_ms) * self._rate_per_second / 1000
         self._tokens = filled if self.may_exceed_capacity else min(self._capacity, filled)
         self._refilled_at_ms = now_ms
+        # An overdraft is allowed because a few large batches cost the leader less than many small ones.
         return self._tokens >= 1 and self._tokens - count >= -self._capacity
 
     def consume(self, count: int, now_ms: int) -> None:
@@ -129,10 +123,10 @@ class QuotaRefusal(NamedTuple):
 
 
 class DeferredBatch(NamedTuple):
-    """The result of a quota check for a batch that must wait until the quota's usage has been measured again.
+    """A quota check result that means "not decided yet": the batch must wait until the usage is measured again.
 
     Attributes:
-        ticket: The batch's position in the order of arrival. Pass it again when the batch is retried.
+        ticket: The batch's arrival number. Pass it to `Quotas.check_batch` when retrying the batch.
     """
 
     ticket: int
@@ -153,11 +147,12 @@ class TeamQuota:
 
     @property
     def usage_meters(self) -> list[UsageMeter]:
-        """The meters that measure this quota's usage: one for the number of entries, and one for the bytes.
+        """The meters that measure this quota's usage.
 
-        The byte meter is included only if the quota limits bytes. The entry meter is included for every quota on a
-        path, because the number of entries is reported even if it is not limited.
+        A quota on a path always has a meter for the number of entries. A quota that limits bytes also has a meter for
+        bytes.
         """
+        # The number of entries is reported even if it is not limited.
         entries = [self.usage.entries] if self.name.startswith(f"{PATH_QUOTA_SCOPE}/") else []
         return [*entries, self.usage.size] if self.quota.size_bytes else entries
 
@@ -167,9 +162,8 @@ class TeamQuota:
         """Check whether a batch of commands fits within this quota.
 
         Returns:
-            A pair. The first item describes the limit that the batch exceeds, or is "" if no limit is known to be
-            exceeded. The second lists the usage meters whose estimate is inconclusive, so that the usage must be
-            measured again.
+            A pair `(reason, meters)`. If the batch exceeds a limit, `reason` describes that limit, and otherwise it is
+            "". `meters` lists the usage meters that must measure again before the batch can be admitted.
         """
         quota = self.quota
         usage = self.usage
@@ -198,7 +192,12 @@ class TeamQuota:
         return why
 
     def refuse_commands(self, why: str, now_ms: int) -> QuotaRefusal:
-        """Record the refusal of a batch, and return it with the decision whether to send it at once or delay it."""
+        """Record that a batch was refused, and return the refusal to send to the client.
+
+        If this quota has recently caused many refusals, the refusal is marked to be sent after a delay.
+        """
+        # A program that retried refused commands in a loop would take much of the leader's time. After a burst of
+        # refusals, further refusals are therefore delayed briefly, which slows the client down.
         at_once = self._immediate_refusal_bucket.can_consume(1, now_ms)
         if at_once:
             self._immediate_refusal_bucket.consume(1, now_ms)
@@ -206,12 +205,13 @@ class TeamQuota:
 
 
 class Quotas:
-    """Enforces all quotas of the cluster, for the duration of one leadership.
+    """Enforces all quotas of the cluster while this member is the leader.
 
     Attributes:
-        has_pending_usage_counts: Whether `advance_usage_counts` has anything to do.
-        last_admitted_sequence: The last admitted sequence number of each session. `Admission` maintains it, even
-            without quotas.
+        has_pending_usage_counts: Whether a measurement of quota usage is pending, so that `advance_usage_counts` must
+            be called.
+        last_admitted_sequence: For each session, the sequence number of the last command that the leader has accepted.
+            `Admission` updates this mapping, even if no quota is defined.
     """
 
     def __init__(self, executor: LogExecutor, scanner: Scanner, now_ms: Callable[[], int]) -> None:
@@ -237,11 +237,11 @@ class Quotas:
         """Check a batch of a user's commands against all applicable quotas, and charge the batch if it is admitted.
 
         Args:
-            ticket: The ticket of a deferred batch that is being retried, or 0 for a new batch.
+            ticket: 0 for a new batch. For a retry, the arrival number from the earlier `DeferredBatch` result.
 
         Returns:
-            None if the batch is admitted, a `QuotaRefusal` if it is refused, or `DeferredBatch` if it must wait for a
-            usage count.
+            None if the batch is admitted, or a `QuotaRefusal` if it is refused. A `DeferredBatch` means that the caller
+            must retry after the usage has been measured.
         """
         known = self._current_teams()
         paths = self._executor.paths_written_by(blob, count) if self._has_path_quotas else set[str]()
@@ -262,6 +262,7 @@ class Quotas:
         admitted = next(self._event_order_counter)
         growth = (count, size) if is_within else (0, 0)
         for team in teams:
+            # Commands that only remove or release something consume tokens too, down to the overdraft limit.
             team.command_rate_bucket.consume(count, now)
             team.usage.admit(admitted, session.id, first + count - 1, *growth)
         return None
@@ -273,6 +274,8 @@ class Quotas:
             if why:
                 return team.refuse_commands(why, now_ms)
         for team, _, undecided in verdicts:
+            # The deferred commands are later charged all at once, and must not be refused if they arrived at an allowed
+            # rate.
             team.command_rate_bucket.may_exceed_capacity = True
             self._buckets_with_deferred_batches.add(team.command_rate_bucket)
             for meter in undecided:
@@ -310,7 +313,10 @@ class Quotas:
         return has_changed
 
     def _advance_usage_meters(self) -> bool:
-        """Advance the usage counts in turn for up to `USAGE_COUNTING_MS_PER_PASS`; return whether any finished."""
+        """Continue the pending measurements of quota usage, and return whether any of them has finished.
+
+        This stops after `USAGE_COUNTING_MS_PER_PASS` milliseconds.
+        """
         now = self._now_ms()
         is_any_complete = False
         for meter in list(self._meters_being_recounted):
@@ -326,14 +332,15 @@ class Quotas:
 
     @contextmanager
     def retrying_deferred_batches(self) -> Iterator[None]:
-        """Return a context manager inside which the caller retries all batches that waited for a usage measurement.
+        """Return a context manager for retrying the batches that waited for a measurement of quota usage.
 
-        While batches wait, the token bucket of their quota may fill beyond its capacity. On exit, the normal capacity
-        is restored for each quota that has no waiting batch left.
+        Retry all such batches inside the `with` block.
         """
         before = self._buckets_with_deferred_batches
         self._buckets_with_deferred_batches = set()
         yield
+        # While batches wait, the token bucket of their quota may fill beyond its capacity. Restore the normal capacity
+        # of each bucket that has no waiting batch left.
         for account in before - self._buckets_with_deferred_batches:
             account.may_exceed_capacity = False
 
@@ -382,25 +389,23 @@ class Quotas:
         return team
 
     def _create_path_usage(self, path: str) -> PathUsage:
-        """Create the object that tracks the number of entries and bytes under `path`, for a new quota.
-
-        Its first measurement waits until all commands that the leader has already accepted are applied, because any of
-        them may write to `path`.
-        """
+        """Create the tracker for the number of entries and bytes under `path`, for a new quota."""
         usage = PathUsage(path, self._executor, self._scanner)
+        # The first measurement must wait until all commands that the leader has already accepted are applied, because
+        # any of them may write to `path`.
         for session_id, last_sequence in self.last_admitted_sequence.items():
             usage.admit(next(self._event_order_counter), session_id, last_sequence, 0, 0)
         return usage
 
     def request_background_usage_recounts(self) -> None:
-        """Request measurements of quota usage that no client is waiting for. Call this a few times a second.
+        """Request background measurements of quota usage. Call this a few times a second.
 
-        This measures new quotas for the first time, and recounts the entries under paths that were written to.
-        Recounting is needed because the leader's running estimate assumes one new entry per command. A transaction or a
-        user-defined command may add many more.
+        This covers new quotas, and paths that were written to since their last measurement.
         """
         now = self._now_ms()
         for team in self._current_teams().values():
+            # The leader's running estimate assumes one new entry per command, but a transaction or a user-defined
+            # command may add many more.
             if team.quota.entries and team.usage.entries.is_outdated(now):
                 self._request_usage_recount(team.usage.entries, next(self._event_order_counter))
 
@@ -416,7 +421,7 @@ class Quotas:
         return f"quota reached: {'; '.join(reasons)}" if reasons else None
 
     def call_when_usage_known(self, answer: Callable[[], object], ticket: int = 0) -> None:
-        """Call `answer` as soon as `usage` has a recent count for every quota, which may be immediately."""
+        """Call `answer` once the usage of every quota has been measured recently, which may be immediately."""
         ticket = ticket or next(self._event_order_counter)
         if self._recount_outdated_usage(ticket):
             self._callbacks_awaiting_usage.append((ticket, answer))
@@ -424,7 +429,11 @@ class Quotas:
             answer()
 
     def _recount_outdated_usage(self, ticket: int) -> bool:
-        """Request a recount of each quota usage that is too old to report, and return whether there was any."""
+        """Request a new measurement for each quota whose measured usage is too old to report.
+
+        Returns:
+            Whether any measurement was too old.
+        """
         now = self._now_ms()
         meters = [meter for team in self._current_teams().values() for meter in team.usage_meters]
         outdated = [meter for meter in meters if meter.needs_recount_before_report(ticket, now)]
@@ -433,15 +442,15 @@ class Quotas:
         return bool(outdated)
 
     def usage(self, sessions: Mapping[str, int]) -> list[QuotaUsageRow]:
-        """Return the latest measured usage of each quota, and start new measurements for those that are outdated.
+        """Return the latest measured usage of each quota, and start new measurements where the latest is outdated.
 
         Args:
             sessions: The number of sessions of each user.
 
         Returns:
-            One row per quota: the name of its user or path, its limits, its usage, and the number of refusals in this
-            leadership. The limits and the usage each list entries, bytes, sessions and commands per second. A path is
-            omitted until its first measurement is complete.
+            One row `[name, limits, usage, refusals]` per quota. `name` identifies the user or path. `limits` and
+            `usage` are lists of the form `[entries, bytes, sessions, commands per second]`. `refusals` counts the
+            refusals since this member became the leader. A quota that has not been measured yet has no row.
         """
         self._recount_outdated_usage(next(self._event_order_counter))
         now = self._now_ms()

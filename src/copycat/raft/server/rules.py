@@ -1,16 +1,13 @@
 """Tracks whether a member has the current access rules: the mode, the grants, and the revoked certificates.
 
-The rules are part of the replicated state, so they may be stale on a member that lags, for example after joining,
-restarting or running out of disk space. Before such a member makes an access decision, it asks the leader for the log
-index of the latest rule change. Once the member has applied that index, its rules are current, even if it still lacks
-later entries. In a cluster without permissions the index is 0, so a lagging member keeps serving.
+The rules are part of the replicated state, so they may be stale on a member that lags. A member may lag after joining,
+restarting or running out of disk space.
 
-The request is an ordinary linearizable query with a reserved route id. A leader on an earlier release does not
-recognize that id, and responds with its applied index. That is safe, because it is never below the index of the latest
-rule change.
+Before a lagging member makes an access decision, it asks the leader for the log index of the latest rule change. Once
+the member has applied that index, its rules are current, even if it still lacks later entries.
 
-A restarted member that has no leader searches its own log instead. If no unapplied entry restricts access, the member
-uses its rules. They are then no staler than they would be if the member had been partitioned and not restarted.
+After a restart, there may be no leader to ask. The member then checks its own log, and trusts its rules if no unapplied
+entry takes a permission away.
 
 Source: protocol §5.10.
 """
@@ -34,13 +31,16 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.membership import ids_of_removed_members
 
 RULES_QUERY_ROUTE_ID: Final = 0
-"""The reserved route id with which a follower asks the leader for the latest change of the access rules.
+"""The route id that marks a follower's own query to the leader for the latest change of the access rules.
 
-In other forwarded frames, the route id identifies the client connection that the frame came from, and is above 0.
+A route id normally identifies the client connection for which a follower forwards a request. Those ids are above 0.
 """
 
 RULES_QUERY_RETRY_SECONDS: Final = 0.2
-"""The interval for resending the rules query, which is lost when the leader or the connection to it changes."""
+"""How often a member resends its query to the leader for the latest change of the access rules.
+
+A query can be lost when the leader changes or the connection breaks.
+"""
 
 POLL_INTERVAL_SECONDS: Final = 0.01
 
@@ -80,22 +80,19 @@ class AccessRulesTracker:
         self._last_searched_log_position: tuple[int, int | None] = (0, None)
 
     def check_state_up_to_date(self) -> bool:
-        """Return whether the member's replicated state is up to date.
-
-        If it is, this also records that the member has had current access rules at least once. It may be called from
-        any thread.
-        """
+        """Return whether the member's replicated state is up to date. This may be called from any thread."""
         if not self._is_state_up_to_date():
             return False
         if self._required_rules_index is None:
+            # Record that the member has had current access rules at least once since it started.
             self._required_rules_index = 0
         return True
 
     @property
     def has_current_rules(self) -> bool:
-        """Whether this member has applied the latest change of the access rules that it knows of.
+        """Whether this member has applied the latest known change of the access rules.
 
-        This is false after startup, until the member has caught up once or the leader has reported the latest change.
+        After startup, this is false until the member either catches up or learns the latest change from the leader.
         """
         if self.check_state_up_to_date():
             return True
@@ -105,10 +102,12 @@ class AccessRulesTracker:
 
     @property
     def should_search_log_for_rules(self) -> bool:
-        """Whether the member should search its own log to find out if its access rules are current.
+        """Whether the member should search its own log for unapplied changes of the access rules.
 
-        This is true after a restart, until the member has caught up or a leader has confirmed the rules. It is always
-        false if the log may lack rule changes: if the member has lost data, or had not caught up before the restart.
+        This is true after a restart, until the member catches up or a leader confirms the rules.
+
+        It is always false for a member that has lost data or was still catching up before the restart. The log of such
+        a member may lack rule changes.
         """
         return (
             self._was_caught_up_before_restart
@@ -125,6 +124,8 @@ class AccessRulesTracker:
         raft = self._driver.raft
         if not self.should_search_log_for_rules or self._last_searched_index < raft.log.last_index:
             return False
+        # With no unapplied restriction in the log, the rules are no staler than if the member had been partitioned
+        # instead of restarted.
         removed = tuple(decode_configuration(raft.membership.body).removed)
         return removed == ids_of_removed_members(raft) or not self._driver.executor.access.permissions_changed_index
 
@@ -164,18 +165,20 @@ class AccessRulesTracker:
     async def wait_for_current_rules(self, wait_seconds: float, answer_seconds: float) -> bool:
         """Wait until the member has applied every access rule change that was committed before this call.
 
+        This asks the leader for the index of the latest change, and then waits until that index is applied.
+
         Args:
-            wait_seconds: How long to wait for a leader, and then again for the changes to be applied.
-            answer_seconds: How long to wait for a response once the query was sent, even if a new leader must be
-                elected.
+            wait_seconds: The timeout for finding a leader. The wait for the index to be applied has the same timeout.
+            answer_seconds: The timeout for the leader's response, including any election after the query was sent.
 
         Returns:
-            Whether the member has applied the changes.
+            Whether the member has applied the changes in time.
 
         Raises:
             NoLeaderError: When no leader has responded in time.
         """
         index = await self._fetch_rules_index(wait_seconds, answer_seconds)
+        # In a cluster without permissions the index is 0, so a lagging member keeps serving.
         self._required_rules_index = max(self._required_rules_index or 0, index)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_seconds
@@ -191,6 +194,9 @@ class AccessRulesTracker:
         seconds = wait_seconds
         self._last_request_id += 1
         request = self._last_request_id
+        # The request is an ordinary linearizable query with a reserved route id. A leader on an earlier release does
+        # not recognize that id, and responds with its applied index. That is safe, because the applied index is never
+        # below the index of the latest rule change.
         query = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _ENCODED_NO_OP_QUERY
         answer: asyncio.Future[int] = loop.create_future()
         self._pending_responses[request] = answer

@@ -28,10 +28,10 @@ from copycat.util.release import RELEASE
 from copycat.util.statistics import Histogram, Latencies
 
 RESOLVED_INCIDENT_SUFFIX = "_over"
-"""The suffix that turns a problem's name into the name of the incident that reports its resolution."""
+"""The suffix of the incident that marks the end of a problem, as in "no_leader_over"."""
 
 INFORMATIONAL_EVENTS = ("started", "leader_changed", "members_changed", "by_hand")
-"""The names of the incidents that are not problems."""
+"""The names of the notable events that are recorded for information only, and do not indicate a problem."""
 
 
 class Incident(Struct, frozen=True):
@@ -403,11 +403,12 @@ INCIDENTS_MAX = 100
 
 
 class ProblemList:
-    """Tracks a member's current problems and recent incidents, for the log, metrics, health checks and console.
+    """Tracks a member's current health problems and its recent notable events (incidents).
 
-    Components report conditions as often as they like. This class decides when a problem starts and when it is
-    resolved, so that each transition is logged once. If a problem recurs soon, it must stay absent twice as long before
-    it is resolved again. A link that flaps all day thus produces only a few log lines.
+    The problems appear in the log, the metrics, the health checks and the console.
+
+    Components may report a condition as often as they like. This class decides when a problem starts and when it is
+    resolved, and logs each of these transitions once.
 
     Use this class only on the member's event loop.
     """
@@ -482,6 +483,8 @@ class ProblemList:
 
     def _open_problem(self, name: str, case: _ProblemState, text: str, now: float) -> None:
         kind = KINDS[name]
+        # If a problem recurs soon, it must stay absent twice as long before it is resolved again. A link that flaps all
+        # day thus produces only a few log lines.
         is_back = now - case.resolved_at < RECURRENCE_WINDOW_SECONDS
         case.resolve_after_seconds = (
             min(RESOLVE_AFTER_SECONDS_MAX, max(RESOLVE_AFTER_SECONDS, 2 * case.resolve_after_seconds))
@@ -499,9 +502,9 @@ class ProblemList:
         self.record_incident(name, text, kind.log_level)
 
     def _drop_unobservable_problem(self, name: str) -> None:
-        """Remove a problem without logging it as resolved, because this member can no longer observe it.
+        """Remove a problem that this member can no longer check, without logging the problem as resolved.
 
-        Either a more severe problem hides it, or another member is now responsible for checking it.
+        This happens when a more severe problem prevents the check, or when another member takes over the check.
         """
         case = self._states[name]
         case.text = None
@@ -615,10 +618,11 @@ The value is large enough that network delay cannot trigger a report, and small 
 class ClockComparison:
     """Detects whether this member's wall clock differs from the clocks of the other members.
 
-    Raft's correctness does not depend on the wall clock. But certificate validity does, and operators compare
-    timestamps between members. Each member sends its wall-clock time in the handshake, and its peers extrapolate from
-    that. A member whose clock jumps sends its time again. Each member assesses only its own clock, on the assumption
-    that most of the other clocks are correct.
+    Raft does not need correct wall clocks. But certificate validation does, and operators compare timestamps between
+    members.
+
+    Each member sends its wall-clock time in the handshake, and again whenever its clock jumps. A member considers its
+    own clock wrong if that clock differs from the clocks of most peers.
 
     Use this class only on the member's event loop.
     """
@@ -633,7 +637,10 @@ class ClockComparison:
         return self._clock.wall_ms() - self._clock.boottime_ms()
 
     def record_peer_time(self, member: str, wall_ms: int) -> None:
-        """Record the wall-clock time that `member` has just sent. 0 means that its release does not send the time."""
+        """Record the wall-clock time that `member` has just sent.
+
+        A `wall_ms` of 0 is ignored. It comes from a member whose release does not send the time.
+        """
         if wall_ms:
             self._peer_offsets_ms[member] = wall_ms - self._clock.boottime_ms()
 

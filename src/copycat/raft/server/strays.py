@@ -1,17 +1,16 @@
-"""Protects a member from stray servers: leftovers of a former cluster, or of a copy of this one. Sans-IO.
+"""Protects a member from stray servers, which are left over from a former or copied cluster. Sans-IO.
 
-A peer's hello (its handshake message) can make this member halt, by claiming one of the following:
+A peer's handshake can make this member halt, by claiming one of the following:
 
 - This member belongs to an older cluster, and has lost its data directory.
 - This member was removed.
 - This member's directory is a copy from before the peer joined.
 
-The claim may be true. But the peer may also be a forgotten host, or belong to a copied cluster that has continued on
-its own. Such a peer makes the same claim to every member, and would halt the whole cluster.
+The claim may be true. But a stray server makes the same claim to every member, and could thus halt a healthy cluster.
 
-A member of a multi-member cluster therefore rejects the peer, and believes the claim only once a quorum of the peer's
-cluster has connected. With a quorum, that cluster can still commit entries, so this member must halt to avoid a split
-brain.
+A member therefore rejects a lone peer that makes such a claim, unless the member is alone in its own cluster. The
+member halts only once a quorum of the peer's cluster has connected. That cluster can then still commit entries, so
+continuing would cause a split brain.
 
 Source: protocol §2.3.
 """
@@ -33,9 +32,9 @@ from copycat.raft.server.identity import Identity
 _log = logging.getLogger(__name__)
 
 SUSPECT_PEER_RETENTION_MS: Final = 10_000
-"""How long a peer that is suspected of being left over from another cluster is remembered after its last handshake.
+"""How long a suspected stray peer (a leftover of another cluster) is remembered after its last handshake.
 
-A rejected peer that is still running redials within a second.
+This is long enough, because a rejected peer that is still running redials within a second.
 """
 
 TRUST_CONFIGURATION_WITHOUT_QUORUM_MS: Final = 30_000
@@ -46,17 +45,17 @@ outdated, and such a peer may be the new leader.
 """
 
 ELECTION_TIMEOUTS_BEFORE_REJECTING_PEER: Final = 2
-"""How long to wait, in election timeouts, for a membership change that a peer reports to reach the local log.
+"""How many election timeouts to wait before rejecting a peer that claims an unknown membership change.
 
-The wait starts at the peer's first handshake. If this member is up to date after the wait and still lacks the change,
-the change was never committed in this cluster, and the peer is rejected.
+The wait starts at the peer's first handshake, and gives a real change time to reach the local log. If this member is up
+to date after the wait and still lacks the change, this cluster never committed the change.
 """
 
 
 class _SuspectPeer(Struct):
-    """A peer that may be left over from a former or copied cluster.
+    """The handshake times of a peer that may be left over from a former or copied cluster.
 
-    This records the times of its first and latest handshake, and whether its rejection was logged.
+    `is_logged` records whether the rejection of the peer has been logged.
     """
 
     first_hello_ms: int
@@ -79,12 +78,13 @@ class StrayMemberFilter:
     def reject_leftover_peer(self, identity: Identity, hello: Hello) -> None:
         """Reject a peer that is left over from a former cluster, or from a copy of this cluster.
 
-        Call this before acting on the peer's handshake message `hello`, which could otherwise halt this member.
+        Call this before acting on the peer's handshake message `hello`. The claims in a leftover peer's message could
+        otherwise halt this member.
 
         Raises:
-            HandshakeError: When the peer is considered a leftover.
-            ForeignDirectoryError: When the former cluster is still working, so this member must not continue in the new
-                one.
+            HandshakeError: When the peer is a leftover.
+            ForeignDirectoryError: When this member must halt instead. That happens if it has formed a new cluster by
+                accident, while its previous cluster is still running.
         """
         if not identity.is_formed:
             return
@@ -113,7 +113,7 @@ class StrayMemberFilter:
     def _check_own_cluster_peer(self, identity: Identity, hello: Hello) -> None:
         """Reject a peer whose handshake implies a membership change that never happened in this cluster.
 
-        The change counts as false only if this member is up to date with a working quorum and has not seen the change.
+        The peer is rejected only if this member is up to date with a quorum, and so would know of a real change.
         """
         raft = identity.raft
         name = identity.member.id
@@ -179,9 +179,10 @@ class StrayMemberFilter:
         return caller
 
     def _has_quorum_of_senders_cluster_connected(self, hello: Hello) -> bool:
-        """Return whether a quorum of the voters that `hello` lists have recently connected to this member.
+        """Return whether a quorum of a peer's cluster has recently connected to this member.
 
-        At least two voters must have connected.
+        The peer's handshake message `hello` lists the voters of that cluster. A single voter never counts as a quorum
+        here.
         """
         voters = set(hello.members) - set(hello.learners)
         calling = sum((hello.cluster_id, name) in self._suspect_peers for name in voters)
@@ -197,13 +198,13 @@ def _peer_rejection_error(caller: _SuspectPeer, why: str) -> HandshakeError:
 
 
 def _is_from_former_cluster(identity: Identity, hello: Hello) -> bool:
-    """Return whether `hello` comes from an older cluster that this member's cluster has replaced by accident.
+    """Return whether the sender of `hello` belongs to an older cluster that this cluster has replaced by accident.
 
-    This happens when the founding members of a cluster lose their disks, and restart with arguments that list none of
-    the members that joined later. The founders then form a separate cluster. The evidence is that the sender lists
-    every member of this cluster, each with a different data directory. A restore from a backup does not count, because
-    the operator intended a new cluster.
+    The evidence is that the sender knows every member of this cluster, but each with a different data directory. A
+    cluster that was restored from a backup does not count, because the operator created it on purpose.
     """
+    # The accident happens when the founding members of a cluster lose their disks. If their startup arguments list none
+    # of the members that joined later, the founders form a separate cluster when they restart.
     former = hello.incarnations
     return (
         bool(hello.cluster_id)

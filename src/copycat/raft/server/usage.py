@@ -1,15 +1,17 @@
 """Measures the entries and bytes under a path, for the leader's quota checks.
 
-Counting a large path takes many event-loop iterations, so the leader cannot count for each batch of commands. Instead
-it keeps an estimate: the latest complete count, plus every batch admitted since, as if no command overwrote anything. A
-new batch then has one of three outcomes:
+Counting a large path is slow, so the leader cannot count again for each batch of commands. Instead it keeps an
+estimate: the latest count plus all batches admitted since. The estimate assumes that no command overwrites existing
+data.
 
-- It is admitted if it fits according to the estimate.
-- It is refused if it does not fit according to a count that includes all batches admitted before it arrived.
-- Otherwise it waits for a new count.
+A new batch has one of three outcomes:
 
-To tell which batches a count includes, the leader numbers these events in order: a batch arrives, a batch is admitted,
-a count starts. Such a sequence number is called a *ticket*.
+- If the batch fits according to the estimate, it is admitted.
+- If the batch does not fit according to an up-to-date count, it is refused.
+- Otherwise the batch waits for a new count.
+
+A count is up to date for a batch if it includes everything that was admitted before the batch arrived. To determine
+this order, the leader gives a sequence number, called a *ticket*, to each arrival, each admission and each count.
 
 Source: protocol §5.13.
 """
@@ -26,23 +28,26 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import Steps
 
 COUNT_BYTES_PER_PASS: Final = 1 << 20
-"""How many bytes of state a quota measurement adds up before it yields to other work, after a few milliseconds."""
+"""How many bytes of state a quota measurement processes before it yields to other work.
+
+Processing this many bytes takes a few milliseconds.
+"""
 
 BYTES_PER_VALIDITY_MS: Final = 5_000
 RESOURCES_PER_VALIDITY_MS: Final = 50
-"""Sets how long a measurement of quota usage is reused: 1 ms for every this many resources that it scanned.
+"""The number of scanned resources that extends the cache lifetime of a quota usage measurement by 1 ms.
 
-A measurement of bytes is reused for another 1 ms per `BYTES_PER_VALIDITY_MS` bytes. An admitted batch invalidates the
-measurement earlier.
+`BYTES_PER_VALIDITY_MS` does the same for the measured bytes. A write invalidates the cached measurement earlier.
 
-Expensive measurements are thus reused for longer. Even if clients keep writing to a path that is at its quota,
-measuring takes only a few percent of the leader's time.
+Expensive measurements are thus cached for longer. Measuring then takes only a few percent of the leader's time, even if
+clients keep writing to a path that is at its quota.
 """
 
 RECOUNT_DELAY_DIVISOR: Final = 16
-"""Sets the minimum pause between two measurements of quota usage, even if commands are waiting for the second.
+"""Sets the minimum pause between two measurements of quota usage.
 
-The pause is the time for which the first measurement stays valid, divided by this number.
+The pause is the cache lifetime of the previous measurement divided by this number. It applies even if commands are
+waiting for the next measurement.
 """
 
 PROVISIONAL_RECOUNT_DELAY_MS: Final = 10
@@ -52,10 +57,9 @@ Such a measurement may be too high, so it is repeated until timers have removed 
 """
 
 REMAINING_VALIDITY_FOR_REPORT_MS: Final = 1000
-"""The threshold for reusing an outdated measurement of quota usage in a report.
+"""The remaining cache lifetime above which a usage report reuses a quota measurement, despite later writes.
 
-Expensive measurements stay valid for longer. If more than this time is left, the report uses the measurement even
-though commands were admitted since.
+Only expensive measurements are cached for this long. A cheaper measurement is repeated for the report.
 """
 
 
@@ -85,13 +89,14 @@ class QuotaVerdict(enum.Enum):
 
 
 class ScanResult(NamedTuple):
-    """The result of scanning the resources under a path for a usage count.
+    """The result of scanning the resources under a path to measure their quota usage.
 
     Attributes:
-        amounts: The numbers to add up. They describe the state at the time of the scan, but are computed lazily.
+        amounts: The entry counts or byte sizes whose sum is the usage. The iterator is lazy, but reflects the state at
+            the time of the scan.
         resources: The number of resources that were scanned.
-        is_provisional: Whether the amounts include expired entries that have not been removed yet. Such a count may
-            admit a batch, but never refuses one.
+        is_provisional: Whether the usage may be too high, because it includes expired entries that have not been
+            removed yet. Commands are never refused on the basis of such a result.
     """
 
     amounts: Iterator[int]
@@ -113,15 +118,16 @@ class UsageMeter:
     """Tracks either the number of entries or the number of bytes under one path, for a quota.
 
     Args:
-        scan: Scans the resources under the path.
-        in_flight: Returns the ticket and the amount of each admitted batch that is not applied yet, oldest first.
-        scanner: Runs the scan.
-        is_bytes: Whether the amounts are bytes, which take time to compute.
+        scan: Returns a generator that scans the resources under the path.
+        in_flight: Returns the command batches that are admitted but not applied yet, oldest first. Each item is a pair
+            of the batch's admission number (its ticket) and the amount that the batch adds.
+        scanner: Runs the generator from `scan`.
+        is_bytes: Whether this meter measures bytes instead of entries. Measuring bytes is slower.
 
     Attributes:
-        counted: The result of the latest complete count, or None before the first count.
-        is_reserved_for_deferred_batch: Whether all batches must wait, so that small batches cannot starve a large
-            deferred one.
+        counted: The result of the latest complete measurement, or None before the first one.
+        is_reserved_for_deferred_batch: Whether all new batches must wait for the next measurement. This keeps small
+            batches from starving a large batch that is already waiting.
     """
 
     def __init__(
@@ -169,10 +175,10 @@ class UsageMeter:
         return QuotaVerdict.UNKNOWN
 
     def _is_valid_for(self, ticket: int, now_ms: int) -> bool:
-        """Return whether the latest usage count is recent enough to decide on a batch or to answer a usage request.
+        """Return whether the latest measurement of the usage is recent enough for a given request.
 
         Args:
-            ticket: The position of the batch or request in the order of arrival.
+            ticket: The request's arrival number. The request is a batch of commands, or a request for a usage report.
         """
         if ticket < self._first_uncounted_ticket:
             return True
@@ -182,20 +188,20 @@ class UsageMeter:
     def record_deferred_batch(self, ticket: int) -> None:
         """Record that a batch of commands is waiting for a new measurement of the usage.
 
-        If the batch has already waited for one measurement, all later batches are made to wait too. Otherwise a stream
-        of small batches could keep every measurement outdated, and starve this batch.
-
         Args:
             ticket: The batch's position in the order of arrival.
         """
         if ticket < self._first_uncounted_ticket:
+            # This batch has already waited for one measurement, so all later batches must wait too. Otherwise a stream
+            # of small batches could keep every measurement outdated, and starve this batch.
             self.is_reserved_for_deferred_batch = True
 
     def needs_recount_before_report(self, ticket: int, now_ms: int) -> bool:
-        """Return whether the usage must be counted again before it is reported.
+        """Return whether the latest measurement of quota usage is too old to show in a usage report.
 
         Args:
-            ticket: The position of the report request in the order of arrival.
+            ticket: The arrival number of the request for the report. A measurement is recent enough if it includes all
+                writes that were admitted before this request.
         """
         return (
             not self._is_valid_for(ticket, now_ms) and self._valid_until_ms - now_ms <= REMAINING_VALIDITY_FOR_REPORT_MS
@@ -209,7 +215,8 @@ class UsageMeter:
         """Request a new measurement of the usage, unless one is already pending.
 
         Args:
-            ticket: A sequence number. The measurement will include all admitted batches that have a lower number.
+            ticket: A position in the order in which the leader admits command batches. The measurement will include all
+                batches before this position.
         """
         if self._count_request_ticket is not None or self._count_in_progress is not None:
             return
@@ -222,10 +229,11 @@ class UsageMeter:
             self._scanner.wake()
 
     def advance(self, ticket: int, now_ms: int) -> bool:
-        """Start or continue the requested usage count, and return whether it is complete.
+        """Start or continue the requested measurement of the usage, and return whether it has just finished.
 
         Args:
-            ticket: The next number in the sequence that orders batches and counts. It marks when the count starts.
+            ticket: The current position in the order in which the leader admits command batches. A new measurement uses
+                it to record which batches are included.
         """
         if self._count_in_progress is None:
             self._start_count_if_ready(ticket, now_ms)
@@ -266,8 +274,8 @@ class UsageMeter:
 class _CountInProgress:
     """A measurement of quota usage that is in progress.
 
-    It has two phases. The first captures the state, and blocks the applying of log entries. The second adds up the
-    captured amounts, and blocks nothing.
+    The measurement first captures the state, and no log entry is applied during that phase. It then adds up the
+    captured amounts, while entries are applied as usual.
     """
 
     def __init__(self, first_uncounted_ticket: int, added: int) -> None:
@@ -281,7 +289,10 @@ class _CountInProgress:
 
 
 class PathUsage:
-    """The entry meter and the byte meter of one path, and the admitted batches for it that are not applied yet."""
+    """Tracks the quota usage under one path, in entries and in bytes.
+
+    The estimated usage includes the commands that the leader has accepted but not applied yet.
+    """
 
     def __init__(self, path: str, executor: LogExecutor, scanner: Scanner) -> None:
         self._path = path
@@ -309,10 +320,13 @@ class PathUsage:
         self.size.admit(ticket, size)
 
     def estimate_added_entries(self, commands: int, paths: set[str]) -> int:
-        """Estimate how many entries a number of `commands` on the resources at `paths` may add.
+        """Estimate how many entries a batch of commands adds to the quota usage.
 
-        An empty resource already counts as one entry, so its first entry adds nothing.
+        Args:
+            commands: The number of commands. Each command is assumed to add one entry.
+            paths: The paths of the resources that the commands write to.
         """
+        # A quota charges one entry even for an empty resource, so the first real entry of that resource adds nothing.
         return commands - len(self._empty_resource_paths & paths)
 
     def _unapplied_batches(self) -> deque[InFlightBatch]:
