@@ -1,18 +1,19 @@
 """Users, permissions and quotas, as part of the replicated state.
 
-Every access decision is a function of this state, so every member, replay and restored cluster makes the same decision
-at the same log index. Only admin commands in the log change the state. Before the first admin command, nothing is
+Only admin commands in the log change this state. Every access decision depends on this state alone. So every member,
+replay and restored cluster makes the same decision at the same log index. Before the first admin command, nothing is
 stored and every user may do everything.
 
-**Sessions have owners** from the first admin command on. The leader logs the owner after each registration. It logs the
-owners of older sessions before that first command, or with their next keep-alive.
+From the first admin command on, each session has an **owner**: the user who registered the session. The leader logs the
+owner after each registration. The owner of an older session is logged before the first admin command, or with the
+session's next keep-alive.
 
-**A user loses a right** at the index of the revocation: no later operation that needs the right has any effect.
-However, a lock must not pass to another client while the user's program is still working under it. The user's sessions
-are therefore *evicted* rather than ended: no leader responds to them any more, so they expire as if their clients were
-partitioned, and the clients notice this before the cluster does. A session that an administrator ends is evicted in the
-same way. Turning permissions on evicts no session of a user who has any right, because releasing something requires no
-right.
+A **revocation** takes effect at its log index. No later operation that needs the revoked right has any effect.
+
+A revocation also **evicts** the user's sessions: leaders stop responding to the sessions' clients. An evicted session
+expires as if its client were partitioned, and the client notices the loss before the cluster ends the session. If the
+session ended at once instead, a lock could pass to another client while the user's program was still relying on the
+lock. A session that an administrator ends is evicted in the same way.
 
 Source: protocol §5.10; docs/topics/security.md.
 """
@@ -86,17 +87,19 @@ class ProtectedResource(Protocol):
 
 
 class UserRights(Struct, eq=False):
-    """The current rights of one user, with a cache of the operations that they have allowed.
+    """The current rights of one user, with a cache of the operations that passed the permission check.
 
-    A batch needs no further checks if the target, handle and id of each of its operations are in the cache. The cache
-    is not replicated state: it is derived from the grants, and is dropped when they change.
+    A batch whose operations are all in the cache needs no further checks. The cache is not replicated state, and is
+    dropped when the grants change.
 
     Attributes:
         grants: The granted rights, by path.
-        targets: The state machines that operations can address, by target id.
+        targets: The state machines that operations can address, by id.
         record_refusal: Called with the user's name, the required rights and the path when a check fails.
-        is_enforced: False in WATCH mode, in which failed checks are recorded but not refused.
-        allowed_operation_keys: The cache of operation keys that `authorize_all` has accepted.
+        is_enforced: Whether a failed check refuses the operation. It is False in WATCH mode, which only records failed
+            checks.
+        allowed_operation_keys: The cache, which holds a (state machine id, handle number, operation id) key for each
+            operation that `authorize_all` has accepted.
     """
 
     name: str
@@ -107,17 +110,15 @@ class UserRights(Struct, eq=False):
     allowed_operation_keys: set[OperationKey] = set()
 
     def rights_at(self, path: str) -> int:
-        """Return the rights that apply at `path`, including those granted at its ancestors.
-
-        The METRICS right is never included. A user can see every resource at which this method returns any right, and a
-        user who may only read metrics must not learn which resources exist.
-        """
+        """Return the rights that apply at `path`, including those granted at its ancestors, but excluding METRICS."""
         grants = self.grants
         found = grants.get("", 0) | grants.get(path, 0)
         end = path.find("/")
         while end >= 0:
             found |= grants.get(path[:end], 0)
             end = path.find("/", end + 1)
+        # Any right that is returned here makes the resource visible to the user. METRICS is masked out, because a user
+        # who may only read metrics must not learn which resources exist.
         return found & _PATH_RIGHTS_MASK
 
     def authorize(self, needed: int, path: str) -> bool:
@@ -131,10 +132,10 @@ class UserRights(Struct, eq=False):
         return not self.is_enforced
 
     def has_rights(self, needed: int, path: str) -> bool:
-        """Return whether the user has the rights `needed` at `path`, or rights are not enforced.
+        """Return True if the user has the rights `needed` at `path`, or if rights are not enforced.
 
-        Unlike `authorize`, this records no refusal. Use it where a missing right changes a response but refuses
-        nothing.
+        Unlike `authorize`, this does not record a missing right as a refusal. Use this method when the request is
+        served either way, and the right only affects the content of the response.
         """
         return not self.is_enforced or needed & ~self.rights_at(path) == 0
 
@@ -232,13 +233,10 @@ class RefusalRecord(NamedTuple):
 
 
 class RefusalHistory(Derived):
-    """A bounded record of the latest permission refusals, for administrators to inspect.
+    """A bounded history of the latest permission refusals, for administrators to inspect.
 
-    The record includes calls that were allowed only because permissions are in WATCH mode. It is not replicated state:
-    queries are refused by the member that serves them, so each member's record differs.
-
-    When the record is full, the oldest entry of the user with the most entries is dropped, so that no user can flush
-    out the attempts of others.
+    The history also lists the calls that were allowed only because permissions are in WATCH mode. The history is not
+    replicated state. It differs between members, because a query is refused only by the member that serves the query.
 
     Attributes:
         total_count: The number of refusals ever recorded, including repeats.
@@ -256,6 +254,8 @@ class RefusalHistory(Derived):
         self._distinct_count += of_user.pop(refusal, None) is None
         of_user[refusal] = now_ms
         if self._distinct_count > REFUSALS_MAX:
+            # Drop the oldest entry of the user with the most entries, so that no user can flush out the attempts of
+            # others.
             most = max(self._times_by_user.values(), key=len)
             del most[next(iter(most))]
             self._distinct_count -= 1
@@ -386,8 +386,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def permissions_changed_index(self) -> int:
         """The log index of the last change to the permission mode, grants or revocations, or 0 if there was none.
 
-        The index is looked up in the history of admin commands, which has a limited length. If the history is full and
-        holds no such change, the index of its oldest command is returned as an upper bound.
+        Only the latest admin commands are retained. If the last change may be older than all of them, the value is an
+        upper bound: the index of the oldest retained command.
         """
         # Older commands were dropped.
         oldest = self.admin_history[0][0] if len(self.admin_history) >= ADMIN_HISTORY_MAX else 0
@@ -426,10 +426,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
                 self.assign_rights(session)
 
     def assign_rights(self, session: ServerSession) -> None:
-        """Set a session's user and rights from the session's owner.
+        """Set `session.user` and `session.rights` according to the user who owns the session.
 
-        A session without an owner has no rights if the permission mode is ON. In the other modes, its operations are
-        not checked at all, so not even WATCH mode records them as refusals.
+        If the session has no owner and the permission mode is ON, the session gets no rights. If it has no owner in any
+        other mode, the session is unrestricted, and no refusals are recorded for it.
         """
         owner = self.owners.get(session.id, UNKNOWN_CALLER)
         session.user = owner.name
@@ -450,10 +450,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.evicted_sessions.discard(session_id)
 
     def eviction_reason_lookup(self) -> Callable[[int], str]:
-        """Return a function that takes the id of an evicted session, and returns a message that explains the eviction.
+        """Return a function that maps the id of an evicted session to a message that explains the eviction.
 
-        A session is evicted if leaders no longer respond to its client. The function is valid until the next admin
-        command.
+        To evict a session means that leaders stop responding to its client. The returned function is valid until the
+        next admin command.
         """
         enders = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
 
@@ -558,7 +558,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.refresh_session_rights()
 
     def _open_etcd_to_all(self) -> None:
-        """Admit etcd clients without any right again, as before the first grant on the etcd path."""
+        """Stop requiring a right for etcd clients, as was the case before any right was granted on the etcd path."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
             raise ConfigurationError(
                 f"{', '.join(users)} still has rights {describe_path_scope(ETCD_PATH)}: revoke them first"
@@ -585,6 +585,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
                     f"{strangers} sessions are not known to be anybody's: their clients show no certificate, or have "
                     "not been heard since permissions were first spoken of"
                 )
+            # A user who has any right keeps all sessions, because releasing something requires no right.
             self._evict_sessions(lambda owner: not is_superuser(owner.name) and owner.name not in self.grants)
         self.mode = mode
         self.refusals.clear()
@@ -593,12 +594,12 @@ class AccessMachine(StateMachine, name="copycat.access"):
     def _end_session(self, session_id: int) -> None:
         """Evict a session: leaders stop responding to its client, so that the session expires.
 
-        The session is not ended at once, so that the client notices the loss before the session's locks are released.
-        It is not an error if the session has already ended, because an administrator who got no response will retry the
-        command.
+        Waiting for the expiry lets the client notice the loss before the session's locks are released.
         """
         if type(session_id) is not int:
             raise ConfigurationError(f"a session has a number, not {session_id!r:.50}")
+        # A session that has already ended is not an error, because an administrator who got no response retries the
+        # command.
         if self._sessions.get(session_id) is not None:
             # Snapshots store the eviction flag with the session's owner, so the session needs an owner entry.
             self.owners.setdefault(session_id, UNKNOWN_CALLER)
@@ -643,20 +644,15 @@ class AccessMachine(StateMachine, name="copycat.access"):
     # -- snapshots ---------------------------------------------------------------------------------------------------
 
     def snapshot(self) -> SnapshotParts:
-        """Return the state as snapshot parts: a header, followed by parts that list the owners of sessions.
-
-        The header holds the permission mode, the grants, the revoked certificates and the history of admin commands.
-        Three optional fields follow: the quotas, `etcd_stays_closed` and `earlier_revoked_users_by_serial`. Empty
-        optional fields at the end are omitted.
-
-        Each session has four fields: its id, its owner, the serial number of the owner's certificate, and whether the
-        session is evicted.
-        """
+        """Return the state as snapshot parts: a header, followed by parts that list the owners of sessions."""
         owners = self.owners.copy()
         left = self.evicted_sessions.copy()
+        # Each session has four fields: its id, its owner, the serial number of the owner's certificate, and whether the
+        # session is evicted.
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
         parts = iter(lambda: [each for row in islice(rows, _SESSIONS_PER_PART) for each in row], [])
         quotas = self._show_quotas()["quotas"]
+        # The header ends with three optional fields. Empty fields at the end are omitted.
         later = [quotas, self.etcd_stays_closed, self.earlier_revoked_users_by_serial]
         while later and not later[-1]:  # earlier releases must get exactly the fields that they write
             later.pop()

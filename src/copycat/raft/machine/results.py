@@ -24,13 +24,14 @@ class AnswerTooLargeError(Exception):
 class ResultBudget:
     """Tracks the total size of the large results in the batch that is executing.
 
-    A batch with a single operation does not need `start_batch` and `finish_batch`.
+    Call `start_batch` before a batch and `finish_batch` after it. Both calls may be skipped for a batch of one
+    operation.
 
     Attributes:
         measure_result_bytes: Returns the encoded size of a result. The executor sets this function.
-        uncounted_result_length_max: The length up to which a result need not be counted, because even a whole batch of
-            such results fits in a response.
-        next_result_bytes_max: The size in bytes above which the next result is too large.
+        uncounted_result_length_max: Results up to this length are not counted. Even a whole batch of such results fits
+            in a response.
+        next_result_bytes_max: The size limit for the next result, in bytes.
     """
 
     __slots__ = (
@@ -70,12 +71,11 @@ class ResultBudget:
         """Add the size of a result to the batch's total.
 
         Args:
-            result: An `OperationFailure`, or an immutable or already encoded value. The size is measured now, so later
-                operations must not be able to change it.
+            result: An `OperationFailure`, an immutable value or an encoded value. A mutable value is not allowed,
+                because a later operation could change its size.
 
         Returns:
-            The result, or an `OversizedValue` placeholder if the result is too large regardless of the batch's other
-            results.
+            `result` itself, or an `OversizedValue` placeholder if `result` is already certain to be too large to send.
 
         Raises:
             AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.

@@ -134,8 +134,9 @@ class ServerSession:
     def event_index(self) -> int:
         """The log index of the latest event published to this session, or 0 if there was none.
 
-        Events that were dropped for a slow client are included. A client that waits for the events up to this index
-        thus also waits for the GAP event, which tells it about the dropped events.
+        An event counts even if it was dropped because the client was slow. The client later receives a notice (a GAP
+        event) in place of the dropped event. So a client that waits for all events up to this index also waits for that
+        notice.
         """
         return 0 if self.events is None else self.events.last_dropped_index or self.events.index
 
@@ -159,7 +160,7 @@ class ServerSession:
     def acknowledge(self, ack: int) -> None:
         """Drop the results up to sequence number `ack`, which the client has acknowledged.
 
-        An `ack` beyond the last executed command never advances `sequence` (protocol §5.2).
+        An `ack` beyond the last executed command is treated as acknowledging only that command (protocol §5.2).
         """
         if ack >= self.sequence:
             self.ack = self.sequence
@@ -185,7 +186,7 @@ class ServerSession:
         return run
 
     def stored_results_for(self, first: int, count: int) -> list[Results]:
-        """Return the stored, unacknowledged results that lie within `count` sequence numbers starting at `first`."""
+        """Return the stored results that lie entirely in the range of sequence numbers [first, first + count)."""
         return [
             run
             for run in self.stored_results
@@ -240,11 +241,11 @@ EVENTS_BYTES_MAX = 32 << 20
 BATCH_BYTES_MAX = 15 << 20
 """The maximum size of the events in one frame.
 
-An older client must receive all events of one log index in one frame, so the limit applies to their total size. For a
-client that accepts them in several frames, the limit applies to each event.
+An older client must receive all events of one log index in a single frame, so the limit applies to their total size. A
+newer client accepts several frames per log index, so the limit applies to each event.
 
-If an event that cannot be dropped exceeds the limit, the session ends on every member. All members must therefore use
-the same value.
+Exceeding the limit ends the session, unless the event may be dropped. All members must use the same value, so that they
+all end the same sessions.
 """
 
 EVENT_BATCHES_THAT_ALWAYS_FIT = 8
@@ -276,32 +277,27 @@ _get_batch_index = attrgetter("index")
 
 
 class EventQueue:
-    """The unacknowledged events of one session.
+    """The events of one session that the client has not acknowledged yet.
 
-    The queue does not record which events have been sent. Only the server with the client's connection knows that, and
-    it may resend anything in the queue.
+    The queue does not record which events have been sent. The server that holds the client's connection tracks that,
+    and may resend any queued event.
 
     All events of one log index form a batch. Each batch carries the index of the previous batch, so that the client can
     detect missing batches and discard duplicates.
 
-    A listener cannot control how many events one index publishes: clearing a map, or ending a session that wrote many
-    entries, publishes an event per entry. So if the client accepts split batches, a large batch counts towards the
-    limits only up to a fixed share.
-
-    Some events are droppable, but others, such as the grant of a lock, are not. A full queue accepts only events that
-    are not droppable, and records which handles have missed events. Those handles get a GAP event once half of the
-    queue is free again, or before the next event that is not droppable. Queued events therefore never change, and each
-    GAP is at the position of the missing events.
+    Some events may be dropped when the queue is full. Others, such as the grant of a lock, are always queued. A
+    resource handle that has missed events later receives a notice, called a GAP event, at the position of the missing
+    events. An event never changes once it is queued.
 
     Attributes:
         index: The log index of the latest event, or 0.
         ack: The latest log index that the client has acknowledged, or 0.
         supports_split_batches: Whether the client accepts a batch that is split across frames.
         supports_gaps: Whether the client understands GAP events.
-        count: The number of events that count towards the limit.
-        size: The number of bytes that count towards the limit.
+        count: The number of events that count towards the queue's limit.
+        size: The number of bytes that count towards the queue's limit.
         pending_gap_events: The encoded GAP events that are not queued yet, one for each handle that has missed events.
-        last_dropped_index: The log index of the latest dropped event, or 0 if no GAP is pending.
+        last_dropped_index: The log index of the latest dropped event, or 0 if no GAP event is pending.
     """
 
     __slots__ = (
@@ -332,6 +328,9 @@ class EventQueue:
         self.supports_split_batches = level >= Level.EVENTS_IN_PARTS
         self.supports_gaps = level >= Level.GAP_EVENTS
         self._limit_multiplier = 2 if self.supports_gaps else 1
+        # A listener cannot control how many events one index publishes: clearing a map, or ending a session that wrote
+        # many entries, publishes an event per entry. So if the client accepts split batches, a large batch counts
+        # towards the limits only up to a fixed share.
         self._batch_count_cap = (
             EVENTS_COUNT_MAX // EVENT_BATCHES_THAT_ALWAYS_FIT if self.supports_split_batches else NO_LIMIT
         )
@@ -343,7 +342,7 @@ class EventQueue:
 
     @property
     def exceeds_limits(self) -> bool:
-        """Whether the unacknowledged events exceed the session's limits, or the newest batch cannot fit in frames."""
+        """Whether the queue holds too many events or bytes, or its newest events are too large to send in one frame."""
         if (
             self.count > self._limit_multiplier * EVENTS_COUNT_MAX
             or self.size > self._limit_multiplier * EVENTS_BYTES_MAX
@@ -356,8 +355,7 @@ class EventQueue:
     def accepts_droppable_event(self, event: bytes) -> bool:
         """Return whether the queue has room for an event that may be dropped if the client is slow.
 
-        After one event has been dropped, all droppable events are refused until the client's notice of the loss (a GAP
-        event) has been queued.
+        Once an event has been dropped, the result stays False until a notice of the loss (a GAP event) has been queued.
         """
         return (
             not self.pending_gap_events
@@ -381,6 +379,8 @@ class EventQueue:
         if self.pending_gap_events and 2 * self.count <= EVENTS_COUNT_MAX and 2 * self.size <= EVENTS_BYTES_MAX:
             self._queue_gap_events(index)
 
+    # Pending GAP events are queued once half of the queue is free again, or before the next event that must not be
+    # dropped.
     def _queue_gap_events(self, index: int) -> None:
         gaps, self.pending_gap_events, self.last_dropped_index = self.pending_gap_events, {}, 0
         for gap in gaps:
@@ -435,10 +435,8 @@ class EventQueue:
         return bisect_right(self._batches, index, key=_get_batch_index)
 
     def unacknowledged_batches(self) -> list[EventBatch]:
-        """Return the unacknowledged batches, oldest first.
-
-        The batches are not copied, because they no longer change once their log index has been applied.
-        """
+        """Return a new list of the unacknowledged batches, oldest first."""
+        # A shallow copy is enough, because a batch no longer changes once its log index has been applied.
         return self._batches.copy()
 
     def restore_batch(self, index: int, previous: int, events: list[bytes]) -> None:

@@ -23,7 +23,7 @@ from copycat.raft.protocol.state_machine import Commit, StateMachine, upgradable
 SINGLE_MACHINE_ID = 0
 
 _IMMUTABLE_RESULT_TYPES = frozenset({str, bytes, OperationFailure, OversizedValue})
-"""The result types that no later operation in a batch can mutate, apart from those in SCALAR_RESULT_TYPES."""
+"""The immutable result types other than the scalars in SCALAR_RESULT_TYPES."""
 
 
 class SingleMachine:
@@ -73,10 +73,9 @@ class SingleMachine:
         ]
 
     def _encode_at_end_of_batch(self, result: Any) -> Any:
-        """Encode a result after its whole batch has run, as older feature levels require.
-
-        A result that cannot be encoded is returned unchanged, so that the executor produces the failure message.
-        """
+        """Encode a result after its whole batch has run, or return the result unchanged if it cannot be encoded."""
+        # Only older feature levels encode results this late. If the encoding fails here, the executor tries again and
+        # produces the failure message.
         encoded = self._encode_immediately(result)
         return result if encoded.__class__ is OperationFailure else encoded
 

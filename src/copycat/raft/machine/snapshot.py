@@ -1,16 +1,18 @@
-"""Captures a server's whole replicated state as snapshot records, and restores the state from them.
+"""Writes a server's whole replicated state as snapshot records, and restores the state from such records.
 
-Taking a snapshot must not stall the server, so `capture` does as little as possible up front. It copies mutable data,
-and only keeps references to data that is replaced rather than mutated. The records are generated later, a few at a
-time, while commands continue. Their order depends only on the state, so all replicas produce the same bytes.
+To *capture* state means to fix its current value for the snapshot, so that later commands do not affect the snapshot.
+Mutable data is copied. For data that is only ever replaced, a reference is enough.
 
-There may be very many resources, so most are captured only when they are about to be written, or just before they first
-change (see `LazyCapture`). A large resource is captured incrementally, and the member handles other messages between
-the steps.
+Taking a snapshot must not stall the server, so the work is spread out:
 
-A record is a list that starts with its type. The number of records in each section is stored ahead of the section, so a
-missing record is detected. An unknown record is never skipped, because a replica that omitted part of the state would
-diverge.
+- The records are generated a few at a time, while commands continue.
+- There may be very many resources. Most are captured only just before they are written to the snapshot, or just before
+  they first change (see `LazyCapture`).
+- A large resource is captured in steps, and the member handles other messages between the steps.
+
+A record is a list that starts with its type. The order of the records depends only on the state, so all replicas
+produce the same bytes. Record counts are stored ahead of the records, so a missing record is detected. An unknown
+record is never skipped, because a replica that omitted part of the state would diverge.
 
 Source: protocol §8.4, §10.11; ARCHITECTURE.md "Apply is total".
 """
@@ -63,10 +65,10 @@ class SnapshotRecordKind(enum.IntEnum):
 
 
 class Section(enum.IntEnum):
-    """The ids of the parts of the replicated state that do not belong to a resource. Ids are never reused.
+    """The ids of the sections of the replicated state that belong to no resource. Ids are never reused.
 
-    The state is divided into sections so that members can compare it piece by piece. Each resource is one further
-    section, which has the id of the resource's state machine.
+    The state is divided into sections so that members can compare it piece by piece. In addition to the sections listed
+    here, each resource forms a section. The id of a resource's section is the id of its state machine.
     """
 
     CLOCK = -1
@@ -112,20 +114,26 @@ def capture(executor: LogExecutor) -> Iterator[SnapshotRecord]:
 
 
 def capture_in_steps(executor: LogExecutor) -> Steps[Iterator[SnapshotRecord]]:
-    """Capture the state like `capture`, but incrementally. No entry may be applied until the generator finishes.
+    """Capture the current state in small steps, and return an iterator over its snapshot records.
 
-    Unlike with `capture`, the returned iterator yields RECORD_PENDING while the next record is not ready, and a record
-    may hold a `FragmentedPart` instead of bytes. `encode_chunks` handles both.
+    No log entry may be applied until this generator finishes.
+
+    Pass the returned iterator to `encode_chunks`, which handles two special cases:
+
+    - The iterator yields RECORD_PENDING while the next record is not ready.
+    - A record may hold a `FragmentedPart` instead of bytes.
     """
     found = yield from _capture_sections(executor, lambda host: _capture_machine(host, host.capture()))
     return chain.from_iterable(chain(records, [RECORD_PENDING]) for _, records in found)
 
 
 def sections(executor: LogExecutor) -> Steps[Iterator[SectionRecords]]:
-    """Incrementally capture the state as (section id, records) pairs, in order, for comparison between members.
+    """Capture the state in small steps, for comparison between members. Call this only between two blocks.
 
-    Call this only between two blocks. The records include RECORD_PENDING markers. If a state machine cannot be captured
-    or encoded, only the iterator of its own section raises SnapshotError.
+    Returns:
+        An iterator over (section id, records) pairs, in order. A section is a piece of the state, such as all sessions
+        or one state machine. The records include RECORD_PENDING placeholders. If a state machine cannot be captured or
+        encoded, reading its records raises SnapshotError. The other sections are unaffected.
     """
     view = partial(_capture_deferring_errors, to_compare=comparison_omits_defaults(executor))
     return (yield from _capture_sections(executor, view))
@@ -146,7 +154,7 @@ def is_snapshot_exact(executor: LogExecutor) -> bool:
 def comparison_omits_defaults(executor: LogExecutor) -> bool:
     """Return whether state comparisons between members ignore object fields that have their default value.
 
-    This is the case once the log records that all members support it.
+    Such fields are ignored once the log records that all members support this form of comparison.
     """
     return COMMAND_RECORDING_MARKER in executor.machines.recorded_capabilities
 
@@ -199,11 +207,9 @@ def _iterate_sections(
     lazy_capture: "LazyCapture",
     running_snapshots: list[RunningSnapshot],
 ) -> Iterator[SectionRecords]:
-    """Yield the sections in `first`, and then one section for each state machine id in `targets`.
-
-    While the generator is open, `lazy_capture` is registered in `running_snapshots`. This lets it capture each state
-    machine before a command changes that state machine.
-    """
+    """Yield the sections in `first`, and then one section for each state machine id in `targets`."""
+    # While this generator is open, `lazy_capture` must be notified before a command changes a state machine, so that it
+    # can capture the old state.
     running_snapshots.append(lazy_capture)
     try:
         yield from first
@@ -214,17 +220,17 @@ def _iterate_sections(
 
 
 class LazyCapture:
-    """Captures each state machine for a snapshot in progress as late as possible.
+    """Saves the state of each state machine for a snapshot in progress, as late as possible.
 
-    A state machine is captured when the snapshot writer reaches it, or just before it first changes. Code that changes
-    a state machine must therefore first call `ReplicaContext.capture_before_change`.
+    A state machine's state is saved ("captured") when the snapshot writer needs it, or just before the state first
+    changes. Code that changes a state machine must therefore first call `ReplicaContext.capture_before_change`.
 
     Args:
         hosts: The state machines that existed when the snapshot started, by id.
 
     Attributes:
-        large_targets: The ids of the state machines that should be captured incrementally. The set contains all ids
-            until `exclude_small_machines` has run.
+        large_targets: The ids of the state machines that should be captured in several steps. The set initially
+            contains all ids, and `exclude_small_machines` removes the small state machines.
     """
 
     def __init__(
@@ -237,7 +243,7 @@ class LazyCapture:
         self._captured_records: dict[int, Iterator[SnapshotRecord]] = {}
 
     def store_captured_records(self, host: MachineHost, records: Iterator[SnapshotRecord]) -> None:
-        """Store the records of a state machine that has been captured."""
+        """Store the snapshot records of one state machine until the snapshot writer reads them."""
         del self._uncaptured_hosts[host.target]
         self.large_targets.discard(host.target)
         self._partial_captures.pop(host.target, None)
@@ -388,11 +394,9 @@ def _part_records(parts: Iterator[EncodedPart], where: str) -> Iterator[Snapshot
 
 
 def _wrap_capture_error(error: Exception, where: str) -> SnapshotError:
-    """Wrap `error` in a SnapshotError that names the resource whose state could not be captured.
-
-    Even a MemoryError, which halts the member when a command raises it, is wrapped. That is safe because capturing
-    changes no state. Otherwise a single backup or state comparison could halt all members.
-    """
+    """Wrap `error` in a SnapshotError that names the resource whose state could not be put into a snapshot."""
+    # Even a MemoryError is wrapped, although it halts the member when a command raises it. Otherwise a single backup or
+    # state comparison could halt all members. Continuing is safe, because capturing changes no state.
     return SnapshotError(f"{where} cannot be put into a snapshot: {str(error) or repr(error)}")
 
 
@@ -445,9 +449,10 @@ def restore(executor: LogExecutor, records: Iterable[SnapshotRecord]) -> None:
 
 
 def _deduplicate_records(records: Iterator[SnapshotRecord]) -> Iterator[SnapshotRecord]:
-    """Yield `records`, with equal results and events replaced by references to a single bytes object.
+    """Yield `records`, making equal results and events share a single bytes object.
 
-    The member that wrote the snapshot shared those objects too, so restoring it should not need more memory.
+    The member that wrote the snapshot also stored each of these values once. Without sharing, the restored state would
+    need more memory than the original.
     """
     copies: dict[bytes, bytes] = {}
     for record in records:

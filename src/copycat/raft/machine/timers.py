@@ -102,8 +102,8 @@ class _MachineTimers:
     """The timers of one state machine.
 
     Attributes:
-        heap_key: The key that orders this state machine in the replica-wide heap. It is the key of the machine's next
-            timer, or of an earlier timer that has since fired or been cancelled.
+        heap_key: This state machine's key in the heap that orders all state machines by their next timer. The key may
+            be outdated: it may belong to an earlier timer that has since fired or been cancelled.
     """
 
     __slots__ = ("count", "heap", "heap_key", "timers_by_method")
@@ -116,7 +116,7 @@ class _MachineTimers:
 
     @property
     def next_timer(self) -> Timer:
-        """The timer that fires next. The schedule must have at least one pending timer."""
+        """The timer that fires next. The state machine must have at least one pending timer."""
         for _ in range(STALE_HEAP_ENTRIES_ALLOWED):
             if self.heap[0].is_pending:
                 return self.heap[0]
@@ -134,9 +134,9 @@ class _MachineTimers:
 
 
 TIMERS_PER_BLOCK_MAX: Final = 500
-"""The maximum number of timers that one log block fires, which takes about 5 ms.
+"""The maximum number of timers that one log block fires. Firing this many takes about 5 ms.
 
-This value is part of the replicated behaviour.
+All members must use the same value.
 """
 
 FAIR_SHARE_TIMERS: Final = 10
@@ -322,14 +322,15 @@ class Timers:
         """Capture the pending timers for a snapshot.
 
         Returns:
-            An iterator over the timers in order of sequence number, and the current due time of each repeating timer by
-            sequence number. The due time is the only field of a timer that can change later.
+            A pair. The first element is an iterator over the timers, in order of sequence number. The second element
+            maps the sequence number of each repeating timer to its current due time.
         """
         methods = [calls for schedule in self._schedules.values() for calls in schedule.timers_by_method.values()]
         timers = [
             map(itemgetter(1), (copies.schedule_copy if copies else copy_at_once)(each.pending)) for each in methods
         ]
         repeating = chain.from_iterable(each.pending.values() for each in methods if each.has_repeating_timer)
+        # Copy the due time of each repeating timer, because it is the only field of a timer that can change later.
         dues = {timer.sequence: timer.due for timer in repeating if timer.interval_ms}
         return merge(*timers, key=attrgetter("sequence")), dues
 
@@ -362,11 +363,11 @@ OBJECTS_FREED_PER_STEP: Final = 10_000
 
 
 class IncrementalDeallocator:
-    """Frees large, otherwise unreferenced containers incrementally.
+    """Frees large containers a few elements at a time.
 
     Python frees an object as soon as nothing refers to it. For a million entries, that blocks the process for a tenth
-    of a second. Code that clears or deletes a large container therefore passes it to this class, which frees a part of
-    it with each log block and each event-loop iteration.
+    of a second. Code that drops a large container therefore passes the container to this class. Some elements are then
+    freed with each log block and each event-loop iteration. Nothing else may refer to the container.
     """
 
     def __init__(self) -> None:

@@ -1,11 +1,15 @@
 """The format of a log block's body, which is a sequence of items.
 
-An item is either a batch of commands from one session or an internal entry. It consists of a fixed-size header and an
-opaque blob. The leader, and a follower that forwards the item, read only the header. The blob is decoded when the entry
-is applied. An item occupies `count` consecutive log indices, one for each command in the batch.
+An item is either a batch of commands from one session or an internal entry. A batch occupies one log index per command.
+Each item consists of a fixed-size header and an opaque blob. The leader and any forwarding follower read only the
+header. The blob is decoded when the item is applied.
 
-This module also decodes two kinds of blob: session registrations, and the state machine types and commands that all
-members support. It ends with small records that members exchange in handshakes, and with helper types for snapshots.
+This module also defines:
+
+- the blob that registers a session;
+- the blob that lists the state machine types and commands that all members support;
+- small records that members exchange in handshakes;
+- helper types for snapshots.
 
 Source: protocol §1.1, §5.1, §10.4; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -141,17 +145,15 @@ RESULTS_PART_BYTES = 64 << 10
 SPLIT_RESULTS_BYTES_MAX = 32 << 20
 """The maximum total size of a batch's results when they are split across several frames.
 
-The total is limited because members keep the results in memory until the client acknowledges them. In addition, a
-follower may relay the results, and its connection is dropped once 64 MiB are queued for it.
+The limit has two reasons. Members keep the results in memory until the client acknowledges them. Also, the results may
+be relayed through a follower, and the connection to a follower is dropped once 64 MiB are queued on it.
 """
 
+# If a batch's results exceed SPLIT_RESULTS_BYTES_MAX in total, each result may use an equal share of that size. The
+# largest possible share is one half, in a batch of two commands. That share is slightly more than the usual limit for
+# one result, RESULTS_BYTES_MAX.
 RESULT_BYTES_MAX: Final = SPLIT_RESULTS_BYTES_MAX // 2
-"""The size above which a single result can never be kept, and so need not be encoded at all.
-
-It is half of SPLIT_RESULTS_BYTES_MAX. A batch whose results exceed that total gives each result an equal share of it,
-and the largest possible share is one half, in a batch of two commands. That share is slightly more than the usual
-limit, RESULTS_BYTES_MAX.
-"""
+"""The size above which a single result is too large in any batch, and so need not be encoded at all."""
 
 TYPE_HEADER = Struct("<HH")  # version, length of the name; then the name
 
@@ -182,33 +184,30 @@ def unpack_types(blob: bytes) -> list[tuple[str, int]]:
     return types
 
 
+# Recording commands in the log protects against two kinds of change to a class. First, the class may lose a method. A
+# member with that class would skip the calls when replaying the log, and silently lose their effects. The member cannot
+# halt at every unknown command, because a client can send ids that no class ever had. So the member halts only if the
+# unknown command is recorded. Second, the class may gain a method, or a parameter with a default. A member with the
+# older class could not execute such a call, and would diverge. Every member therefore refuses a call that some member
+# cannot execute.
 Capability = tuple[str, int]
 """A state machine type or command that a member supports, as a (name, number) pair.
 
-Members announce their capabilities, and the leader records in the log those that all members have. There are three
-forms:
+A capability has one of three forms:
 
-- A type is its name and version.
-- A command is a name such as `acme.bank 1: deposit()`, for version 1 of the type, and its operation id.
-- An accepted number of arguments is a name such as `acme.bank 1: deposit with 2 arguments()`, and the operation id.
+- A type: `("acme.bank", version)`.
+- A command of version 1 of that type: `("acme.bank 1: deposit()", operation_id)`.
+- A number of arguments that the command accepts: `("acme.bank 1: deposit with 2 arguments()", operation_id)`.
 
-Recording commands protects against a class that has lost a method. A member with such a class would skip the calls when
-replaying the log, and silently lose their effects. It cannot halt at every unknown command, because a client can send
-ids that no class ever had. So it halts only at a call to a recorded command that it lacks.
-
-Recording also protects against a class that has gained a method, or a parameter with a default. A member with the older
-class could not execute such a call, and would diverge. Every member therefore refuses a call that some member cannot
-execute.
-
-Members of releases up to 0.3 announce no commands. While there is such a member, only types are recorded.
+Each member announces its capabilities. The leader records in the log the capabilities that all members have.
 
 Source: protocol §4.3.
 """
 
 COMMAND_RECORDING_MARKER: Final = ("copycat 1: record()", 1)
-"""A dummy capability that a member announces to show that its release supports command capabilities.
+"""A dummy entry in a member's list of supported types, which shows that the member also lists its commands.
 
-The leader writes the lists of supported commands to the log only if all members announce this marker.
+The leader writes the supported commands to the log only if all members announce this marker.
 """
 
 _ARGUMENT_COUNT_PATTERN: Final = re.compile(r"(.*) \d+: .* with (\d+) arguments\(\)", re.DOTALL)
@@ -229,9 +228,11 @@ def argument_count_capability(type_name: str, version: int, name: str, operation
 
 
 def accepted_argument_counts(recorded: Iterable[Capability]) -> dict[str, dict[int, set[int] | None]]:
-    """Return the argument counts that all members accept, by type name and operation id.
+    """Return the numbers of arguments that all members accept for each command.
 
-    The value is None for a command whose argument counts no member has announced.
+    Returns:
+        A mapping `{type name: {operation id: counts}}`. `counts` is a set of numbers, or None if no member has
+        announced any for that command.
     """
     found: dict[str, dict[int, set[int] | None]] = {}
     for name, operation_id in recorded:
@@ -277,29 +278,32 @@ def capabilities_to_record(
     - each type and command that all members support now;
     - each command of the previous list that at least one member still supports.
 
-    The second rule protects a member whose class has lost a command. The command stays listed, so that member halts at
-    the next call to the command instead of diverging.
-
     Args:
-        announced: The capabilities of each member.
+        announced: The types and commands that each member supports.
         recorded: The previous list.
     """
     anywhere = set[Capability]().union(*announced)
     common = anywhere.intersection(*announced)
+    # Members of releases up to 0.3 announce no commands. While there is such a member, only types are recorded.
     if COMMAND_RECORDING_MARKER not in common:
         return sorted(each for each in common if not is_command_capability(each))
+    # If a member's class has lost a command, the command stays listed. That member then halts at the next call to the
+    # command instead of diverging.
     return sorted(common | {each for each in recorded if each in anywhere and is_command_capability(each)})
 
 
 class MemberStart(NamedTuple):
-    """One run of a member's process, identified by a start counter (`number`) and a random value (`mark`).
+    """One run of a member's process.
 
-    The counter is stored in the data directory. Members exchange these records in the handshake, in order to detect a
-    data directory that was replaced with an older copy. A member that starts from such a copy reuses a counter value
-    that its peers have already seen, perhaps with a different random value. The member then raises its counter above
-    the highest value that its peers know, and keeps its random value.
+    Members exchange these records in the handshake, to detect a data directory that was replaced with an older copy. A
+    member that starts from such a copy reuses a `number` that its peers have already seen. Once the reuse is detected,
+    the member raises its `number` above the highest that its peers know, and keeps its `mark`.
 
     Source: protocol §2.8, §10.7.
+
+    Attributes:
+        number: The start counter, which is stored in the data directory.
+        mark: A random value, which distinguishes two runs with the same `number`.
     """
 
     number: int
@@ -315,8 +319,8 @@ class MemberStart(NamedTuple):
     def conflicts_with(self, history: Iterable["MemberStart"]) -> bool:
         """Return whether `history` has another run of the member's process with the same start counter.
 
-        A conflict proves that one of the two runs used a copy of the data directory. A counter value that is missing
-        from `history` proves nothing, so a history can always be shortened safely.
+        Such a conflict proves that one of the two runs used a copy of the data directory. `history` may be incomplete:
+        a missing record never causes a false conflict.
         """
         return any(start.number == self.number and start.mark != self.mark for start in history)
 
@@ -332,27 +336,27 @@ PEER_START_HISTORY_MAX: Final = 32
 
 
 def append_to_start_history(history: Sequence[MemberStart], start: MemberStart, limit: int) -> tuple[MemberStart, ...]:
-    """Return a member's `history` of process starts with `start` appended, shortened to at most `limit` records.
+    """Return a member's `history` of process starts with `start` appended.
 
-    A full history drops a record from the middle, because both ends are needed to detect a copied data directory. The
-    oldest records expose a copy that was made early and has been started many times since. The newest records expose a
-    copy that was made recently, after many starts.
+    If the history already has `limit` records, a record in the middle is dropped.
     """
     if len(history) < limit:
         return (*history, start)
+    # Both ends are needed to detect a copied data directory. The oldest records expose a copy that was made early and
+    # has been started many times since. The newest records expose a copy that was made recently, after many starts.
     return (*history[: limit // 2], *history[limit // 2 + 1 :], start)
 
 
 class Acknowledgement(NamedTuple):
-    """The latest acknowledgement that one member has received from another.
+    """What a peer has told this member about the peer's durable log and vote, in the latest term only.
 
-    If the sender later lacks what it acknowledged, its data directory was rolled back. Only the latest term is
-    retained. An append from a leader also counts, as an acknowledgement of the leader's own durable index.
+    A follower reports its durable index in append responses. A leader reports its durable index in append requests. If
+    the peer later lacks the entries or the vote that it reported, the peer's data directory was rolled back.
 
     Attributes:
-        term: The term of the acknowledgement.
-        match_index: The index up to which the sender's log was durable.
-        voted: Whether the sender voted for the receiver in `term`.
+        term: The term of the report.
+        match_index: The index up to which the peer's log was durable.
+        voted: Whether the peer voted for this member in `term`.
     """
 
     term: int

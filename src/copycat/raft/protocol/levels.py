@@ -67,13 +67,14 @@ def unsupported_level_reason(
     Args:
         active_levels: The feature levels that are active in the cluster, by name.
         levels: The highest feature levels that the member supports, by name.
-        types: The (name, version) of each state machine type that the member runs, or nothing if it did not report
-            them. The level of a type that the member lacks is ignored, because the member cannot have a resource of
-            that type, and halts if it meets one.
+        types: The (name, version) of each state machine type that the member runs. It is empty if the member did not
+            report its types.
     """
     known = {**dict(sorted(types)), **levels}
     for name, level in sorted(active_levels.items()):
         highest = known.get(name, Level.FIRST)
+        # Ignore the level of a type that the member lacks. The member cannot have a resource of that type, and halts if
+        # it meets one.
         if highest < level and (name == CORE_LEVEL_NAME or name in known or not types):
             what = "release" if name == CORE_LEVEL_NAME else "version of that state machine"
             return (

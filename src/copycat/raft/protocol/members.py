@@ -142,29 +142,27 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         role: "member" or "client". A client leaves the fields that describe a member empty.
         cluster_id: The id of the cluster, or empty until the cluster has formed.
-        incarnations: The incarnation (the id of the data directory) of each member. Until the cluster has formed, it
-            covers only the sender and the members that the sender can hear.
-        would_form: Until the cluster has formed, the id of the cluster that the sender is ready to form, or empty if
-            there is none yet.
+        incarnations: The id of each member's data directory. Until the cluster has formed, only the sender and the
+            members that the sender is in contact with are listed.
+        would_form: The id of the cluster that the sender is ready to form, or empty if the sender is not ready yet. It
+            is used only until the cluster has formed.
         members: The sorted member ids that the sender was started with. Members compare them while the cluster forms.
         learners: The ids in `members` that have no vote. Releases before 0.10 do not send this field.
         removed: The receiver's id, if the receiver has been removed from the cluster. Earlier releases list all removed
             members.
         list_index: The log index of the sender's active configuration, or -1 if there is none or it is not reported.
         versions: The lowest and highest protocol version that the sender supports.
-        types: The (name, version) of every state machine type that the sender supports, and their commands. See
-            `entries.Capability`.
-        begins_with: The digest of the initial state of a member that was restored from a backup. Members compare it
-            while the cluster forms.
-        lives: The latest known start of each member, including the sender.
-        earlier_starts: The starts before those in `lives`, by member. See `Identity.earlier_starts`. Releases up to 0.9
-            neither send nor read them.
-        vouched: Each member's latest acknowledgement to the sender, or the durable index that it reported as the
-            sender's leader.
+        types: The state machine types and commands that the sender supports. See `entries.Capability`.
+        begins_with: The digest of the sender's initial state, if that state was restored from a backup. Members compare
+            the digests while the cluster forms.
+        lives: The latest process start of each member that the sender knows of, including the sender's own.
+        earlier_starts: Each member's process starts before the start in `lives`. See `Identity.earlier_starts`.
+            Releases up to 0.9 neither send nor read this field.
+        vouched: The durable log index and the vote that each member last reported to the sender.
         places: The address of each member as the sender knows it, including the sender's current address.
         credentials: Opaque bytes, reserved for a future authenticator.
         levels: The highest feature levels that the sender supports, by name. An omitted level is 1. See `levels.Level`.
-        level_max: The limit beyond which the sender wants no feature level to be raised, or 0 for no limit.
+        level_max: The highest value to which the sender allows feature levels to be raised, or 0 for no limit.
         parts: Whether the sender accepts large frames split into parts. See `io.transport.frame`.
         reads_held: Whether the sender can decode appends that include the leader's durable index.
         log_end: The term and index of the sender's last entry if the sender is electable, otherwise zeros.
@@ -234,16 +232,17 @@ def negotiate_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
 FORMER_ADDRESSES_MAX = 8
 """The maximum number of former addresses that are remembered for a member whose address has changed.
 
-A member's command line may be outdated and name a former address. It is unlikely to name an address older than these.
+Former addresses are remembered because an outdated command line may still name one. A command line is unlikely to be
+outdated by more changes than this.
 """
 
+# The ids take at most 64 KiB of the 1 MiB that a log entry may have. Forgetting the oldest id is safe. After this many
+# further removals, no member counts the acknowledgements of the forgotten member. If the forgotten member returns, it
+# is still refused, because its configuration is too old.
 REMOVED_IDS_MAX = 1000
-"""The maximum number of ids of removed members that a configuration retains, to prevent their reuse.
+"""The maximum number of removed member ids that a configuration retains in order to prevent their reuse.
 
-The ids take at most 64 KiB of the 1 MiB that a log entry may have.
-
-Forgetting the oldest id is safe. After this many further removals, no member counts the acknowledgements of that
-removed member. If the removed member returns, it is still refused, because its configuration is too old.
+Beyond this number, the oldest id is forgotten.
 """
 
 

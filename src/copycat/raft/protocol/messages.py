@@ -83,21 +83,22 @@ class VoteResponse(Struct):
 
 
 class Append(Struct):
-    """Raft's AppendEntries request, which carries the blocks after `previous_index`, or no blocks as a heartbeat.
+    """Raft's AppendEntries request. It carries the blocks after `previous_index`, or no blocks as a heartbeat.
 
     Attributes:
-        previous_chain: The running checksum of the leader's log at `previous_index`, which is part of the consistency
-            check.
+        previous_chain: The running checksum of the leader's log at `previous_index`, used in the consistency check.
         last_index: The last index of the leader's log when the request was sent.
-        round: The number of the heartbeat round, which the response repeats.
-        lease_ms: The vote lockout that the leader requests for its lease. For this long after accepting the append, the
-            follower grants no votes and ignores the terms of vote requests.
-        echo_ms: The follower's own clock reading, echoed from its latest response (protocol §3.6).
-        confirm: Whether the follower must respond immediately, before any flush, to confirm leadership and freshness.
-        has_committed_in_term: Whether the leader has committed an entry of its own term. If so, a recovering member
-            needs no entries beyond `last_index`.
-        leader_durable_index: The highest index on the leader's own disk, which counts towards its commits. 0 means not
-            reported.
+        round: The number of the heartbeat round. The response repeats this number.
+        lease_ms: How long the follower must grant no votes after accepting this append, which protects the leader's
+            lease. During that time, the follower also ignores the terms of vote requests.
+        echo_ms: The clock reading that the follower sent in its latest response. From this value, the follower can tell
+            how recent the leader's commit index is (protocol §3.6).
+        confirm: Whether the follower must respond immediately, without waiting for a flush. The response confirms the
+            sender's leadership, and supplies a recent clock reading for `echo_ms`.
+        has_committed_in_term: Whether the leader has committed an entry of its own term. If so, a follower that is
+            recovering from lost entries needs no entries beyond `last_index`.
+        leader_durable_index: The highest index that is durable on the leader's own disk, or 0 if it is not reported.
+            The leader counts this index when it advances the commit index.
     """
 
     term: int
@@ -121,12 +122,14 @@ class AppendResponse(Struct):
     Attributes:
         accepted: Whether the append passed the consistency check.
         round: The heartbeat round that this response acknowledges.
-        match_index: The highest index that is both verified and durable, which may lag behind the accepted blocks.
-        hint_index: In a rejection, the highest index at which the logs may still match. The leader continues from
-            there. In a success, it is nonzero only if the follower's disk is full.
-        sent_ms: The follower's clock reading, for the leader to echo.
-        is_recovering: Whether the follower has lost durable entries, which voids its earlier acknowledgements beyond
-            `hint_index`.
+        match_index: The highest index that is known to match the leader's log and is durable. It may lag behind the
+            accepted blocks.
+        hint_index: If the append was rejected, the highest index at which the logs may still match. The leader
+            continues from there. If the append was accepted, this field is nonzero only when the follower's disk is
+            full.
+        sent_ms: The follower's clock reading. The leader sends it back in later appends.
+        is_recovering: Whether the follower has lost durable entries. If so, the follower's earlier acknowledgements
+            beyond `hint_index` are no longer valid.
     """
 
     term: int

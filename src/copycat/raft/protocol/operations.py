@@ -76,13 +76,13 @@ class ConsistencyLevel(enum.IntEnum):
     """The consistency guarantee of a query, which bounds how stale its result may be.
 
     Attributes:
-        LINEARIZABLE: Sees every write that was acknowledged before the query was called. It costs one round trip from
-            the leader to a majority.
-        LINEARIZABLE_LEASE: Sees the same writes, unless a clock drifts by a fifth during a lease. The leader responds
-            without contacting other members.
-        SERIALIZABLE: Sees the client's own writes, and never older data than an earlier query saw. Any server with
-            recent data responds. If the leader is cut off from its majority, the data may be as old as the election
-            timeout plus two heartbeats.
+        LINEARIZABLE: The query sees every write that was acknowledged before the query was called. This costs one round
+            trip from the leader to a majority.
+        LINEARIZABLE_LEASE: Like LINEARIZABLE, but the leader relies on its lease and contacts no other member. The
+            guarantee holds as long as the members' clocks run at rates within 20% of each other.
+        SERIALIZABLE: The query sees the client's own writes, and never sees older data than an earlier query did. Any
+            server with recent data may respond. If the leader is cut off from its majority, the data may be as old as
+            the election timeout plus two heartbeats.
     """
 
     SERIALIZABLE = 1
@@ -130,13 +130,12 @@ class Query(Operation[R]):
 RESULT_TOO_LARGE = "ResultTooLargeError"
 """The `OperationFailure.kind` that replaces a result too large to be sent. The command itself was applied."""
 
+# This name must differ from the name of every refusal. Clients of earlier releases would otherwise conclude from the
+# name that no command was applied.
 RESULTS_TOO_LARGE = "ResultsTooLargeError"
-"""The `OperationFailure.kind` that replaces all results in a frame that was too large.
+"""The `OperationFailure.kind` that every command of a batch gets if the frame with their results is too large.
 
-It is unknown which of the commands were applied, because some of the replaced results may have been refusals.
-
-This name must differ from the name of every refusal. Clients of earlier releases would otherwise conclude from the name
-that no command was applied.
+The original results are lost, so the client cannot tell which commands were applied and which were refused.
 """
 
 
@@ -256,9 +255,10 @@ def recreate_exception(generic_error: CopycatError, errors: Iterable[ErrorClasse
     """Recreate the exception that a state machine raised, or return `generic_error` if its class is not declared.
 
     Args:
-        generic_error: The error that the client built from the server's response.
-        errors: The declared exception classes of each state machine that may have raised it. If two of them have
-            different classes with that name, neither class is used.
+        generic_error: The error that the client built from the server's response. It holds the name of the original
+            exception's class.
+        errors: The declared exception classes of each state machine that may have raised the exception. If the name
+            matches different classes of two state machines, `generic_error` is returned.
     """
     if not isinstance(generic_error, ApplicationError):
         return generic_error
@@ -297,9 +297,14 @@ def _find_exception_class(name: str, errors: ErrorClasses) -> type[Exception] | 
 
 
 def error_for_caller(generic_error: CopycatError, decode: object) -> Exception:
-    """Return the exception to raise for a failed call whose result decoder is `decode`.
+    """Return the exception to raise in the caller of a failed operation.
 
-    This is the state machine's own exception if the decoder declares its class, and otherwise `generic_error`.
+    Args:
+        generic_error: The error that the client built from the server's response.
+        decode: The operation's result decoder. It may know the exception classes that the state machine has declared.
+
+    Returns:
+        The state machine's original exception if its class is declared, and otherwise `generic_error`.
     """
     return decode.recreate_error(generic_error) if isinstance(decode, ResultDecoder) else generic_error
 
@@ -332,7 +337,7 @@ class ValueCodec(Protocol):
     def decode_key(self, data: bytes, kind: TypeHint, /) -> Any: ...
 
     def _encode_result(self, value: Any, /) -> bytes:
-        """Encode a result like `encode_value`, but without building the encoding of a value that is far too large."""
+        """Encode a result like `encode_value`. A value that is far too large is rejected without being encoded."""
 
     def _encode_plain_within(self, value: Any, size_max: int, is_depth_limited: bool, /) -> bytes | int:
         """Encode a value of MessagePack's native types, or return only its encoded size if that exceeds `size_max`.
@@ -343,13 +348,12 @@ class ValueCodec(Protocol):
         """
 
     def encode_by_type(self, value: Any, kind: TypeHint, /) -> bytes | None:
-        """Encode a value with the help of its type annotation, `kind`.
+        """Encode a value that contains unregistered Enums, using the type annotation `kind` to identify them.
 
-        This is the fallback for values that contain Enums which are not registered with the serializer. `encode_value`
-        refuses such values.
+        This is a fallback for `encode_value`, which refuses Enums that are not registered with the serializer.
 
         Returns:
-            The encoded value, or None if the annotation does not name those Enums.
+            The encoded value, or None if the annotation does not name the value's Enum classes.
         """
 
     def encode_state(self, value: Any) -> bytes:
@@ -367,9 +371,11 @@ class ValueCodec(Protocol):
         """
 
     def copy_attribute(self, value: Any, /) -> Generator[None, None, Iterator[bytes]]:
-        """Incrementally copy a state machine's attribute, and return an iterator over fragments of its encoding.
+        """Copy a state machine's attribute in small steps, so that the copy can be encoded later.
 
-        The encoding is that of `encode_attribute`. Most fragments are encoded lazily.
+        Returns:
+            An iterator that encodes the copy piece by piece. Some pieces are already encoded during the copying. Joined
+            together, the pieces equal the result of `encode_attribute`.
         """
 
     def encode_comparable(self, value: Any) -> bytes:
@@ -400,7 +406,8 @@ RESERVED_OPERATION_NAMES: Final = frozenset({
 })  # fmt: skip
 """Names that an operation must not have, because `StateMachine` or `Resource` uses them.
 
-Never add to this set. If Copycat needs another name later, an existing user method of that name takes precedence.
+Never add to this set, because users may already have an operation with the new name. If Copycat later needs another
+name, a user's method of that name takes precedence.
 """
 
 # Bits of `co_flags`, as documented in the `inspect` module.
@@ -419,17 +426,21 @@ _SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, type(None)})
 class Method:
     """The server-side description of a state machine method that is a command or a query.
 
-    The decorators in `copycat.resource.methods` create it. A log outlives the program that wrote it, so editing the
-    class must not change the meaning of logged calls. The operation id is therefore derived from the method's name, not
-    from its position in the class. All arguments are logged in order, including those that the caller omitted.
+    The decorators in `copycat.resource.methods` create instances of this class.
+
+    Editing the state machine's class must not change the meaning of calls that are already in the log. Two rules ensure
+    this. The operation id is derived from the method's name, and not from the method's position in the class. Also,
+    every argument is logged, including the default values of arguments that the caller omitted.
 
     Args:
         kind: `Command` or `Query`.
-        id: The operation id in the log, or a name from which to derive it. None means the method's own name.
+        id: The operation id in the log, or a name from which to derive the id. With None, the id is derived from the
+            method's own name.
         since: The first version of the state machine that has the method.
         until: The first version that no longer has the method, or None.
         needs: The rights that a user must have at the resource's path.
-        precheck: A function of the same class with the same parameters. See `check` in `Executor.register`.
+        precheck: A method with the same parameters that checks the command's precondition in a transaction. See `check`
+            in `Executor.register`.
         frees: Whether the method only removes data. See `Executor.register`.
         options: Additional attributes for the generated operation class.
     """
@@ -521,7 +532,7 @@ class Method:
 
     @cached_property
     def count_min(self) -> int:
-        """The minimum number of arguments in a call, which counts up to the last parameter without a default."""
+        """The minimum number of arguments in a call: the position of the last parameter that has no default."""
         return max((place for place, name in enumerate(self.parameters, 1) if name not in self.defaults), default=0)
 
     @cached_property
@@ -531,9 +542,9 @@ class Method:
 
     @cached_property
     def _parameter_classes(self) -> tuple[frozenset[TypeHint], ...]:
-        """The classes in each parameter's annotation, with unions expanded.
+        """For each parameter, the set of classes that its annotation names, such as `{int, str}` for `int | str`.
 
-        An argument of exactly such a class matches the annotation without an inspection of its contents.
+        An argument whose exact class is in the set is valid, and its contents need no check.
         """
         unions = (Union, UnionType)
         return tuple(frozenset(get_args(kind) if get_origin(kind) in unions else [kind]) for kind in self.kinds)
@@ -605,8 +616,8 @@ class Method:
         """Encode the method's return value for sending to the client.
 
         Args:
-            by_type: Whether an Enum that is not registered with the serializer may be encoded by means of the return
-                annotation. This requires that all members support that encoding.
+            by_type: Whether to fall back on the method's return annotation to encode Enums that are not registered with
+                the serializer. Pass True only if all members support this fallback.
         """
         try:
             return codec._encode_result(result)
@@ -642,10 +653,11 @@ class Method:
         return data
 
     def caller(self, machine: "StateMachine", function: UnboundHandler | None = None) -> Callable[..., Any]:
-        """Return a callable that invokes the method on `machine` with the decoded arguments, all passed by position.
+        """Return a callable that takes the decoded arguments by position, and invokes the method on `machine`.
 
         Args:
-            function: A function with the same parameters to invoke instead, such as the precheck.
+            function: Another function to invoke instead of the method, such as the method's precondition check. It must
+                have the same parameters as the method.
         """
         function = function or self.function
         positional = self.function.__code__.co_argcount - 1

@@ -45,7 +45,10 @@ REQUIRED_LEVEL_BY_RIGHT: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRIC
 """The rights that were added in later releases, each with the feature level from which it can be granted."""
 
 ETCD_PATH: Final = "etcd"
-"""The path that holds the keys of etcd clients. The etcd port admits every caller until a right is granted here."""
+"""The resource path under which the keys of etcd clients are stored.
+
+Any caller may use the etcd port until some user is granted a right at this path.
+"""
 
 NO_RIGHT: Final = Right(0)
 """The empty set of rights, for operations that any user may run.

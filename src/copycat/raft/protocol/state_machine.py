@@ -27,10 +27,12 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 GAP: Final = -1 << 63
-"""The id of the event that notifies a handle that it has missed events.
+"""The id of the event that notifies a client's resource handle that it has missed events.
 
-It is the lowest id that can be encoded. All other ids are available to state machines. The event's optional argument is
-true if the events were withheld because the user has lost the right to read the resource.
+The event has one optional argument. The argument is true if the events were withheld because the user has lost the
+right to read the resource.
+
+GAP is the lowest id that can be encoded. State machines may use any other id for their own events.
 """
 
 
@@ -61,7 +63,11 @@ class Session(Protocol):
 
     @property
     def _retries_partial_restore(self) -> bool:
-        """Whether the client repeats its request when only some of its ephemeral entries have been restored."""
+        """Whether the client can restore the ephemeral entries of an expired session with several commands.
+
+        Such a client repeats its restore command until no entries remain. Clients of earlier releases send the command
+        only once.
+        """
 
 
 class Commit:
@@ -72,8 +78,8 @@ class Commit:
         time: The leader's wall clock when the operation was appended, in milliseconds since 1970. It never decreases.
             Use it only for display, and measure durations with `Executor.time`.
         session: The session that submitted the operation.
-        instance: The number of the handle, within the session, that submitted the operation. Two handles count as two
-            participants.
+        instance: The number of the resource handle that submitted the operation. A session may open several handles to
+            one resource, and each handle counts as a separate participant.
     """
 
     __slots__ = ("index", "instance", "session", "time")
@@ -172,13 +178,13 @@ class Executor(Protocol):
         """Register `callback(commit, operation)` as the handler for an operation class.
 
         Args:
-            check: A precondition for a command that is part of an atomic transaction across resources. It is called
-                with the same arguments as `callback`, before any command of the transaction runs. It must change
-                nothing, and raises an exception to refuse the transaction. One command per transaction may lack a
-                check.
+            check: A function that checks the command's precondition when the command is part of a transaction. It is
+                called with the same arguments as `callback`, before any command of the transaction runs. It must change
+                nothing. To refuse the transaction, it raises an exception. A transaction may contain at most one
+                command that has no check.
             since: The first version of the state machine that uses this handler.
-            until: The first version that no longer uses this handler. Outside this range, the operation does not exist
-                unless another handler is registered for it.
+            until: The first version that no longer uses this handler. In a version without any handler, the operation
+                does not exist.
             needs: The rights that a user must have at the resource's path. None means WRITE for a command and READ for
                 a query.
             frees: Whether the command only removes data, or enables other commands to remove data. Members that are
@@ -235,12 +241,12 @@ class Executor(Protocol):
     def register_check(self, operation_id: int, check: OperationHandler, *, needs: Right = Right.READ) -> None:
         """Register `check(commit, *arguments)` as a precondition that a transaction can include.
 
-        A transaction runs commands on several resources atomically. With a check, it can depend on the state of this
-        resource without changing it.
+        A transaction runs commands on several resources atomically. A check lets the transaction depend on the state of
+        this resource without changing that state.
 
-        The check must change nothing. If it returns None, the transaction's commands are executed. If it returns any
-        other value, no command is executed, and the value is sent to the client as the reason. An exception also
-        refuses the transaction.
+        The check must change nothing. To accept the transaction, the check returns None. To refuse it, the check raises
+        an exception or returns any other value. The returned value is sent to the client as the reason. No command of a
+        refused transaction is executed.
 
         Raises:
             ConfigurationError: If the id is taken.
@@ -251,12 +257,13 @@ class Executor(Protocol):
     ) -> Scheduled:
         """Schedule a call to a method of the state machine after `delay_ms` of log time.
 
-        If `interval_ms` is not zero, the call repeats at that interval. Timers fire in order of due time and never
-        early, just before the first entry whose log time reaches the due time. If very many timers are due at once,
-        some of them fire before later entries instead. See `overdue`.
+        If `interval_ms` is not zero, the call repeats at that interval.
 
-        Timers are stored in snapshots, so the arguments must be serializable, and the callback receives them as they
-        are deserialized. For example, an instance of an unregistered class becomes a dict.
+        Timers fire in order of due time, and never early. A timer normally fires just before the first log entry at or
+        after its due time. If very many timers are due at once, some are delayed until later entries. See `overdue`.
+
+        The arguments must be serializable, because snapshots store timers. The callback receives deserialized copies of
+        the arguments. For example, an instance of an unregistered class arrives as a dict.
 
         Call this only while a command, or the start or end of a session, is being applied.
 
@@ -266,11 +273,11 @@ class Executor(Protocol):
         """
 
     def overdue(self, callback: Callable[..., None]) -> int:
-        """Return the number of timers for `callback` that are due but will only fire with later log entries.
+        """Return the number of timers for `callback` that are due but have not fired yet.
 
-        The number is nonzero only if very many timers are due at once. A state machine can hide this delay from its
-        callers by treating a timer as fired once `Scheduled.due <= time`. For example, it can hide an entry that the
-        timer will remove.
+        The number is nonzero only if very many timers are due at once, so that some are delayed until later log
+        entries. A state machine can hide the delay from its callers by treating a timer as fired once `Scheduled.due <=
+        time`. For example, if a timer removes an expired entry, reads can treat that entry as already removed.
         """
 
     def cancel_all(self, callback: Callable[..., None]) -> None:
@@ -285,23 +292,24 @@ class Executor(Protocol):
     def copy(self, entries: dict[K, V]) -> Iterator[tuple[K, V]]:
         """Return a single-use iterator over a copy of a dict's items, in insertion order, for use in `snapshot`.
 
-        A large dict is copied incrementally so that the member stays responsive, unless `snapshot` itself consumes the
-        iterator.
+        A large dict is copied in small steps after `snapshot` has returned, so that the member stays responsive. If
+        `snapshot` reads the iterator itself, the dict is copied in one step instead.
         """
 
     def publish(self, session: Session, instance: int, event_id: int, *arguments: Any, may_miss: bool = False) -> None:
-        """Send an event to the handle identified by `session` and `instance`, as they appear in its commits.
+        """Send an event to one of a client's resource handles.
 
-        The client receives each event exactly once and in order, regardless of which server it is connected to and
-        which member leads. The arguments must be MessagePack types. An event for a session that has ended is dropped.
+        The client receives each event exactly once and in order, even if it changes servers or the leader changes. The
+        arguments must be MessagePack types. An event for a session that has ended is dropped.
 
-        Call this only while a command or the start or end of a session is being applied, or a timer fires. Never call
-        it in a query.
+        Call this only from a command, a timer, or a hook for the start or end of a session. Never call it from a query.
 
         Args:
-            may_miss: Whether the event may be dropped if the client does not keep up. The handle then receives a GAP
-                event before any later events, and a `Subscription` calls `on_gap`. If too many events that must not be
-                dropped are queued, the session ends.
+            session: The handle's session, from `Commit.session`.
+            instance: The handle's number, from `Commit.instance`.
+            may_miss: Whether the event may be dropped if the client does not keep up. The handle then receives a notice
+                of the loss (a GAP event) before any later event, and a `Subscription` calls `on_gap`. With False, the
+                event is always queued, and the session ends if its queue overflows.
         """
 
     def publish_to(
@@ -335,19 +343,21 @@ Hook = TypeVar("Hook", bound=Callable[..., None])
 def own_sessions(hook: Hook) -> Hook:
     """Mark an `expire` or `close` hook as needed only for sessions that have sent commands to the resource.
 
-    This makes ending a session faster if there are many resources. The hook may still be called for other sessions, and
-    on only some of the members, so it must do nothing in that case.
+    Copycat may then skip the hook for other sessions, which makes ending a session faster if there are many resources.
+    Skipping is not guaranteed, and may differ between members. The hook must therefore do nothing for those other
+    sessions.
     """
     hook.__dict__["is_for_own_sessions"] = True
     return hook
 
 
 def found_sessions(hook: Hook) -> Hook:
-    """Mark an `expire` or `close` hook as needed only for sessions that have used the resource, even after a restore.
+    """Mark an `expire` or `close` hook like `own_sessions`, but let Copycat skip it after a snapshot restore, too.
 
-    This extends `own_sessions` to state machines that were restored from a snapshot. Copycat then needs to be told
-    which sessions have used the resource, so `restore` must call `Executor.session` for every session that the state
-    refers to. Ending a session thus stays cheap, however many resources there are.
+    `own_sessions` lets Copycat skip the hook for sessions that have never used the resource. After a restore from a
+    snapshot, Copycat no longer knows which sessions have used the resource. With this decorator, the state machine
+    promises to supply that information: its `restore` must call `Executor.session` for every session that the state
+    refers to. Ending a session then stays cheap, however many resources there are.
 
     Apply this decorator to every session hook of the state machine.
     """
@@ -368,19 +378,23 @@ def is_for_own_sessions(hook: Callable[..., None]) -> bool:
 class Derived:
     """The base class for caches and indexes that a state machine derives from its state for speed.
 
-    A derived object must be computable from the rest of the state. Queries may change it, it may differ between
-    replicas, and snapshots do not include it. It must therefore not influence any result, event or timer. A state
-    machine that rebuilds it at any moment must behave like one that never does. In particular, never base a limit on
-    its contents, such as "skip at most 1,000 stale entries", because a rebuilt index has different stale entries.
+    A derived object must be computable from the rest of the state. Queries may change the object, and snapshots do not
+    include it. So the object may differ between replicas.
+
+    These differences must not affect any result, event or timer. In other words, rebuilding the object at any moment
+    must not change the state machine's behaviour. For example, never apply a limit such as "skip at most 1,000 stale
+    index entries", because a rebuilt index has different stale entries.
     """
 
 
 class StatePart:
     """The base class for parts of a state machine's state that are not plain data, such as a database or an array.
 
-    The state machine annotates the attribute like any other state, and creates the object in `__init__`. The object
-    defines how its state is written to snapshots. An instance in the class body, such as an `EventStream`, acts as a
-    descriptor that gives each state machine its own object.
+    A subclass defines how its state is written to snapshots. The state machine creates the object in `__init__`, and
+    annotates the attribute like any other state.
+
+    Some subclasses, such as `EventStream`, are descriptors. They are instantiated in the state machine's class body
+    instead, and still keep separate state for each state machine.
     """
 
     def snapshot(self) -> SnapshotParts:
@@ -393,14 +407,17 @@ class StatePart:
 
     @found_sessions
     def leave(self, session: "Session") -> None:
-        """Handle the end of a session.
+        """Update the state because `session` has ended.
 
-        Copycat may skip this hook for a session that has sent no command to the resource. Decorate the hook with
-        `found_sessions` to let Copycat also skip it after the state was restored from a snapshot.
+        Copycat may skip this hook for a session that has sent no command to the resource. After a restore from a
+        snapshot, Copycat skips the hook only if it is decorated with `found_sessions`.
         """
 
     def restored_from_backup(self, executor: "Executor") -> None:
-        """Handle the restore of the state into a new cluster. See `StateMachine.restored_from_backup`."""
+        """Adjust the state after it has been loaded from a backup into a new cluster. By default, do nothing.
+
+        All sessions of the old cluster have ended. See `StateMachine.restored_from_backup`.
+        """
 
 
 class AttributeSnapshotter(Protocol):
@@ -454,25 +471,25 @@ class _InjectedAttribute:
 class StateMachine:
     """The base class of replicated state machines, which compute the same state on every member of a cluster.
 
-    Define operations as methods (see `copycat.resource.command`), or register them in `configure`. An exception raised
-    by an operation becomes its result on every replica. To declare the state, annotate its attributes in the class
-    body, or override `snapshot` and `restore`.
+    Define operations as methods (see `copycat.resource.command`), or register them in `configure`. An exception that an
+    operation raises becomes the operation's result on every replica.
 
-    Override the session hooks as needed. They run at the same log index on every member, and `expire` runs before
-    `close`.
+    To declare the state, annotate its attributes in the class body, or override `snapshot` and `restore`. Quotas count
+    the elements of the annotated dicts, lists and sets, or use `__len__` if the class defines it.
 
-    The class keyword `name` identifies the type in the log and to other programs: `class Bank(StateMachine,
-    name="acme.bank", version=1)`. For a class whose operations are methods, it defaults to the class name.
+    Override the session hooks `register`, `expire` and `close` as needed. Each hook runs at the same log index on every
+    member, and `expire` runs before `close`.
 
-    The class keyword `errors` lists exception classes that callers receive with their original type instead of as an
-    ApplicationError: `class Bank(StateMachine, errors=[OverdrawnError])`. The caller receives a new instance of that
-    class or subclass, which carries only the message.
+    A subclass may pass class keywords, as in `class Bank(StateMachine, name="acme.bank", version=1)`:
 
-    Each `version` is a separate type, unless the class can also run earlier versions. With `version=3, upgrades=1`, the
-    class runs existing resources of version 1 unchanged, and they become version 3 once every member has this class.
-    See `upgrade`.
-
-    Quotas count the elements of the annotated dicts, lists and sets, or use `__len__` if the class defines it.
+    - `name` identifies the type in the log and to other programs. If the operations are methods, the default is the
+      class name.
+    - `errors` lists exception classes that callers receive with their original type, as in `errors=[OverdrawnError]`.
+      Subclasses are included. The caller's exception is a new instance that carries only the message. Any other
+      exception reaches the caller as an ApplicationError.
+    - `version` is the version of the type. Without `upgrades`, each version is a separate type.
+    - `upgrades` is the earliest version that the class can also run. With `version=3, upgrades=1`, existing resources
+      keep running as version 1 until every member has this class. They are then upgraded to version 3. See `upgrade`.
     """
 
     type_name: ClassVar[str] = ""
@@ -535,9 +552,10 @@ class StateMachine:
     def upgrade(self, version: int) -> None:
         """Initialize the attributes that are new in `version`, to which this resource is being upgraded.
 
-        This is called at the same log index on every member, once for each version after the first, in order. For a
-        resource that is created later, it is called right after `configure`. It may publish events and schedule timers.
-        An exception is logged and ignored.
+        The hook is called once for each version after the first, in order, and at the same log index on every member. A
+        resource that is created after the upgrade goes through the same calls, right after `configure`.
+
+        The hook may publish events and schedule timers. An exception is logged and ignored.
         """
 
     def register(self, session: Session) -> None:
@@ -560,10 +578,10 @@ class StateMachine:
         """Release everything that the state machine holds, because its resource was deleted."""
 
     def restored_from_backup(self) -> None:
-        """Handle the restore of the state from a backup into a new cluster.
+        """Adjust the state after it has been loaded from a backup into a new cluster. By default, do nothing.
 
-        All sessions of the old cluster have ended. Clients of the old cluster may have seen results of commands that
-        ran after the backup was taken, and those commands never happened in the new cluster. See `copycat restore`.
+        All sessions of the old cluster have ended. Commands that ran after the backup was taken are lost, although
+        clients may have seen their results. See `copycat restore`.
         """
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
@@ -571,19 +589,27 @@ class StateMachine:
     def snapshot(self) -> SnapshotParts:
         """Return the state as serializable parts, which `restore` will later receive.
 
-        Return quickly, because the member does nothing else in the meantime. A list is encoded immediately, which suits
-        a small state. An iterator is consumed a few parts at a time while commands continue, so it must iterate over
-        copies made during this call. For example, use `return iter_parts(executor.copy(self.entries))` for entries that
-        are replaced rather than mutated. Parts of a few kilobytes work best. Their order must be the same on every
-        replica, which is true for a dict but not for a set.
-
         By default, the snapshot contains every attribute that is annotated in the class body, such as `accounts:
-        dict[str, int]`, and the annotations determine how it is decoded. No command is applied until all attributes are
-        encoded or copied. Copying is faster, and is used for dicts and lists of plain values, or of dataclasses whose
-        fields are annotated as plain values.
+        dict[str, int]`. The annotations determine how the attributes are decoded. There are some special cases:
 
-        Attributes annotated as ClassVar or Executor, and instances of Derived, are omitted. A StatePart provides its
-        own snapshot. Any other attribute causes a SnapshotError. That includes a Session: store `session.id` instead.
+        - Attributes annotated as ClassVar or Executor, and instances of Derived, are omitted.
+        - A StatePart provides its own snapshot.
+        - Any other attribute without an annotation causes a SnapshotError.
+        - A Session also causes a SnapshotError. Store `session.id` instead.
+
+        Commands wait until every attribute has been encoded, or copied for later encoding. Copying is faster. It is
+        used for dicts and lists that hold plain values, or that hold dataclasses whose fields are annotated as plain
+        values.
+
+        An override must return quickly, because the member does nothing else in the meantime. It may return either:
+
+        - A list. The list is encoded immediately, which suits a small state.
+        - An iterator. The iterator is read a few parts at a time while commands continue, so it must iterate over
+          copies made during this call. For example, use `return iter_parts(executor.copy(self.entries))` if the dict's
+          values are replaced rather than mutated.
+
+        Parts of a few kilobytes work best. The parts must have the same order on every replica, so iterate over a dict
+        and not over a set.
         """
         return self._attributes.snapshot(self)
 
@@ -605,6 +631,7 @@ class StateMachine:
         `Executor.timer` and `Executor.session` return them. An override must consume every part. An exception halts the
         member.
 
-        Read parts that `iter_parts` created with `rows`: `for part in parts: self.entries.update(rows(part, 2))`.
+        If `snapshot` used `iter_parts`, decode each part with `rows`: `for part in parts:
+        self.entries.update(rows(part, 2))`.
         """
         self._attributes.restore(self, parts)

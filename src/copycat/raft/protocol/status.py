@@ -31,18 +31,19 @@ QuotaUsageRow = list[Any]
 class StatusDetailsRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The optional details that a client can request along with a server's status.
 
-    They are appended to the status request, where earlier releases ignore them. The response has a `details` map with
-    the same keys.
+    This record is appended to the status request. Servers of earlier releases ignore it. The response has a `details`
+    map with one key for each requested field.
 
     Attributes:
         history: Whether to return the write activity of the last hour, as rows of
             `raft.server.status.WriteHistorySample`.
-        sessions: The sessions for which to return rows of session id, connected member, and milliseconds since the last
-            contact. Only the leader has this information.
+        sessions: The ids of the sessions to report on. Each row of the response holds the session id, the member that
+            the client is connected to, and the milliseconds since the last contact. Only the leader has this
+            information.
         quotas: Whether to return the usage of each quota, in the row format of `Quotas.usage`. Only the leader has this
             information.
-        queries: Encoded queries for this member to evaluate locally and return as a `StaleAnswer`. None requests no
-            read. An empty list requests only the age of the state.
+        queries: Encoded queries that the member evaluates against its local, possibly stale state. The response is a
+            `StaleAnswer`. An empty list requests only the age of that state, and None requests nothing.
     """
 
     history: bool = False
@@ -55,11 +56,11 @@ class StaleAnswer(msgspec.Struct, frozen=True, kw_only=True):
     """The response to a stale read, which one member evaluates against its committed but possibly outdated state.
 
     Attributes:
-        index: The log index up to which the state is applied.
+        index: The index of the last log entry that the member has applied.
         written_ms: When that entry was written, in milliseconds since 1970, or 0 for an empty state.
-        age_ms: The state may lack entries that were committed within this many milliseconds. None means that the member
-            has not been up to date since it started, and has only the state of its newest snapshot.
-        results: The encoded results, as for a batch, or None if their total size is too large.
+        age_ms: How far the state may lag behind the committed log, in milliseconds. It is None if the member has not
+            caught up since it started. The state is then that of the member's newest snapshot.
+        results: The encoded results of the queries, or None if their total size is too large.
     """
 
     index: int
@@ -124,11 +125,13 @@ class StateReport(msgspec.Struct, frozen=True, array_like=True):
 class StateVerdict(msgspec.Struct, frozen=True, array_like=True):
     """The result of the leader's comparison of all members' state hashes, as sent to one member.
 
+    The state is compared in sections, such as all sessions or one state machine.
+
     Attributes:
-        hashes: The majority's hashes for the sections in which the receiver differs. A section that the majority lacks
-            has NOT_HASHED.
-        detail: A human-readable list of the members in the majority or, without a majority, of which members have which
-            state.
+        hashes: The majority's hash of each section in which the receiver differs. The hash is NOT_HASHED if the
+            majority has no such section.
+        detail: Human-readable text that lists the members of the majority. If there is no majority, the text says which
+            members have which state.
         attributes: The names of the attributes that are known to differ, by section.
     """
 

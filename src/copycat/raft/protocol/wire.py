@@ -1,11 +1,13 @@
-"""The wire format of frames, each of which is a tag byte followed by a payload. Tags are never reused.
+"""The wire format of frames. A frame is a tag byte followed by a payload, and tags are never reused.
 
-Members exchange Raft messages (see `message_wire`). Clients exchange frames with any server. FORWARD carries a client's
-frame from a follower to the leader, and RELAY carries the response back, both without decoding it. Frames that are sent
-once per batch of commands have fixed `struct` headers, so that a follower only reads a few integers and copies the
-rest. All other frames use MessagePack.
+Members exchange Raft messages (see `message_wire`). A client exchanges frames with any server. A follower passes a
+client's frame to the leader inside a FORWARD frame, and the response comes back inside a RELAY frame. The inner frames
+are not decoded on the way.
 
-This module also encodes the records of a snapshot as chunks, which are both stored and sent.
+The frames that are sent for every batch of commands have fixed `struct` headers. A follower therefore only reads a few
+integers and copies the rest. All other frames use MessagePack.
+
+This module also encodes the records of a snapshot as chunks. The same chunks are stored and sent.
 
 Every decoder raises ProtocolError, and no other exception, for malformed input.
 
@@ -289,8 +291,9 @@ FAILURE_HEADER_BY_OUTCOME = {
 }
 """The MessagePack array header that starts an encoded failure, by the outcome of the failed operation.
 
-A failure is a two-element array, and MessagePack has three valid headers for such an array. The choice of header
-conveys the outcome. Clients of earlier releases decode all three alike, and so ignore the outcome.
+A failure is encoded as a two-element array. MessagePack allows three different headers for such an array, and each
+header is used to signal one outcome. This keeps the format compatible: clients of earlier releases decode all three
+headers alike.
 """
 
 
@@ -363,8 +366,8 @@ def encode_results(results: BatchResults, with_outcomes: bool = False) -> bytes:
     """Encode all results of a batch in a single call, replacing any unencodable result with a failure.
 
     Args:
-        with_outcomes: Whether each failure states if its operation was applied. For results that sessions store, this
-            must be true only once Level.FAILURE_OUTCOMES is active.
+        with_outcomes: Whether each encoded failure also records if the operation was applied. Results that a session
+            stores are replicated state, so for those, pass True only once `Level.FAILURE_OUTCOMES` is active.
     """
     encode = _encode_results_with_outcomes if with_outcomes else _encode_results
     try:
@@ -530,13 +533,14 @@ _decode_record = msgspec.msgpack.Decoder(SnapshotRecord).decode
 
 
 def encode_chunks(records: Iterable[SnapshotRecord], chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
-    """Lazily encode the records of a snapshot as chunks, each of which is a self-contained MessagePack array.
+    """Lazily encode the records of a snapshot as chunks. Each chunk is a self-contained MessagePack array.
 
     A record that is too large is split into fragments of the form `[FRAGMENT_KIND, bytes, whether more follow]`.
 
     Yields:
-        Chunks of between `chunk_bytes` and 256 KiB more, except for the last chunk, which has at least 1 byte. Each
-        RECORD_PENDING in `records` yields b"".
+        The chunks. A chunk is finished as soon as it reaches `chunk_bytes`, and may exceed that size by about 256 KiB.
+        The last chunk may be smaller, but is never empty. In addition, b"" is yielded for each RECORD_PENDING
+        placeholder in `records`.
     """
     waiting: list[bytes] = []
     size = 0
@@ -593,12 +597,10 @@ _BYTES_HEADER_PATTERN = re.compile(rb"\xc4.|\xc5..|\xc6....", re.DOTALL)
 class _RecordAssembler:
     """Reassembles a large snapshot record from its fragments.
 
-    A record of events is decoded as its fragments arrive. A snapshot stores a separate copy of an event for every
-    handle that receives it, and together the copies may far exceed a member's memory. Events that differ only in their
-    handle are therefore made to share one payload in memory.
+    If the record holds events, they are decoded as the fragments arrive, and equal payloads are stored only once.
 
     Args:
-        arguments: The payloads of the large events seen so far in this snapshot, used for deduplication.
+        arguments: The payloads of the large events seen so far in this snapshot, used to find duplicates.
     """
 
     def __init__(self, arguments: dict[memoryview, memoryview]) -> None:
@@ -622,6 +624,8 @@ class _RecordAssembler:
             self._events.append(self._deduplicate_event(bytes(rest[header.end() : end])))
             del rest[:end]
 
+    # A snapshot stores a separate copy of an event for every handle that receives it, and together the copies may far
+    # exceed a member's memory. Events that differ only in their handle must therefore share one payload.
     def _deduplicate_event(self, event: bytes) -> bytes | SharedEvent:
         if len(event) <= SHARED_EVENT_BYTES_MIN or (head := _EVENT_HEADER_PATTERN.match(event)) is None:
             return event
@@ -662,8 +666,7 @@ def _encode_record(record: SnapshotRecord) -> Iterator[bytes]:
 def encode_record_in_pieces(record: SnapshotRecord) -> Iterable[bytes]:
     """Encode a snapshot record as byte strings whose concatenation is its MessagePack encoding.
 
-    If the record ends with a list, such as the events of one index, the list's elements are encoded lazily. Their total
-    encoded size may far exceed the memory that they occupy.
+    If the record's last field is a list, the elements of that list are encoded lazily.
     """
     last = record[-1]
     if last.__class__ is FragmentedPart:
@@ -671,6 +674,8 @@ def encode_record_in_pieces(record: SnapshotRecord) -> Iterable[bytes]:
     if last.__class__ is not list:
         return [encode_msgpack(record)]
     head = [array_header(len(record)), *map(encode_msgpack, record[:-1]), array_header(len(last))]
+    # Encode lazily, because the encoded elements, such as the events of one index, may need far more memory than the
+    # originals.
     return chain(head, map(encode_msgpack, last))
 
 
@@ -711,15 +716,18 @@ SEQUENCE_MAX = 2**64 - 1
 
 
 def oversized_frame_replacement(head: bytes, size: int, limit: int) -> bytes | None:
-    """Return a small error frame to send to a client in place of a frame that exceeds the size limit.
+    """Return a small error frame that a client gets in place of a frame that exceeds the size limit.
 
-    Clients share connections, so an oversized frame must fail only its own call and not close the connection. The
-    server that cannot send the frame, or the client that cannot receive it, uses the replacement instead.
+    The replacement fails only the affected call. Closing the connection would also affect the other clients that share
+    it. The sending server or the receiving client makes the replacement, depending on whose limit is exceeded.
 
-    - Queries are refused. The client then sends fewer queries at a time, or fails a query that is too large by itself.
-    - A single command fails with an error which says that it was applied.
-    - Several commands, which share a large frame only below Level.RESULTS_IN_PARTS, fail with an unknown outcome.
-    - A session whose events cannot be sent ends, as if it had missed events.
+    The effect depends on the contents of the oversized frame:
+
+    - Query results: the queries are refused. The client retries with fewer queries, or fails a query whose result alone
+      is too large.
+    - The result of one command: the command fails with an error that says it was applied.
+    - The results of several commands: the commands fail with an unknown outcome.
+    - Events: the session ends, as if it had missed events.
 
     Args:
         head: The first bytes of the oversized frame.
@@ -737,6 +745,7 @@ def oversized_frame_replacement(head: bytes, size: int, limit: int) -> bytes | N
         if head[0] == Tag.RESULTS:
             _, _, _, count, _, _ = HEADER_RESULTS.unpack_from(head)
             alone = OperationFailure(RESULT_TOO_LARGE, why, Outcome.APPLIED)
+            # Several commands share a large frame only below Level.RESULTS_IN_PARTS.
             failures = [alone] if count == 1 else [OperationFailure(RESULTS_TOO_LARGE, why, Outcome.UNKNOWN)] * count
             return head[: HEADER_RESULTS.size] + encode_results(failures, with_outcomes=True)
         if head[0] in (Tag.EVENTS, Tag.EVENTS_PART):
