@@ -1,11 +1,10 @@
-"""Admin commands, such as granting permissions or revoking certificates, as handled by the leader.
+"""The leader's handling of admin commands, such as granting permissions or revoking certificates.
 
-Each admin command is appended to the log before it takes effect, so that the log records who issued it. Every member
-makes the same permission decision when it applies the command. If the leader steps down, it sends no response, and the
-clients retry.
+Each admin command is appended to the log before it takes effect, so that the log records who issued the command. The
+caller's permission is checked when the command is applied, and every member reaches the same decision. If the leader
+steps down first, the client gets no response and retries.
 
-The leader refuses obvious mistakes, such as a wildcard in a path or a certificate revoked under the wrong user. It must
-do so before the command reaches the log, because members on earlier releases would execute the command unchecked.
+The leader refuses obvious mistakes, such as a wildcard in a path, without appending them to the log.
 
 Source: protocol §5.10.
 """
@@ -71,10 +70,10 @@ def find_obvious_mistake(
 
 
 def _find_pattern_in_grant_path(path: str, paths: Iterable[str]) -> str:
-    """Return an error message if a grant's path looks like a pattern, such as `orders/*` or `/orders`, or else "".
+    """Return an error message if the path in a GRANT command looks like a pattern, or else "".
 
-    Users write such paths when they mean everything below `orders`. The path is accepted if a resource really exists
-    under that literal name.
+    Paths such as `orders/*` and `/orders` are usually mistakes for `orders`, which already covers everything below it.
+    Such a path is accepted only if a resource exists at or below that literal path.
     """
     path = path.rstrip("/")  # a trailing slash is insignificant
     if not path.startswith("/") and not path.endswith("*"):
@@ -118,7 +117,10 @@ def users_of_certificate(serial: str, access: AccessMachine, callers: Iterable[C
 _audit_log = logging.getLogger("copycat.audit")
 
 ADMIN_COMMAND_BYTES_MAX = 4096
-"""The maximum size of an encoded admin command. Any client can send one, and even refused ones are logged."""
+"""The maximum size of an encoded admin command.
+
+The limit matters because any client can send admin commands, and even refused commands are appended to the log.
+"""
 
 CLIENT_ADMIN_COMMANDS = frozenset(AdminCommand) - {AdminCommand.MEMBERS, AdminCommand.BACKUP}
 """The admin commands that a client may send directly.
@@ -136,8 +138,8 @@ class Administration:
         confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
 
     Attributes:
-        unreported_operator_actions: Descriptions of recent operator actions that may surprise other users. The health
-            checks remove them from the list, and report them as incidents.
+        unreported_operator_actions: Descriptions of recent operator actions that may surprise other users, such as
+            ending a session. The health checks empty this list and report each action as an incident.
     """
 
     def __init__(
@@ -178,6 +180,8 @@ class Administration:
                 return
         # Commands of other callers are refused when they are applied, so that the log records the attempt.
         if administers:
+            # Mistakes must be caught before they reach the log, because members on earlier releases would execute the
+            # command unchecked.
             paths = (host.path for host in hosts.values())
             if why := find_obvious_mistake(
                 command.act, command.arguments, access, paths, self._get_connected_callers()
@@ -205,18 +209,18 @@ class Administration:
             self._pending_revocations.append(certificate)
 
     def _check_revocation_conflict(self, certificate: Caller, *, is_admin: bool) -> AccessOutcome | None:
-        """Refuse to revoke a certificate if another user's certificate with the same serial number is revoked.
+        """Check that revoking `certificate` would not overwrite an earlier revocation.
 
-        Revocations that are not applied yet count too. The check is needed only below the feature level
-        `REVOCATIONS_KEPT`. There the state stores one user per serial number, so the second revocation would overwrite
-        the first.
+        Below the feature level `REVOCATIONS_KEPT`, the state can store only one revoked user per serial number.
+        Revoking the same serial number for a second user must therefore be refused, even if the first revocation is not
+        applied yet.
 
         Args:
             certificate: The certificate to revoke.
             is_admin: Whether the caller is an administrator, according to the commands applied so far.
 
         Returns:
-            The refusal, or None if the revocation may be appended to the log.
+            The refusal to send, or None if the revocation may be appended to the log.
         """
         retry = AccessOutcome(error="another admin command is in flight")
         if not is_admin:
@@ -245,7 +249,10 @@ class Administration:
         send_outcome(origin, request, AccessOutcome(executor.applied_index, found={"usage": usage}))
 
     def why_metrics_denied(self, caller: Caller) -> str:
-        """Return why `caller` may not read this member's metrics, or "" if it may. This also works on a follower."""
+        """Return the reason why `caller` may not read this member's metrics, or "" if access is allowed.
+
+        This method works on followers as well as on the leader.
+        """
         rights = self._state.executor.access.rights_of(caller)
         if rights is None:
             return ""
@@ -308,8 +315,8 @@ class Administration:
     def log_new_denials(self) -> None:
         """Write new permission denials to the audit log, once for each combination of user, right and path.
 
-        This includes calls that would have been denied if permissions were enforced. Refused admin commands are logged
-        separately, each time.
+        If permissions are not enforced yet, this logs the calls that would have been denied. Refused admin commands are
+        logged by `on_command_applied` instead.
         """
         refusals = {each for _, each in self._state.executor.access.refusals.latest()}
         self._log_denials(refusals)

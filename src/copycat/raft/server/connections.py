@@ -1,18 +1,18 @@
 """Connections to the other members, and the return path for responses to each client.
 
-Each pair of members has two connections, one dialled by each side. A member sends on its outgoing connection, called a
-*link*, and receives on the incoming one. The two members thus never have to agree on who reconnects.
+Each pair of members has two connections, one dialled by each side, so the two never have to agree on who reconnects. A
+member sends on its outgoing connection, called a *link*, and receives on the incoming connection.
 
-- If a link breaks, its owner redials at once. A refused redial means that the peer is probably dead, and triggers an
-  early election (protocol §3.3).
-- If a link stays open but delivers nothing, it is redialled too. See `LinkMonitor`.
-- While a link is down, Raft messages are sent on the incoming connection, so that an election does not have to wait for
-  the dial.
-- A peer that is not in the local configuration is never dialled, and is answered on the incoming connection. Such a
-  peer may be a leader that joined while this member was down.
+- If a link breaks, the member redials at once. If the new connection is refused, the peer is probably dead, which
+  triggers an early election (protocol §3.3).
+- If a link stays open but delivers nothing, the member also redials. See `LinkMonitor`.
+- While a link is down, the member sends Raft messages on the incoming connection. An election therefore does not have
+  to wait for the dial.
+- A member never dials a peer that is missing from its configuration, but does respond on that peer's incoming
+  connection. Such a peer may be a leader that joined while the member was down.
 
-A response reaches a client either over the client's own connection, or through the follower that the client is
-connected to.
+The leader sends a response directly if the client is connected to the leader. Otherwise the response passes through the
+follower that the client is connected to.
 
 Source: protocol §2.5, §3.9, §5.8.
 """
@@ -70,11 +70,11 @@ class Peers:
 
     Args:
         on_handshake: Called with each new link. It may raise `HandshakeError` to reject the peer.
-        post: Receives the events for the Raft core: a link is up, a link is down, or a large frame is still arriving.
+        post: Queues an event for the Raft core. The events report that a link is up, that a link is down, or that a
+            large frame is still arriving.
         dial_timeout: Seconds to wait for a response, both when dialling and on an established link.
-        heartbeat: The maximum number of seconds between dials of a stopped peer that may not know this member's
-            address. The peer could restart from an old copy of its data directory, and would then be unable to dial
-            this member. It must learn of that rollback from a handshake before it votes (protocol §2.8).
+        heartbeat: The maximum number of seconds between attempts to dial a stopped peer. This limit applies only if the
+            peer might not know this member's address.
     """
 
     def __init__(
@@ -113,7 +113,10 @@ class Peers:
         self.dial_failures: dict[str, str] = {}  # why the last dial of each unreachable member failed
 
     def start(self) -> None:
-        """Start a dial task for each other member that has none. Call this again after members were added."""
+        """Start dialling each other member, unless a dial task for that member already exists.
+
+        Call this again after members were added.
+        """
         for member in self._other_members():
             if member.id not in self._dial_tasks:
                 self._dial_tasks[member.id] = self._tasks.start(self._maintain_link(member), name=f"dial-{member.id}")
@@ -126,9 +129,10 @@ class Peers:
             self.dial_failures.pop(name, None)
 
     def redial(self, names: Iterable[str]) -> None:
-        """Dial the given members now if they have no link, because they are known to have restarted.
+        """Dial the given members immediately, unless they are already connected.
 
-        This cancels any dial that is still waiting for a host that was switched off.
+        Call this when the members are known to have restarted. An earlier dial may still be waiting for a host that was
+        switched off, so any dial in progress is cancelled.
         """
         for name in names:
             if name in self._dial_tasks and name not in self._outbound_links and not self._tasks.is_closed:
@@ -136,7 +140,10 @@ class Peers:
                 self.start()
 
     def _with_current_address(self, known: Member) -> Member:
-        """Return the member `known` with its current address, or unchanged if it has left the configuration."""
+        """Look up the member `known` in the current configuration, to get its latest address.
+
+        If the member has been removed, return `known` itself.
+        """
         return next((member for member in self._other_members() if member.id == known.id), known)
 
     def _other_members(self) -> list[Member]:
@@ -154,8 +161,8 @@ class Peers:
     def on_inbound_connection(self, member: str, connection: Connection) -> None:
         """Record a new inbound connection from `member`, which shows that the member is reachable.
 
-        A peer also reconnects when it has stopped receiving this server's frames. If that is the likely cause, this
-        server redials its outgoing connection to the peer.
+        The member may have reconnected because this server's frames no longer reach it. If that seems likely, this
+        server also replaces its own outgoing connection to the member.
         """
         self._inbound_connections[member] = connection
         connection.on_close.append(lambda _connection, _error: self._on_inbound_closed(member, connection))
@@ -282,6 +289,9 @@ class Peers:
                 # A refused connection shows that the peer is dead only if this address worked before. Otherwise the
                 # cause may be a firewall or an outdated address.
                 self._post_event(Unreachable(member.id, error.refused and last_connected_address == address))
+                # The peer could restart from an old copy of its data directory that lacks this member's address, and
+                # could then not dial this member. Dial often, because the peer must learn of that rollback from a
+                # handshake before it votes (protocol §2.8).
                 if error.refused and self._identity.may_be_unknown_to_peers:
                     pause_max = self._heartbeat_seconds
             except (CopycatError, OSError) as error:
@@ -302,19 +312,23 @@ class Peers:
                     failed_dials = 0  # the member has just announced its address
 
     def _record_dial_failure(self, member: Member, dialled: Member, reason: str) -> None:
-        """Record why a dial of `member` failed, for the status report.
+        """Record why dialling `member` failed, for the status report.
 
-        If `dialled` is only a fallback address, an earlier reason is retained. The operator needs to see the error for
-        the member's preferred address.
+        A failure at a fallback address does not overwrite an earlier reason, because the operator needs to see the
+        error for the preferred address.
+
+        Args:
+            dialled: The same member, with the address that was actually dialled.
         """
         if dialled == member or member.id not in self.dial_failures:
             self.dial_failures[member.id] = reason
 
     def _verify_handshake(self, member: Member, link: Connection) -> None:
-        """Check that the expected member answered on a new link, and process its hello.
+        """Check that the server at the other end of a new connection is `member`, and process its handshake message.
 
         Raises:
-            HandshakeError: When a different server answered, or the handshake is rejected. The link is then closed.
+            HandshakeError: When a different server answered, or the handshake is rejected. The connection is then
+                closed.
         """
         try:
             hello = decode_hello(link.peer_hello)
@@ -367,22 +381,20 @@ class LinkAction(enum.Enum):
 class LinkMonitor(Struct, kw_only=True):
     """Detects an outgoing connection (link) that is still open but no longer delivers frames to the peer.
 
-    TCP recovers from packet loss too slowly: because of exponential backoff, a ten-second outage can silence a
-    connection for another ten seconds. Redialling is faster, so each link is checked a few times a second:
+    Redialling is faster than waiting for TCP to recover. Because of exponential backoff, a ten-second outage can
+    silence a TCP connection for another ten seconds.
 
-    - If the peer was sent a frame and has sent nothing by the next check, it is sent a probe.
-    - If it then stays silent for about a second, it is redialled.
-    - A member that is busy receiving a large frame cannot respond yet. It sends a probe of its own, to show that it is
-      alive.
+    `check` is called a few times a second, and recommends an action:
 
-    Silence is measured in checks, not in time. A stall of the local event loop thus counts as only one check, and is
-    not blamed on the peer. There is no work per frame, and no clock is read.
+    - Probe (ping) the peer if it has not responded to a frame by the next check.
+    - Redial the peer if it then stays silent for about a second.
+    - Also probe the peer while a large frame from it is still arriving. This member cannot respond to that frame yet,
+      so the probe shows the peer that this member is alive.
 
     Source: protocol §3.9.
 
     Attributes:
-        silent_checks_max: The number of silent checks after which the peer is redialled. The effective limit doubles
-            after each redial, in case the link was merely slow to carry a large frame.
+        silent_checks_max: The number of consecutive checks without incoming data after which the peer is redialled.
     """
 
     silent_checks_max: int
@@ -407,8 +419,11 @@ class LinkMonitor(Struct, kw_only=True):
             return LinkAction.PROBE if is_receiving and not has_sent else LinkAction.NOTHING
         if not (has_sent or self.silent_checks):
             return LinkAction.NOTHING
+        # Silence is counted in checks, not measured in time. A stall of the local event loop thus counts as only one
+        # check, and is not blamed on the peer. Counting also needs no clock and no work per frame.
         self.silent_checks += 1
         if self.silent_checks > self.silent_checks_max * self.silence_limit_multiplier:
+            # Double the limit after each redial, in case the link was merely slow to carry a large frame.
             self.silence_limit_multiplier = min(2 * self.silence_limit_multiplier, SILENCE_LIMIT_MULTIPLIER_MAX)
             return LinkAction.REDIAL
         return LinkAction.PROBE if self.silent_checks == 1 else LinkAction.NOTHING
@@ -418,10 +433,10 @@ class LinkMonitor(Struct, kw_only=True):
         self.silent_checks = self.reconnect_window_checks_left = 0
 
     def on_inbound_connection(self) -> LinkAction:
-        """Return whether to redial after the member has reconnected while the outgoing link is still open.
+        """Record a new inbound connection from the peer, and return whether to replace the outgoing connection.
 
-        The outgoing link is probably broken if a response from the member is overdue, or if the member reconnects
-        repeatedly.
+        The result is REDIAL if a response from the peer is overdue, or if the peer has connected twice in a short time.
+        Both suggest that the outgoing connection is broken, although it is still open.
         """
         is_doubtful = self.silent_checks > 0 or self.reconnect_window_checks_left > 0
         self.reconnect_window_checks_left = LINK_CHECKS_PER_RECONNECT_WINDOW
@@ -500,8 +515,9 @@ RECONNECT_GRACE_MS = 1_000
 class MemberConnections:
     """Tracks the inbound connections of other members, and detects two processes that claim the same member id.
 
-    The process that is already connected wins. To test whether it is still alive, its connection is closed. A live
-    process reconnects at once, and the second process is accepted only if that does not happen.
+    The process that connected first wins, provided that it is still alive. To find out, this server closes the first
+    process's connection. A live process reconnects at once. The second process is accepted only if the first does not
+    reconnect.
     """
 
     def __init__(self) -> None:
@@ -510,7 +526,7 @@ class MemberConnections:
         self._disconnected_at_ms: dict[str, int] = {}
 
     def add(self, connection: Connection, hello: Hello, now_ms: int) -> None:
-        """Record the first or a repeated hello that a member has sent on `connection`."""
+        """Record the handshake message `hello` that a member sent on `connection`, replacing any earlier one."""
         if connection.is_closed:
             return  # its close callback has already run, so nothing would remove the entry
         self._hello_by_connection[connection] = (hello, now_ms)
@@ -520,13 +536,13 @@ class MemberConnections:
         self._hello_by_connection.pop(connection, None)
 
     def member_id_of(self, connection: Connection) -> str | None:
-        """Return the id of the member that sent a hello on `connection`, or None if there is none."""
+        """Return the id of the member at the other end of `connection`, or None if no member has identified itself."""
         caller = self._hello_by_connection.get(connection)
         return caller[0].member_id if caller is not None else None
 
     @property
     def open_connections(self) -> dict[Connection, Hello]:
-        """The open member connections, each with the latest hello received on it."""
+        """The open connections from other members, each mapped to the latest handshake message received on it."""
         return {
             connection: hello
             for connection, (hello, _) in self._hello_by_connection.items()
@@ -534,13 +550,14 @@ class MemberConnections:
         }
 
     def reject_duplicate_process(self, hello: Hello, latest: MemberStart | None, now_ms: int) -> None:
-        """Reject a handshake from a second process that claims the id of a member that is already connected.
+        """Reject the handshake `hello` if another live process is already connected with the same member id.
 
-        An old connection with that id is closed, to test whether its process is alive and reconnects. The new process
-        is rejected until that test is over, unless `latest` identifies it.
+        To test whether the other process is alive, this method may close its connection. The new process is then
+        rejected for a short time, while the other process has the chance to reconnect.
 
         Args:
-            latest: The record of the member's most recent process start, as far as this server knows.
+            latest: Identifies the member's most recently started process, as far as this server knows. That process
+                does not have to wait for the other process to reconnect.
 
         Raises:
             HandshakeError: When another process with this member id is alive, or may still reconnect.
@@ -572,12 +589,12 @@ class MemberConnections:
             connection.close()
 
     def disconnect_superseded_processes(self, starts: dict[str, MemberStart]) -> None:
-        """Close the connections of member processes that have been replaced by a newer process with the same id.
+        """Close the connection of each member process that a newer process with the same member id has replaced.
 
-        If a replaced process is still alive, it reconnects, and learns in the handshake that it has been replaced.
+        If the old process is still alive, it reconnects, and learns in the handshake that it has been replaced.
 
         Args:
-            starts: The record of each member's latest process start.
+            starts: Identifies the newest process of each member, by member id.
         """
         for connection, (hello, _) in list(self._hello_by_connection.items()):
             if hello.member_id in starts and _is_other_process(hello, starts[hello.member_id]):
@@ -585,7 +602,7 @@ class MemberConnections:
 
 
 def _is_other_process(hello: Hello, start: MemberStart) -> bool:
-    """Return whether the sender of `hello` is a different process than the one that the record `start` identifies."""
+    """Return whether `hello` comes from a process other than the process that `start` identifies."""
     announced = hello.lives.get(hello.member_id)
     return announced is not None and announced.mark != start.mark
 
@@ -602,8 +619,9 @@ class Origin(Protocol):
 
     Two origins that compare equal refer to the same client connection.
 
-    `caller` identifies the user of that connection. It is unknown for a forwarded command batch, because followers add
-    no caller header to batches.
+    Attributes:
+        caller: The user of the client connection. The user is unknown if a follower forwarded a command batch, because
+            followers do not name the user when they forward batches.
     """
 
     @property
@@ -616,17 +634,22 @@ class Origin(Protocol):
         """
 
     def send_responses(self, frames: list[bytes]) -> None:
-        """Send `frames` in order: immediately to a direct client, or at the next `Peers.flush` through a follower."""
+        """Send `frames` to the client, in order.
+
+        A direct connection writes the frames immediately. Frames that pass through a follower are written at the next
+        `Peers.flush`.
+        """
 
     def flush(self) -> None:
         """Write the frames that `send` has queued."""
 
 
 UNREAD_BYTES_MAX = 16 << 20
-"""The limit on the response bytes that are queued for one connection, which several clients may share.
+"""The limit on the response bytes that are queued for one connection.
 
-Above the limit, a client that has queued more than an equal share gets "retry later" in place of further responses. If
-one client alone reaches the limit, its further responses are dropped.
+Several clients may share the connection, and each has an equal share of the limit. Once the limit is exceeded, a client
+that is over its share gets a short "retry later" refusal instead of each response. If a single client's queue reaches
+the whole limit, further responses to that client are dropped.
 """
 
 
@@ -634,12 +657,13 @@ one client alone reaches the limit, its further responses are dropped.
 class ClientConnection:
     """A direct connection to this server, which one or more clients share.
 
-    While the socket cannot take all responses, each client has its own send queue, and small responses go first. The
-    queues are bounded in two stages:
+    When the socket is congested, responses wait in a separate queue for each client, and small responses are sent
+    first. Two rules limit the size of the queues:
 
-    1. A client that has queued more than its share gets a short refusal in place of each response, and retries later.
-    2. If even the refusals pile up, responses are dropped. Once the queues have drained, a LEADER notice makes all
-       clients resend their unanswered requests.
+    1. If a client has more than its share of the queued bytes, each further response is replaced with a short refusal.
+       The client retries later.
+    2. If even the refusals pile up, responses are dropped. Once the queues have drained, the server sends a LEADER
+       notice, which makes all clients resend their unanswered requests.
 
     Attributes:
         route_id: The number that identifies this connection in frames forwarded to the leader. It is never reused
@@ -716,12 +740,12 @@ class ClientConnection:
         self.connection.flush()
 
     def record_query_sender(self, frame: bytes) -> None:
-        """Record which of the clients on this connection owns the session that a QUERY frame names.
+        """Learn from a QUERY frame which of the clients on this connection owns the query's session.
 
-        All frames for one client must go through the same send queue. A query response identifies its client by a
-        number in the request id, but other frames carry only a session id. A QUERY frame has both, and so links the
-        session to the client.
+        The mapping lets all frames for one client go through the same send queue.
         """
+        # A query response identifies its client by a number in the request id, but other frames carry only a session
+        # id. A QUERY frame has both, and so links the session to the client.
         if len(frame) > _REQUEST_AND_SESSION_IDS_STRUCT.size:  # a shorter frame is rejected during decoding
             request, session_id = _REQUEST_AND_SESSION_IDS_STRUCT.unpack_from(frame, 1)
             if session_id in self.client_number_by_session:
@@ -736,16 +760,21 @@ class ClientConnection:
         return self._queue_key_for_session(session_id) in self.queue.sender_queues
 
     def drop_queued_frames(self, session_id: int) -> None:
-        """Drop the queued frames of a session that has moved to another connection, where its client retries."""
+        """Drop the queued frames of a session that has moved to another connection.
+
+        The client resends its unanswered requests on the new connection.
+        """
         self.queue.remove_sender(self._queue_key_for_session(session_id))
 
     def _queue_key_for_frame(self, frame: bytes) -> int | None:
-        """Return the key of the per-client send queue for `frame`, or None to send the frame without queueing.
+        """Return the key of the send queue for `frame`. Each client on this connection has its own queue.
 
-        The result is None if the frame is for several clients, or for a client that has no session yet. All other
-        frames for a client use one queue, so that they stay in order. A client would ignore a response that newer data
-        has overtaken.
+        Returns:
+            The key, or None if the frame bypasses the queues. A frame bypasses them if it is for several clients, or
+            for a client that has no session yet.
         """
+        # Both kinds of frame must use the same queue, so that a client's frames stay in order. A client would ignore a
+        # response that newer data has overtaken.
         if frame[0] in _TAGS_WITH_SESSION_ID:
             return self._queue_key_for_session(_UINT64.unpack_from(frame, 1)[0])
         if frame[0] in _TAGS_WITH_REQUEST_ID:
@@ -758,9 +787,10 @@ class ClientConnection:
 
 
 def _encode_retry_later(frame: bytes) -> bytes | None:
-    """Return a short OVERLOADED refusal to send in place of a response, so that the client retries later.
+    """Return a short OVERLOADED refusal to send instead of the response `frame`, so that the client retries later.
 
-    Returns None if this type of frame has no such refusal.
+    Returns:
+        The refusal, or None if `frame` is neither a query response nor a command result.
     """
     if frame[0] == Tag.ANSWER:
         _, request, _, _ = HEADER_ANSWER.unpack_from(frame)
@@ -772,10 +802,9 @@ def _encode_retry_later(frame: bytes) -> bytes | None:
 
 
 UNKNOWN_CLIENT_NUMBER = -1
-"""The placeholder for a client number that is not known yet.
+"""A placeholder for the number of a session's client, until the server learns the real number.
 
-Clients that share a connection are numbered. The server learns which client owns a session from the session's first
-query.
+Several clients can share one connection, and are told apart by number. The session's first query reveals the number.
 """
 
 _UINT64 = struct_Struct("<Q")

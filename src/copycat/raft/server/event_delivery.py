@@ -1,15 +1,15 @@
-"""Delivers session events to clients, and batches the keep-alives that acknowledge them.
+"""Delivers session events to clients, and batches the keep-alives that acknowledge the events.
 
-Each session has an event queue in the replicated state, so every server has all events. They are delivered by the
-server that the client most recently connected to. That server starts delivering when it passes on the leader's response
-to a registration or a keep-alive.
+Each session has an event queue in the replicated state, so every server has all events. A client receives its events
+from the server that it most recently connected to. Delivery starts once the leader has acknowledged a registration or a
+keep-alive from that connection.
 
-The server remembers in memory which events it has sent on a connection. A client that has missed events asks for them
-by index. Events leave the queue only when the client's acknowledgement is applied from the log.
+The server tracks in memory which events it has sent. A client that has missed events requests them again by log index.
+An event stays in the queue until the client's acknowledgement has been committed and applied.
 
-Clients that are allowed to miss events are subject to flow control: they get only a limited amount before they must
-acknowledge some. Otherwise megabytes of events could fill the network buffers, and a slow client would receive its
-keep-alive responses too late.
+Flow control applies to clients that tolerate gaps in their events. The server sends such a client only a limited
+amount, and then waits for an acknowledgement. Without this limit, megabytes of events could fill the network buffers
+and delay the responses to a slow client's keep-alives.
 
 Source: protocol §5.2, §6; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -39,21 +39,25 @@ Frames are small so that responses on the same connection do not wait long behin
 
 FLOW_CONTROL_WINDOW_EVENTS = 8192
 FLOW_CONTROL_WINDOW_BYTES = 1 << 20
-"""The number of event bytes that fills one flow-control window. A window is also limited in its number of events.
+"""The size of one flow-control window, in bytes of events.
 
-Clients acknowledge immediately after each full window. At most two windows are in flight.
+A window is full when it reaches this size or `FLOW_CONTROL_WINDOW_EVENTS` events. The client acknowledges each full
+window immediately. The server sends at most two unacknowledged windows.
 """
 
 
 class Cursor(Struct):
-    """The position up to which a session's events have been sent to `client`, and the flow-control window.
+    """Tracks how many of a session's events have been sent to `client`.
+
+    Events are grouped into batches, each identified by a log index. For flow control, consecutive batches form windows
+    of limited size. At most two windows may be unacknowledged.
 
     Attributes:
-        sent_index: The log index of the last event batch that was sent completely.
-        partial_batch_events_sent: The number of events of the next batch that were sent.
-        required_ack_index: The index that the client must acknowledge before more events are sent. It is where the
-            previous window started.
-        window_start_index: The index at which the current window started.
+        sent_index: The log index of the last batch that was sent completely.
+        partial_batch_events_sent: The number of events already sent from the batch after `sent_index`.
+        required_ack_index: The log index at which the previous window started. Sending pauses until the client has
+            acknowledged this index.
+        window_start_index: The log index at which the current window started.
         window_events: The number of events sent in the current window.
         window_bytes: The number of bytes sent in the current window.
     """
@@ -67,9 +71,10 @@ class Cursor(Struct):
     window_bytes: int = 0
 
     def rewind(self, index: int, count: int) -> None:
-        """Move the cursor back to the position that the client has actually received.
+        """Move the cursor back to the last event that the client has received, so that later events are sent again.
 
-        The window moves back too, because the client cannot acknowledge events that it does not have.
+        The flow-control window moves back too. Otherwise the server could wait for an acknowledgement of events that
+        the client does not have.
         """
         if (index, count) < (self.sent_index, self.partial_batch_events_sent):
             self.sent_index = index
@@ -100,7 +105,10 @@ class EventDelivery:
         self._cursors: dict[int, Cursor] = {}  # keyed by session id
 
     def bind_confirmed_session(self, session_id: int, client: ClientConnection) -> None:
-        """Bind a session to `client`, after the leader has confirmed that this is the session's connection."""
+        """Deliver the session's events to the connection `client` from now on.
+
+        Call this once the leader has confirmed that the session uses this connection.
+        """
         executor = self._state.executor
         if session_id <= executor.applied_index and executor.sessions.get(session_id) is None:
             # The session ended before the leader's response arrived. A session that is not applied yet would have a
@@ -121,10 +129,10 @@ class EventDelivery:
             self._send_pending_events(session_id)
 
     def send_published_events(self, session_ids: list[int]) -> list[ClientConnection]:
-        """Send the new events of the given sessions that are connected to this server.
+        """Send the new events of each given session. Sessions that are not connected to this server are skipped.
 
         Returns:
-            The connections on which those sessions are bound.
+            The connection of each session that was not skipped.
         """
         clients = []
         for session_id in session_ids:
@@ -134,13 +142,17 @@ class EventDelivery:
         return clients
 
     def resend_events_after(self, session_id: int, client: ClientConnection, index: int, count: int = 0) -> None:
-        """Resend the events that a client is missing.
+        """Resend the events that a client reports as missing.
 
-        The client has received the event batches up to log index `index`, and the first `count` events of the next
-        batch. The request is ignored while frames for the session are still queued, because on a slow link the missing
-        events may be in flight. If they never arrive, the client repeats its request.
+        The request is ignored while frames for the session are still waiting to be sent.
+
+        Args:
+            index: The log index of the last event batch that the client has received completely.
+            count: The number of events that the client has received from the next batch.
         """
         cursor = self._cursors.get(session_id)
+        # While frames are queued, the missing events may merely be delayed by a slow link. If they never arrive, the
+        # client repeats its request.
         if cursor is not None and cursor.client is client and not client.has_queued_frames(session_id):
             cursor.rewind(index, count)
             self._send_pending_events(session_id)
@@ -148,14 +160,15 @@ class EventDelivery:
     def on_writable(self, client: ClientConnection) -> None:
         """Resume sending events on a connection that has become writable again.
 
-        The connection's sessions are served round-robin, one frame each, so that a session with many events does not
-        delay the others. A session that was not reached goes first next time. Queued responses are sent in between.
+        The connection's sessions take turns to send one frame each, so that a session with many events does not delay
+        the others. Queued responses are sent after each round.
         """
         waiting = list(client.client_number_by_session)
         while waiting and client.connection.writable:
             behind = [session_id for session_id in waiting if not client.can_send_now(session_id)]
             waiting = [session_id for session_id in waiting if self._send_next_event_frame(session_id)]
             for session_id in waiting:
+                # Move the session to the end, so that the sessions that were not reached go first next time.
                 client.client_number_by_session[session_id] = client.client_number_by_session.pop(session_id)
             client.queue.send_queued_frames()
             waiting += behind  # their queues may have drained by now
@@ -169,7 +182,10 @@ class EventDelivery:
             cursor.client.leader_confirmed_sessions.discard(session_id)
 
     def on_snapshot_installed(self) -> None:
-        """Send the new events and unbind the ended sessions, after a leader's snapshot has replaced the state."""
+        """Update event delivery after a snapshot from the leader has replaced the state.
+
+        Sessions that still exist are sent their new events. Delivery stops for all other sessions.
+        """
         for session_id in list(self._cursors):
             if self._state.executor.sessions.get(session_id) is None:
                 self.unbind(session_id)
@@ -237,15 +253,19 @@ SESSIONS_PER_KEEP_ALIVE_MAX = 1000
 
 
 class KeepAliveBatcher:
-    """Delays keep-alives briefly, so that the keep-alives of many sessions share one log entry and one flush.
+    """Delays keep-alives briefly, so that the keep-alives of many sessions share one log entry and one disk flush.
 
-    On its own, each keep-alive would wake every server and flush every disk, only to record that nothing has changed.
-    The server that a client is connected to therefore buffers keep-alives for at most one heartbeat interval. It then
-    passes them to `dispatch`, as one frame per connection.
+    Without batching, each keep-alive would wake every server and flush every disk. Each server therefore buffers its
+    own clients' keep-alives for at most one heartbeat interval. The server then passes them to `dispatch`, as one frame
+    per connection.
 
-    Three kinds of keep-alive are never delayed: the first after a LEADER notice, which binds the session to its
-    connection at the leader; one that acknowledges events; and one for a session with a short timeout. The frames of a
-    client stay in order, because any other frame first flushes the client's buffered keep-alives.
+    These keep-alives are never delayed:
+
+    - A session's first keep-alive after a LEADER notice, because the leader needs it to learn the session's connection.
+    - A keep-alive that acknowledges events.
+    - A keep-alive for a session with a short timeout.
+
+    To keep a client's frames in order, call `flush_client` before handling any other frame from that client.
     """
 
     def __init__(self, state: HasExecutor, dispatch: Callable[[list[tuple[ClientConnection, bytes]]], None]) -> None:
@@ -255,10 +275,10 @@ class KeepAliveBatcher:
         self._flush_timer: asyncio.TimerHandle | None = None
 
     def buffer_delayable_keep_alives(self, client: ClientConnection, frame: bytes) -> bytes | None:
-        """Buffer the session records of a KEEP_ALIVE frame that can be delayed.
+        """Buffer those keep-alives in a KEEP_ALIVE frame that can be delayed. The frame has one keep-alive per session.
 
         Returns:
-            A frame with the remaining records, which must be handled now, or None if all records were buffered.
+            A new frame with the keep-alives that must be handled now, or None if all were buffered.
 
         Raises:
             ProtocolError: When the frame is malformed.
@@ -284,7 +304,10 @@ class KeepAliveBatcher:
             self._dispatch([(client, frame) for frame in _pack_keep_alives(kept)])
 
     def drop_client(self, client: ClientConnection) -> None:
-        """Drop the buffered keep-alives of a closed connection, whose sessions may have moved to other connections."""
+        """Drop the buffered keep-alives of a closed connection.
+
+        They must not be dispatched, because the sessions may have moved to other connections.
+        """
         self.pending.pop(client, None)
 
     def _can_delay_keep_alive(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
