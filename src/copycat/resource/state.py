@@ -142,8 +142,8 @@ HISTORY_CHANGES_MAX: Final = 10_000
 HISTORY_BYTES_MAX: Final = 8 << 20
 """The maximum total size of the changes that a ChangeHistory retains by default.
 
-HISTORY_CHANGES_MAX limits their number. Both limits also apply to the changes at a single log index, which must fit in
-one response. All members must use the same values.
+HISTORY_CHANGES_MAX limits the number of changes. The changes at a single log index must also stay within both limits,
+because they are sent in one response. All members must use the same values.
 """
 
 PAGE_CHANGES_MAX: Final = 1000
@@ -171,18 +171,19 @@ changes have been discarded.
 class ChangeHistory:
     """The recent changes of a state machine, retained on the servers so that watchers miss none.
 
-    Watchers are only notified that there are new changes, and then query this history. A slow or disconnected client
-    thus catches up with the same queries as any other client. And unread changes never fill a session's event queue,
-    which could end the session.
+    The servers do not push changes to watchers. They only announce that there are new changes, and each watcher then
+    queries this history. A slow or disconnected client thus catches up with ordinary queries. Unread changes also
+    cannot overflow a session's event queue, which could end the session.
 
     The changes at one log index are retained or discarded together.
 
-    Attributes:
-        start: The history contains exactly the changes after this log index.
-        was_recently_watched: A flag for the state machine, which sets it when a watch starts and clears it
-            periodically. The constructor's `is_requested` is its initial value.
-        trims_automatically: Whether changes beyond HISTORY_CHANGES_MAX and HISTORY_BYTES_MAX are discarded
-            automatically. If not, the state machine calls `discard_through`. The constructor's `is_limited` sets this.
+    Args:
+        start: The history contains exactly the changes after this log index. The `start` attribute advances as changes
+            are discarded.
+        is_requested: Whether a client has recently started a watch. This is stored as `was_recently_watched`, a flag
+            that the state machine sets and periodically clears.
+        is_limited: Whether to discard the oldest changes automatically when there are too many. If False, the state
+            machine must call `discard_through`.
     """
 
     def __init__(self, start: int, is_requested: bool = True, *, is_limited: bool = True) -> None:
@@ -225,24 +226,23 @@ class ChangeHistory:
         return len(self._changes) - bisect_right(self._changes, index, key=itemgetter(0))
 
     def _changes_after(self, index: int) -> Iterable[Change]:
-        """Iterate over the changes after `index`, oldest first.
-
-        The common request for only the latest few changes does not scan the older ones.
-        """
+        """Iterate over the changes after `index`, oldest first."""
         count = self._count_after(index)
         if count > PAGE_CHANGES_MAX:
             return islice(self._changes, len(self._changes) - count, None)
+        # Usually only the latest few changes are requested. Read from the end, to avoid scanning the older ones.
         return reversed(list(islice(reversed(self._changes), count)))
 
     def page(self, now: int, prefix: bytes, after: int) -> ChangePage | None:
-        """Return one page of the changes after the index `after` whose keys start with `prefix`.
+        """Return the next page of changes after the log index `after`. Only keys that start with `prefix` are included.
 
         Args:
             now: The latest log index.
 
         Returns:
-            A flat list: the index up to which the page is complete, whether more changes follow, and then the four
-            fields of each change, in order. None if the history does not cover all changes after `after`.
+            The flat list `[last index covered, whether more changes follow, *fields of each change]`. Each change has
+            four fields: log index, key, old value and new value. The result is None if the history lacks some of the
+            requested changes.
         """
         # An index beyond `now` comes from another cluster.
         if not self.start <= after <= now:
@@ -302,20 +302,19 @@ class _TopicsBySession(dict[int, dict[tuple[Hashable, int], None]], Derived):
 class Audience(StatePart):
     """The handles that listen to a resource, grouped by topic.
 
-    A topic is any hashable value, such as an event type, or an event type and a key. A handle submits a command to
-    register for the topic of its `Subscription`. The state machine publishes events to the registered handles, and
-    removes a handle when its session ends.
+    A topic is any hashable value, such as an event type, or an event type and a key. A client's handle registers for a
+    topic by submitting a command, in which the state machine calls `add`. The machine then calls `publish` to send an
+    event to all handles of that topic.
 
-    If you annotate the attribute, as in `listeners: Audience`, ended sessions are removed automatically, and the
-    audience is included in snapshots. A machine that overrides `snapshot` must call `leave`, `snapshot` and `restore`
-    itself.
+    Declare the audience with an annotation in the state machine's class, as in `listeners: Audience`. The audience is
+    then included in snapshots, and handles are removed when their session ends. A machine that overrides `snapshot`
+    must instead call `leave`, `snapshot` and `restore` itself.
 
     Treat `by_topic` as read-only. `if audience.by_topic` is the cheapest way to check whether any handle is listening.
 
     Args:
-        may_miss: Whether events may be dropped for a client that does not keep up, whose `Subscription` then calls
-            `on_gap`. If False, that client's session ends instead, with everything that depends on it. See
-            `Executor.publish`.
+        may_miss: What happens when a client does not keep up with its events. If True, events are dropped, and the
+            client's `on_gap` callbacks are called. If False, the client's session is ended. See `Executor.publish`.
     """
 
     def __init__(self, *, may_miss: bool = False) -> None:

@@ -1,13 +1,13 @@
 """Connections to servers, shared by the clients of one event loop.
 
 Each client has a `Channel`, which it uses like a connection of its own. The frames that all clients send in one
-event-loop iteration go out in one write, which costs the server one read and one iteration. A process with many
-sessions therefore costs both sides little more than one busy session. For a client that does not share its connection,
-the overhead is one function call. When the send buffer is full, the clients are served round-robin, and keep-alives go
-first.
+event-loop iteration go out in one write, so the server needs only one read. Many sessions in one process therefore cost
+little more than one busy session. If a connection has only one client, the channel adds just one function call.
 
-Each response is routed to the channel that sent the request, by its session id, registration nonce or request number.
-LEADER notices go to all channels, and the latest notice is replayed to channels that are added later.
+When the send buffer is full, the clients take turns, and keep-alives go first.
+
+Each response is routed to the channel that sent the request. The channel is found by session id, registration nonce or
+request number. Leader notices go to all channels, and a new channel receives the latest notice.
 
 Source: protocol §5; docs/decisions/0007-the-block-is-the-unit.md.
 """
@@ -44,9 +44,9 @@ from copycat.util.address import Address
 _log = logging.getLogger(__name__)
 
 COALESCE_BYTES_MAX = 16 * 1024
-"""The maximum number of bytes that are combined into one write during an event-loop iteration.
+"""The maximum number of bytes that are buffered until the end of an event-loop iteration, to share one write.
 
-When more bytes are buffered, they are written to the socket immediately. A full socket is thus noticed early.
+Beyond this limit, the buffer is written immediately, so that the client notices early if the socket is full.
 """
 
 SESSIONS_PER_KEEP_ALIVE_MAX = 1000
@@ -55,7 +55,10 @@ KEEP_ALIVE_DELAY_SECONDS = 0.05
 """How long a keep-alive that is not urgent is delayed, so that it can share a frame with those of other clients."""
 
 CHANNELS_MAX = 1 << (63 - REQUEST_BITS)
-"""The maximum number of channels over a connection's lifetime. Each channel needs its own range of request numbers."""
+"""The maximum number of clients that can ever join one shared connection.
+
+The limit exists because each client's channel gets its own range of request numbers.
+"""
 
 _UINT64 = struct_Struct("<Q")
 
@@ -131,7 +134,11 @@ class Channel(Struct, eq=False):
 
     @property
     def writable(self) -> bool:
-        """Whether all frames of this channel have fit into the send buffer. While False, send only keep-alives."""
+        """Whether the client may send more frames.
+
+        This is False while earlier frames of this channel are waiting for space in the send buffer. The client should
+        then send only keep-alives.
+        """
         return self not in self.shared.queue.sender_queues
 
     @property
@@ -140,10 +147,13 @@ class Channel(Struct, eq=False):
         return self.shared.traffic
 
     def send(self, frames: list[bytes]) -> None:
-        """Send frames in order: immediately, or at the end of this loop iteration if the connection is shared.
+        """Send frames in order.
 
-        Frames that do not fit in the send buffer are queued. When the server announces a leader, the queued frames are
-        dropped, because each client then resends its unanswered requests anyway.
+        If other clients share the connection, the frames are written at the end of this event-loop iteration.
+        Otherwise, they are written immediately.
+
+        Frames that do not fit in the send buffer wait in a queue. That queue is cleared when the server announces a
+        leader, because every client then resends its unanswered requests.
         """
         if not self.is_closed:
             self.shared.send(self, frames)
@@ -166,7 +176,10 @@ class Channel(Struct, eq=False):
 
 
 class SharedConnection:
-    """Multiplexes the channels of several clients over one connection. `attach` sets `connection` after dialling."""
+    """Multiplexes the channels of several clients over one connection.
+
+    The object is created before the server is dialled. Call `attach` once the connection is established.
+    """
 
     def __init__(self, on_end: Callable[["SharedConnection"], object], iteration_end: "IterationEndScheduler") -> None:
         self._iteration_end_scheduler = iteration_end
@@ -427,7 +440,9 @@ def _supports_frame_parts(connection: Connection) -> bool:
 
 
 class ConnectionPool:
-    """The connections that the clients with the same event loop and transport share, one for each server.
+    """A set of shared connections, one for each server.
+
+    All clients that have the same event loop and the same transport use the same pool.
 
     Args:
         transport: Used to dial servers.
@@ -457,9 +472,9 @@ class ConnectionPool:
             await self.transport.close()
 
     async def connect(self, address: Address, handler: ChannelHandler, *, timeout: float) -> Channel:
-        """Return a new channel to the server at `address`, dialling it if there is no usable connection.
+        """Return a new channel to the server at `address`, dialling the server if there is no usable connection.
 
-        Errors of `Transport.connect` are raised in every client that is waiting for the same dial.
+        Concurrent callers share one dial. If the dial fails, each of them gets the transport's error.
 
         Args:
             timeout: The time limit for dialling, in seconds.
@@ -535,10 +550,11 @@ class IterationEndScheduler:
             self._loop.call_soon(self._run)
 
     def hold(self) -> None:
-        """Postpone the scheduled callbacks while responses are being dispatched to several clients.
+        """Postpone the scheduled callbacks until `release` is called.
 
-        Each client may react to its response with new calls, which the callbacks send. Running the callbacks after all
-        clients have reacted lets those calls share one write.
+        Use this while responses are dispatched to several clients. Each client may react to its response by making new
+        calls, and the scheduled callbacks send those calls. If the callbacks run after all clients have reacted, the
+        calls share one write.
         """
         self._are_callbacks_postponed = True
 
@@ -570,14 +586,13 @@ PING_TIMEOUT_SECONDS = 2.0
 
 
 class Heartbeat:
-    """Detects that an idle connection is dead, by pinging the server. It runs until `stop` is called.
+    """Detects a dead connection by pinging the server whenever the server has been silent for a while.
 
-    A client that waits for a lock sends only keep-alives. With a long session timeout, keep-alives are too rare to
-    reveal a dead connection quickly. So whenever the server has been silent for a while, this class sends one ping on
-    behalf of all clients of the connection. With the default session timeout, keep-alives are so frequent that no ping
-    is sent.
+    Pings matter only for idle clients with a long session timeout, whose keep-alives are too rare to reveal a dead
+    connection quickly. A client that waits for a lock is idle, for example. With the default session timeout, no ping
+    is ever needed. One ping serves all clients of the connection.
 
-    Use this class only with a server whose release responds to pings.
+    The heartbeat runs until `stop` is called. Do not use it with older servers that do not respond to pings.
 
     Args:
         reclaim_socket: Takes the socket back from threads that are using it without the event loop.

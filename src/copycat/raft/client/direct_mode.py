@@ -1,21 +1,21 @@
 """Direct mode, in which a calling thread writes its request to the socket and reads the response itself.
 
-Passing a call to the event-loop thread, and its result back, takes longer than a server on the same host needs to
-respond. So while the client is idle, the event loop lets other threads use its session and connection, for one call at
-a time.
+Normally, a calling thread passes its call to the event-loop thread, and gets the result back from there. Those two
+thread switches take longer than a server on the same host needs to respond. So while the client is idle, the event loop
+lets other threads use the session and the connection, for one call at a time.
 
 A thread handles only the common case: it sends one frame, and the next incoming frame is the response. Anything else
 ends direct mode: an event, a refusal, a lost connection, a slow response, a concurrent call or a timer. The event loop
-then continues the call as if the loop had sent it. Errors, deadlines, retries and event ordering are therefore
-implemented only once, on the event loop.
+then takes over the call. Errors, deadlines, retries and event ordering are therefore implemented only once, on the
+event loop.
 
 A signal handler may interrupt a thread at any line, for any length of time. Three rules make that harmless:
 
-- A thread never modifies the session, only a copy of its counters. The event loop reads them when direct mode ends.
-- A thread records a call before writing it. The event loop continues a recorded call under the same sequence number, so
-  that the servers execute it once.
-- A thread holds a lock while it writes or reads, but not while it waits. If it is interrupted halfway, the state of the
-  byte stream is unknown. The event loop then reconnects and resends the call.
+- A thread modifies only a copy of the session's counters. The event loop reads the copy when direct mode ends.
+- A thread records a call before sending it. If the event loop takes over the call, the loop reuses the recorded
+  sequence number, so the servers execute the call only once.
+- A thread holds a lock during each socket read or write. If the event loop cannot get that lock, a frame may be half
+  transferred. The event loop then reconnects and resends the call.
 """
 
 import threading
@@ -39,7 +39,9 @@ A larger operation has to be sent in parts, which only the event loop does.
 
 
 class PreparedCall:
-    """An encoded command or query that has not been started yet. It provides the result methods of a future.
+    """A command or query that has been encoded but not sent yet.
+
+    Like a future, this object stores the call's result or error.
 
     Args:
         seconds: The timeout, or None for no limit.
@@ -47,7 +49,8 @@ class PreparedCall:
 
     Attributes:
         started_at: When the call was made, on the monotonic clock.
-        future: The call's asyncio future, if the calling thread sent the call and the event loop then took it over.
+        future: The asyncio future of the call. It is set only if the event loop takes over a call that another thread
+            has already sent.
     """
 
     __slots__ = ("consistency", "decode", "error", "future", "operation", "seconds", "started_at", "value", "what")
@@ -79,10 +82,7 @@ class PreparedCall:
         return self.seconds.with_remaining(left) if isinstance(self.seconds, FailFast) else left
 
     def done(self) -> bool:
-        """Return False always.
-
-        `resolve_futures` skips futures that are done. It never needs to skip this call, which gets only one result.
-        """
+        """Return False. This method exists only so that `resolve_futures` can treat the call as a pending future."""
         return False
 
     def set_result(self, value: Any) -> None:
@@ -115,10 +115,7 @@ class DirectMode:
     """One period in which calling threads use a client's session and socket directly, bypassing the event loop.
 
     Args:
-        seconds: How long the session is guaranteed to stay alive. After that time, `try_call` declines all calls. The
-            event loop normally ends the period much earlier, so this limit matters only if the process was paused. The
-            limit is checked on both the monotonic clock and the wall clock, because the monotonic clock stops while the
-            whole machine is paused.
+        seconds: How long the session is guaranteed to stay alive. After that time, `try_call` declines all calls.
 
     Attributes:
         was_connection_aborted: Whether `end` aborted the connection, because a thread had not finished a read or write.
@@ -174,6 +171,8 @@ class DirectMode:
             True if the call completed. If False, the call may or may not have been sent, and the event loop must call
             `end` and take over the call.
         """
+        # The event loop normally ends direct mode long before this limit, unless the process was paused. Check the wall
+        # clock too, because the monotonic clock stops while the whole machine is paused.
         if call.started_at >= self._valid_until_monotonic or wall_seconds() >= self._valid_until_wall_clock:
             return False
         user = threading.get_ident(), call
@@ -239,11 +238,10 @@ class DirectMode:
         return None
 
     def mark_thread_waiting_for_loop(self) -> None:
-        """Prevent a deadlock by recording that the current thread is about to wait for the event loop.
+        """Record that the current thread is about to wait for the event loop, so that the loop does not wait for it.
 
-        A signal handler may interrupt a thread that is reading or writing the socket, and then wait for the event loop.
-        The interrupted I/O cannot finish until the handler returns, so `end` must not wait for that I/O. In all other
-        situations, this method does nothing.
+        This matters only in a signal handler that has interrupted a socket read or write. The read or write cannot
+        finish until the handler returns. If the event loop waited for it, the two threads would deadlock.
         """
         user = self._current_caller.get(None)
         if user is not None and user[0] == threading.get_ident() and self._lock.locked():
@@ -258,9 +256,9 @@ class DirectMode:
             timeout: Seconds to wait for a thread that is writing or reading.
 
         Returns:
-            The session's updated counters, and the call that a thread started but got no response to, or None. The
-            thread may already have sent that call under the next sequence or request number, so the event loop must
-            reuse that number.
+            A pair: the session's updated counters, and the unanswered call of a thread, or None if there is no such
+            call. The event loop must continue that call under the next sequence or request number, because the thread
+            may already have sent it under that number.
         """
         has_lock = self._lock.acquire(timeout=0 if self._is_thread_waiting_for_loop else timeout)
         try:

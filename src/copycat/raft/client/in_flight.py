@@ -119,12 +119,12 @@ class EventsReceived(Struct):
 
 
 class CommandsRefused(Struct):
-    """Reports refused commands that were definitely not applied, and that the session will not retry.
+    """Reports commands that the leader refused. They were definitely not applied, and the session will not retry them.
 
     Attributes:
         detail: The reason for the refusal.
-        operations: The encoded commands, so that the receiver of the report can submit them again. The list is empty if
-            the refusal is final, rather than caused by a lack of disk space that may pass.
+        operations: The encoded commands, for submitting them again. They are included only if a retry may succeed, as
+            after a lack of disk space. Otherwise, the list is empty.
     """
 
     tokens: list[CallToken]
@@ -229,21 +229,24 @@ _split_operations = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 class Batch(Struct, eq=False):
-    """A batch of encoded commands with consecutive sequence numbers, which has been sent and awaits its results.
+    """A batch of commands that has been sent and awaits its results. Its sequence numbers are consecutive.
 
-    If the frame may have been lost, it is resent unchanged. The commands may take effect for as long as any of those
-    frames may still reach a server. So they can safely be withdrawn only if the frame was sent once, and was refused.
+    If the batch may have been lost, the client resends the same frame. Any copy of the frame may still reach a server
+    and be executed. The client can therefore take the commands back only if it sent a single copy, and the leader
+    refused that copy.
+
+    If the leader refuses a batch that was sent several times, the client resends the batch with no-ops in place of the
+    commands. Once the no-ops have used up the sequence numbers, no earlier copy can be executed.
 
     Attributes:
         sent_at: When the batch was first sent.
         send_count: How many times the batch was sent.
-        is_refused: Whether the batch was sent once and refused, so that it will not be executed unless it is resent.
+        is_refused: Whether the leader refused the only copy that was sent.
         no_op_reason: Why the commands were replaced by no-ops. Empty if they were not replaced.
-        original_operations: The operations that the no-ops replaced.
-        fails_without_retry: Whether the batch's only command exceeded a limit, so that it fails instead of being
-            retried.
+        original_operations: The commands that the no-ops replaced.
+        fails_without_retry: Whether the batch has a single command that exceeded a limit. That command is not retried.
         preceding_event_index: Events up to this log index must be delivered before the results.
-        partial_results: The results received so far, keyed by the first sequence number of each part.
+        partial_results: The parts of the results that have arrived so far, keyed by each part's first sequence number.
     """
 
     first_sequence: int
@@ -263,7 +266,7 @@ class Batch(Struct, eq=False):
 
     @property
     def last_received_sequence(self) -> int:
-        """The highest sequence number up to which all partial results have arrived."""
+        """The sequence number up to which the results of this batch have arrived without a gap."""
         at = self.first_sequence
         while at in self.partial_results:
             at += len(self.partial_results[at])
@@ -283,7 +286,11 @@ class Batch(Struct, eq=False):
         return self.frame
 
     def replace_with_no_ops(self, why: str) -> int:
-        """Replace the commands with no-ops under the same sequence numbers. Return the number of bytes saved."""
+        """Replace each command in the batch's frame with a no-op that has the same sequence number.
+
+        Returns:
+            The number of bytes by which the frame has shrunk.
+        """
         size = len(self.frame)
         self.original_operations = self.operations()
         self.no_op_reason = why
@@ -291,7 +298,8 @@ class Batch(Struct, eq=False):
         return size - len(self.frame)
 
     def operations(self) -> list[bytes]:
-        """Return the batch's original encoded operations, even if they were replaced by no-ops."""
+        """Return the encoded commands that the batch was created with."""
+        # After `replace_with_no_ops`, the frame contains only no-ops, and the commands are in `original_operations`.
         return self.original_operations or [
             bytes(operation) for operation in _split_operations(self.frame[HEADER_BATCH.size :])
         ]
@@ -440,9 +448,10 @@ def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> E
 # -- events ------------------------------------------------------------------------------------------------------------
 
 MISSING_EVENT_TIMEOUT_SECONDS = 0.1
-"""How long to wait for a missing event before asking the server to resend it. About one heartbeat interval.
+"""How long the client waits for a missing event before it asks the server to resend the event.
 
-Each response states the log index of the last event that precedes it. That is how the client notices a missing event.
+This is about one heartbeat interval. The client knows that an event is missing because each response states the log
+index of the last event before that response.
 """
 
 EVENT_PART_TIMEOUT_SECONDS = 1.0
@@ -450,27 +459,27 @@ EVENT_PART_TIMEOUT_SECONDS = 1.0
 
 UNACKNOWLEDGED_EVENTS_MAX = 8192
 UNACKNOWLEDGED_EVENT_BYTES_MAX = 1 << 20
-"""The total size of received events at which the client acknowledges them immediately, with an early keep-alive.
+"""The number of bytes of events that the client may receive before it must acknowledge them.
 
-`UNACKNOWLEDGED_EVENTS_MAX` is the corresponding limit on the number of events. Servers retain unacknowledged events,
-but only up to 32 MiB.
+At this limit, or after `UNACKNOWLEDGED_EVENTS_MAX` events, the client sends the acknowledgement immediately, in an
+early keep-alive. Servers retain only 32 MiB of unacknowledged events.
 """
 
 
 class EventInbox:
-    """Delivers a session's events exactly once, in order, and before any response that follows them in the log.
+    """Delivers a session's events exactly once and in order.
 
-    Servers send events in batches, and each frame states the index of the preceding batch. A large batch arrives in
-    parts, and each part states how many events precede it. The client drops duplicates. If it finds a gap, it drops the
-    frame and requests all events after the last delivered batch.
+    Servers send the events of one log index as a batch. Each frame states the log index of the previous batch, so the
+    inbox can detect duplicates and gaps. Duplicates are dropped. After a gap, the inbox drops the frame, and asks the
+    server to resend everything after the last delivered batch.
 
-    Each response states the index of the last event that precedes it. The client holds back the response until that
-    event has been delivered. If the event does not arrive within a heartbeat interval, the client requests it again.
+    A response must not overtake an earlier event. The client therefore calls `request_if_missing` for each response,
+    and holds the response back until the earlier events have been delivered.
 
     Attributes:
         index: The log index of the last batch that was delivered completely.
-        last_seen_index: The log index of the last batch from which any event was delivered.
-        resend_request_at: When to send the frame that `build_resend_request` returns.
+        last_seen_index: The log index of the last batch that was delivered completely or in part.
+        resend_request_at: When to ask the server to resend missing events, or infinity if no request is planned.
     """
 
     def __init__(self) -> None:
@@ -508,6 +517,7 @@ class EventInbox:
         return batches
 
     def _receive_batch_part(self, frame: bytes) -> list[WireEventBatch]:
+        # A large batch arrives in parts. Each part states how many events of the batch come before it.
         index, before, is_last, events = decode_events_part(frame)
         if index <= self.index:
             return []
@@ -570,11 +580,9 @@ LARGE_RESULT_THRESHOLD_BYTES = 4 << 10
 # The assumed size of each result after a server has refused a group because its results are too large.
 ASSUMED_LARGE_RESULT_BYTES = 256 << 10
 QUERY_RESPONSES_BYTES_TARGET = 4 << 20
-"""The client stops sending queries while the responses that it is waiting for are expected to total this size.
+"""The limit on the estimated total size of the responses to all queries in flight.
 
-The limit applies only while recent results have been large. A server drops a response that does not fit in the
-connection's buffer, and the client then resends the query. Without the limit, servers would execute the same queries
-repeatedly.
+At the limit, the client delays further queries. The limit applies only while recent results have been large.
 """
 
 
@@ -584,12 +592,12 @@ class QueryGroup(Struct, eq=False):
     A group that grows too large for one frame is split when it is sent.
 
     Attributes:
-        preceding_command_sequence: The queries must observe the session's commands up to this sequence number. It is
-            set by the last query that joined the group.
+        preceding_command_sequence: The sequence number of the last command that was submitted before the group's newest
+            query. All queries of the group must observe that command.
         request_payload: The encoded queries, joined for sending. Empty until the group is sent.
         request: The request number under which the group was last sent, or 0 before it is sent.
-        was_overtaken_by_events: Whether the group was resent only because newer events arrived before its response.
-        response: The log index, the event index and the results, once they have arrived.
+        was_overtaken_by_events: Whether the group was resent because its response was older than a delivered event.
+        response: The tuple (log index, index of the last preceding event, results), or None until the response arrives.
     """
 
     consistency: int
@@ -608,11 +616,7 @@ class PendingQueries:
     Queries are sent in groups, and responses may arrive in any order. Results are returned in call order.
 
     A response is stale if the client has already seen a higher log index, in another result or in an event. A stale
-    response is dropped, and its queries are resent as LINEARIZABLE, so that the leader answers them. Asking a follower
-    again might never succeed, because it may always lag behind the client's command results.
-
-    If only an event made the response stale, the queries are resent just once. Otherwise, a steady stream of events
-    could make every response stale. The second response reflects all events that were delivered before the resend.
+    response is dropped. Its queries are resent as LINEARIZABLE, so that the leader answers them.
 
     Args:
         bytes_max: The maximum size of the operations in one frame.
@@ -666,6 +670,8 @@ class PendingQueries:
         groups, self.groups_to_send, self._group_being_filled = self.groups_to_send, [], None
         capacity = inf  # how many more queries may be in flight
         if self.expected_result_bytes > LARGE_RESULT_THRESHOLD_BYTES:
+            # A server drops a response that does not fit in the connection's buffer, and the client then resends the
+            # query. Without this limit, servers would execute the same queries repeatedly.
             capacity = QUERY_RESPONSES_BYTES_TARGET / self.expected_result_bytes - sum(
                 len(each.tokens) for each in self._groups_by_request.values()
             )
@@ -744,14 +750,16 @@ class PendingQueries:
     def release_results(
         self, floor: int, events: EventInbox, now: float, held_from: float = inf
     ) -> tuple[list[ResultsReady], int]:
-        """Return the query results that are ready for the caller, and the highest log index seen in any result so far.
+        """Remove and return the query results that are ready for their callers, in call order.
 
-        A result is held back until all events that precede it in the log have been delivered.
+        A result is not ready until all events that precede it in the log have been delivered.
 
         Args:
-            floor: The highest log index that the client has seen in an earlier result. Events do not count.
-            held_from: The sequence number of the first refused command that may be resent under a new number. The
-                results of queries that were submitted after that command are held back.
+            floor: The highest log index of any earlier result. An older response is stale, and its queries are resent.
+            held_from: A command's sequence number. Queries that were submitted after that command are not ready.
+
+        Returns:
+            The results, and the new value of `floor`.
         """
         released = []
         while (
@@ -762,6 +770,9 @@ class PendingQueries:
             group = self.groups[0]
             index, event_index, results = group.response or (0, 0, [])
             if index < floor or (index < events.last_seen_index and not group.was_overtaken_by_events):
+                # If only an event made the response stale, resend the queries just once. Otherwise, a steady stream of
+                # events could make every response stale. The second response reflects all events that were delivered
+                # before the resend.
                 group.was_overtaken_by_events = index >= floor
                 self._retry_as_linearizable(group)
                 break
@@ -774,6 +785,8 @@ class PendingQueries:
 
     def _retry_as_linearizable(self, group: QueryGroup) -> None:
         group.response = None
+        # Ask the leader. A follower may always lag behind the client's command results, so asking a follower again
+        # might never succeed.
         group.consistency = ConsistencyLevel.LINEARIZABLE
         self.groups_to_send.append(group)
 
@@ -829,11 +842,15 @@ class PendingQueries:
         self.resend_unanswered()
 
     def on_commands_renumbered(self, first: float, shift: int) -> None:
-        """Update the queries after `shift` was added to the sequence numbers of all commands from `first` on.
+        """Update the pending queries after commands have received new sequence numbers.
 
-        Each query carries the sequence number of the last command that it must observe. If that command was renumbered,
-        the query gets the new number, and any response that the query already has is discarded. All unanswered queries
-        are then resent.
+        Each query stores the sequence number of the last command that the query must observe. If that command was
+        renumbered, the query gets the new number and loses any response that has already arrived. All unanswered
+        queries are then resent.
+
+        Args:
+            first: The old sequence number of the first renumbered command. All later commands were renumbered too.
+            shift: The amount that was added to each sequence number.
         """
         for group in self.groups:
             if group.preceding_command_sequence >= first:
@@ -842,18 +859,19 @@ class PendingQueries:
         self.resend_unanswered()
 
     def on_commands_withdrawn(self, sequences: list[int]) -> None:
-        """Update the queries after some commands were withdrawn, and later commands were renumbered to close the gaps.
+        """Update the pending queries after some commands were removed from the send queue.
 
-        Each query carries the sequence number of the last command that it must observe. If that number changes while
-        the query is in flight, the query is resent. Its server might otherwise wait forever for a withdrawn command.
+        Each query stores the sequence number of the last command that the query must observe. Removing a command lowers
+        the sequence numbers of all later commands, so the stored numbers are lowered too.
 
         Args:
-            sequences: The sequence numbers of the withdrawn commands, in ascending order.
+            sequences: The sequence numbers of the removed commands, in ascending order.
         """
         for group in self.groups:
             fewer = bisect_right(sequences, group.preceding_command_sequence)
             group.preceding_command_sequence -= fewer
             if fewer and self._groups_by_request.get(group.request) is group:
+                # Resend the query with the new number. Its server might otherwise wait forever for a removed command.
                 del self._groups_by_request[group.request]
                 self.groups_to_send.append(group)
 
@@ -866,9 +884,10 @@ class PendingQueries:
         return (operation for group in self.groups for operation in group.operations)
 
     def drop_completed_groups(self, is_done: Callable[[CallToken], bool]) -> None:
-        """Drop each group in which all queries have timed out or were cancelled, as reported by `is_done`.
+        """Drop the query groups that no caller is waiting for any more, so that they do not delay later results.
 
-        Results are released in order, so such a group would otherwise delay later groups.
+        Args:
+            is_done: Takes a query's future, and returns whether the query has timed out or was cancelled.
         """
         gone = [group for group in self.groups if all(map(is_done, group.tokens))]
         for group in gone:
@@ -924,10 +943,12 @@ class DirectSessionState(Struct):
         return header + join_msgpack_array([operation])
 
     def accept_response(self, frame: bytes, consistency: int | None) -> BatchResults | None:
-        """If `frame` is the response to the current call, advance the counters and return the result in a list.
+        """Return the result of the current call if `frame` contains it, and advance the session's counters.
 
-        Return None, and change nothing, if it is another frame, a stale response, or a response that must wait for an
-        undelivered event. `ClientSession` must then handle the frame.
+        Returns:
+            A list with the one result, or None if the event loop must handle the frame. That is the case for an
+            unrelated frame, for a stale response, and for a response that must wait for an event. The counters then
+            stay unchanged.
         """
         try:
             if consistency is None:
@@ -951,5 +972,8 @@ class DirectSessionState(Struct):
         return results
 
     def rewound_to(self, sequence: int, request: int) -> "DirectSessionState":
-        """Return a copy whose counters are set back to the given values, so that the last call counts as unanswered."""
+        """Return a copy with the given command sequence number and query request number.
+
+        Pass the numbers from before the last call, so that the copy treats that call as unanswered.
+        """
         return DirectSessionState(self.id, sequence, request, self.highest_seen_index, self.event_index)

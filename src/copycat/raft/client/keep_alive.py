@@ -1,11 +1,12 @@
 """Tracks when a session needs a keep-alive, and until when it is guaranteed to be alive.
 
-A command renews its session just as a keep-alive does, so only idle sessions need keep-alives. There is one exception:
-commands do not acknowledge events, so a keep-alive is still sent while any event is unacknowledged.
+A command renews its session just as a keep-alive does, so a busy session normally sends no keep-alives. But only
+keep-alives acknowledge events, so even a busy session sends one after it has received events.
 
-A partitioned client is not notified that its session has expired, so the client tracks the deadline itself. It counts
-the session timeout from when it *sent* the last confirmed command or keep-alive. That is safe, because the leader
-counts from the later time at which the frame arrived. The client also leaves a margin for clock drift.
+A partitioned client is not notified that its session has expired, so the client tracks the deadline itself. The client
+starts the session timeout when it *sends* a command or keep-alive that is later confirmed. The leader starts the
+timeout when that frame *arrives*. The client's deadline is therefore never later than the leader's. The client also
+leaves a margin for clock drift.
 """
 
 from math import inf
@@ -70,9 +71,11 @@ class KeepAlive:
         return max(0, int(now * 1e6))
 
     def record_response(self, stamp: int) -> None:
-        """Record a keep-alive response, which confirms that the keep-alive with timestamp `stamp` reached the cluster.
+        """Record the response to a keep-alive.
 
-        A timestamp of 0 means that the current leader has not received any keep-alive yet.
+        Args:
+            stamp: The timestamp of the keep-alive that reached the cluster, as echoed by the server. Zero means that
+                the current leader has not received any keep-alive yet.
         """
         self.is_awaiting_response = False
         self.record_frame_delivered(min(stamp / 1e6, self.sent_at))

@@ -1,6 +1,6 @@
-"""Decides when to fail the calls that must not wait through an outage, which are those with a `FailFast` timeout.
+"""Decides when a cluster outage has lasted long enough to fail the calls that have a `FailFast` timeout.
 
-Each such call states how many seconds of outage it tolerates. An outage is a period in which the cluster:
+A `FailFast` timeout states how many seconds of outage a call tolerates. An outage is a period in which the cluster:
 
 - is unreachable, or
 - does not respond to pending requests, or
@@ -9,9 +9,9 @@ Each such call states how many seconds of outage it tolerates. An outage is a pe
 The seconds are counted from the start of the outage, not from the start of each call. A web request that makes many
 calls therefore waits only once.
 
-A busy server is not an outage as long as it shows signs of life. These are results of other calls, progress in the
-transfer of a large frame, or a response to a keep-alive. The client sends that keep-alive when half of the tolerated
-time has passed.
+A server that is merely busy does not cause an outage. The server counts as alive while it returns results, transfers a
+large frame, or responds to keep-alives. To test a silent server, the client sends a keep-alive after half of the
+tolerated time.
 """
 
 from asyncio import Future

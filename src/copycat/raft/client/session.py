@@ -1,26 +1,20 @@
 """The protocol state of a client session. This module does no I/O.
 
-Commands get consecutive sequence numbers when they are put into a batch. The session retains the encoded batch until
-its results arrive, and resends it whenever it may have been lost. The servers execute each sequence number once, so
-resending is always harmless.
-
-One procedure therefore recovers from every failure. Whenever a server announces a leader, the session sends a
-keep-alive, which ties the session to the connection. It then resends all unanswered requests, oldest first.
-
-A command that is not in a batch yet has no sequence number and was never sent, so it can safely be withdrawn.
-
-A leader that is out of space refuses batches. The session puts the refused commands back in the unsent queue:
-
-- If the batch was sent only once, it does so immediately.
-- If the batch was sent several times, another copy might still be executed. The session first sends no-ops under the
-  same sequence numbers, and requeues the commands when the no-ops have been executed.
-
-When the session may have expired, it holds back new commands until a keep-alive confirms that it is alive. If the
-session has in fact ended, those commands were never sent, so they can safely move to the next session.
-
 To drive the session, call `add_command` and `add_query` for new calls, `receive` for each incoming frame, and `suspend`
 when the connection is lost. After any of these, send the frames that `take_frames` returns. Call `take_frames` again at
 `next_send_at`. Times are in seconds, on any monotonic clock.
+
+A command first waits in the unsent queue, from which it can safely be withdrawn. The command gets its sequence number
+when it is sent in a batch. The session retains each batch until the results arrive.
+
+The servers execute each sequence number only once, so resending a batch is harmless. The session recovers from every
+failure in the same way. Whenever a server announces a leader, the session sends a keep-alive, which ties the session to
+the connection. The session then resends all unanswered requests, oldest first.
+
+A leader that is out of space refuses batches. The refused commands return to the unsent queue: see `_requeue_refused`.
+
+If the session may have expired, new commands stay unsent until a keep-alive confirms that the session is alive. If the
+session has in fact ended, those commands can safely be sent in the next session.
 
 Source: protocol §3.7, §5, §5.6.
 """
@@ -113,9 +107,8 @@ class ClientSession:
     Args:
         timeout_ms: The session timeout to request from the servers.
         random: The source of jitter for retry delays.
-        nonces: Returns the given number of bytes, unique to this client. Servers treat two registrations with the same
-            nonce as the same client, so nonces are not drawn from `random`, which may have the same seed in several
-            clients.
+        nonces: Returns the given number of random bytes, which identify a registration. No two clients may get the same
+            bytes.
         bytes_max: The maximum size of the operations in one batch.
         name: A human-readable name for this client's sessions.
     """
@@ -202,6 +195,8 @@ class ClientSession:
         self.events = EventInbox()
         # Whether a server is waiting for the newest keep-alive before it sends more events.
         self._is_event_ack_urgent = False
+        # Servers treat two registrations with the same nonce as the same client. Nonces are therefore not drawn from
+        # `random`, which may have the same seed in several clients.
         self._generate_nonce = nonces
         self._nonce = nonces(NONCE_BYTES)
         # When the registration was first sent.
@@ -295,9 +290,10 @@ class ClientSession:
 
     @property
     def _next_command_cannot_wait(self) -> bool:
-        """Whether the oldest unsent command is unwilling to wait any longer for the leader to free disk space.
+        """Whether the oldest unsent command should stop waiting for the leader to free disk space.
 
-        Such a command is sent without the usual retry delay. If it is refused again, the calls behind it can proceed.
+        Such a command is sent one last time, without the usual retry delay. If the leader refuses it again, the command
+        leaves the front of the queue, so that later calls can proceed.
         """
         return (
             bool(self._unsent_tokens)
@@ -306,19 +302,16 @@ class ClientSession:
         )
 
     def take_keep_alive(self, now: float) -> list[bytes]:
-        """Return the frames of a keep-alive if one is due. Send them even if the connection's send buffer is full.
-
-        While the leader is refusing commands, the frames also repeat the session's registration. The session may date
-        from before a cluster upgrade, and registering again enables the newer protocol features for it. With those
-        features, the leader reports immediately which commands it has no capacity for, so they do not hold up other
-        calls.
-        """
+        """Return the frames of a keep-alive if one is due. Send them even if the connection's send buffer is full."""
         is_ack_needed = (
             self.has_leader and self.events.needs_acknowledgement and not self.keep_alive.is_awaiting_response
         )
         if not is_ack_needed and now < self.next_keep_alive_at:
             return []
         return (
+            # While the leader is refusing commands, also repeat the registration. The session may date from before a
+            # cluster upgrade, and registering again enables the newer protocol features. The leader then reports
+            # immediately which commands it has no capacity for, so those commands do not hold up other calls.
             [self._build_keep_alive(now), self._build_register_frame()]
             if self.refusal_reason
             else [self._build_keep_alive(now)]
@@ -426,11 +419,9 @@ class ClientSession:
             self._resend_batches()
 
     def _resend_batches(self) -> None:
-        """Queue exactly one copy of each unanswered batch, replacing any copies that are already in the outbox.
-
-        The batches are placed after the keep-alive, because a leader accepts batches only after a keep-alive has tied
-        the session to the connection. They are placed before the close-session frame.
-        """
+        """Queue each unanswered batch for resending, replacing any copy of it that is already queued."""
+        # The batches must come before the close-session frame, and after the keep-alive. A leader accepts batches only
+        # after a keep-alive has tied the session to the connection.
         last = [frame for frame in self._outbox if frame[0] == Tag.UNREGISTER]
         first = [frame for frame in self._outbox if frame[0] not in (Tag.BATCH, Tag.UNREGISTER)]
         self._outbox = [
@@ -562,10 +553,10 @@ class ClientSession:
         )
 
     def _take_ready_command_results(self, now: float) -> list[SessionReport]:
-        """Return the reports of completed batches, in the order in which the batches were sent.
+        """Return the results of the batches that are complete, in the order in which the batches were sent.
 
-        A batch waits for all earlier batches, whose responses may have been lost, and for the events that precede its
-        results (protocol §6).
+        A batch is complete when its results have arrived, all earlier batches are complete, and all events that precede
+        its results have been delivered (protocol §6).
         """
         released: list[SessionReport] = []
         in_flight = self._in_flight
@@ -604,11 +595,13 @@ class ClientSession:
         return released
 
     def _requeue_replaced_batches(self) -> None:
-        """Put refused commands back in the unsent queue, after no-ops were executed under their sequence numbers.
+        """Put refused commands back in the unsent queue, once it is certain that they were not executed.
 
-        This does nothing while any batch is in flight. Such a batch might still execute a later command, and resending
-        the earlier commands would then violate call order.
+        To make certain, the session has resent the refused batches with no-ops in place of the commands. This method
+        requeues the commands of the batches whose no-ops the servers have executed.
         """
+        # Wait while any batch is in flight. That batch might still execute a later command, and resending the earlier
+        # commands would then violate call order.
         if self._batches_replaced_by_no_ops and not self._in_flight:
             skipped, self._batches_replaced_by_no_ops = self._batches_replaced_by_no_ops, []
             self.queries.on_commands_renumbered(
@@ -649,12 +642,14 @@ class ClientSession:
     def _requeue_refused(self, first: int, why: str, now: float, *, may_wait: bool) -> None:
         """Return the commands of a refused batch to the unsent queue, as soon as that is safe.
 
-        If the batch was sent only once, it can be treated as never sent. Sequence numbers must have no gaps, though, so
-        the batch is requeued only when all later batches have been refused too.
+        If the batch was sent only once, the refusal proves that its commands were not executed.
 
-        If the batch was sent several times, another copy may still be executed. The session then resends every batch in
-        flight with no-ops in place of its commands. A leader always accepts no-ops. For each sequence number, the
-        servers execute whichever arrives first, the command or the no-op, and the result shows which it was.
+        If the batch was sent several times, the servers may still execute another copy. The session rules that out by
+        resending the batch with no-ops in place of the commands. The commands are requeued after the no-ops have been
+        executed.
+
+        Args:
+            first: The first sequence number of the refused batch.
         """
         self.refusal_reason = why
         refused = self._find_batch(first)
@@ -665,9 +660,12 @@ class ClientSession:
             unanswered = [batch for batch in self._in_flight if batch.results is None]
             # Act only on the oldest batch. Later batches are refused because of it, regardless of their contents.
             if unanswered and unanswered[0] is refused:
+                # A leader always accepts no-ops. For each sequence number, the servers execute whichever arrives first,
+                # the command or the no-op. The result shows which it was.
                 self._in_flight_bytes -= sum(batch.replace_with_no_ops(why) for batch in unanswered)
                 # Do not retry such a command: if refusals are slow, every retry could again be sent twice, forever.
                 unanswered[0].fails_without_retry = not may_wait and len(unanswered[0].tokens) == 1
+        # Sequence numbers must have no gaps, so a batch is requeued only when all later batches have been refused too.
         while self._in_flight and self._in_flight[-1].is_refused:
             batch = self._in_flight.pop()
             self._in_flight_bytes -= len(batch.frame)
@@ -685,12 +683,16 @@ class ClientSession:
     def _on_capacity_refusal(self, first: int, why: str, now: float, *, may_wait: bool) -> list[SessionReport]:
         """Handle a batch that the leader refused for lack of disk space or memory.
 
-        The batch is retried after a delay if `may_wait` is true and its first command is willing to wait for disk
-        space.
+        There are three cases:
 
-        Otherwise, the refused command must make way for later commands, which may free some space. If the batch has one
-        command, that command fails. A larger batch is resent immediately, one command at a time, to find out which of
-        its commands the leader refuses.
+        - If the first command can wait for disk space, the batch is retried after a delay.
+        - Otherwise, if the batch has only one command, that command fails. Later commands can then run, and may free
+          some space.
+        - Otherwise, the commands are resent immediately, one at a time, to find out which of them the leader refuses.
+
+        Args:
+            first: The first sequence number of the refused batch.
+            may_wait: True if the leader lacks disk space. False if the leader lacks memory, for which no command waits.
         """
         was_alone = (
             len(self._in_flight) == 1 and self.last_sent_sequence == first and not self._batches_replaced_by_no_ops
@@ -746,6 +748,8 @@ class ClientSession:
         return [*self._take_ready_query_results(now)]
 
     def _take_ready_query_results(self, now: float) -> list[ResultsReady]:
+        # A refused command may be resent under a new sequence number. Hold back the results of the queries that were
+        # submitted after that command.
         held_from = self._first_no_op_sequence() if self.refusal_reason else inf
         released, self._highest_result_index = self.queries.release_results(
             self._highest_result_index, self.events, now, held_from

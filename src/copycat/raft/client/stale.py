@@ -49,17 +49,20 @@ QUERIES_PER_REQUEST_MAX = 256
 async def read_stale(
     transport: Transport, address: Address, queries: Sequence[bytes], timeout: float
 ) -> tuple[str, StaleAnswer]:
-    """Run queries against the local state of the member at `address`, and return its id and its response.
-
-    Errors of `request_status` are raised too.
+    """Run queries against the local state of the member at `address`.
 
     Args:
         queries: The encoded operations.
         timeout: The time limit, in seconds.
 
+    Returns:
+        The member's id and the member's response.
+
     Raises:
+        ConnectError: If the member is unreachable.
         NoLeaderError: If the member has no state yet.
         NotYetSupportedError: If the member runs a release that does not support stale reads.
+        CopycatError: If the request fails for another reason, such as a timeout.
     """
     try:
         status = await request_status(
@@ -233,9 +236,10 @@ def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:
 
 
 def _no_member_responded_error(failures: dict[str, CopycatError]) -> CopycatError:
-    """Return the error to raise when no member has responded.
+    """Return the error to raise when no member has responded, given each member's failure.
 
-    Authentication and version errors are returned unchanged, because they probably apply to all members.
+    This is normally a ConnectError that lists the failures. But if one failure is a rejected certificate or an
+    unsupported release, that failure is returned, because it probably applies to all members.
     """
     for kind in (AuthenticationError, NotYetSupportedError):
         if found := [error for error in failures.values() if isinstance(error, kind)]:
