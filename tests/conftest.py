@@ -39,7 +39,7 @@ settings.load_profile("same")
 @pytest.fixture(autouse=True)
 def _restore_log_levels():
     """Commands that run in this process set levels, which would change what later tests capture."""
-    loggers = [logging.getLogger(name) for name in ("", "copycat", "copycat.audit")]
+    loggers = [logging.getLogger(name) for name in ("", "copycat", "copycat.audit", "copycat.resource.subscription")]
     levels = [each.level for each in loggers]
     yield
     for each, level in zip(loggers, levels, strict=True):
