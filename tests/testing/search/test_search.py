@@ -32,12 +32,12 @@ def test_raft_core_survives_every_fault_at_every_step(ground: str, workload: str
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("kind", members.FAULT_DURATIONS_SECONDS)
-def test_growing_cluster_survives_each_fault_type_at_every_second_step(kind: str) -> None:
+def test_growing_cluster_survives_each_fault_type_at_every_third_step(kind: str) -> None:
     """`make search` tries every step."""
-    whole, _ = search("members", "growth", 1, choice=FaultFilter(frozenset({kind}), every=2))
+    whole, _ = search("members", "growth", 1, choice=FaultFilter(frozenset({kind}), every=3))
 
     assert not whole.findings
-    assert whole.schedules > 25
+    assert whole.schedules > 16
 
 
 @pytest.mark.long

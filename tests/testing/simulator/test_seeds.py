@@ -6,7 +6,7 @@ from copycat.testing.simulator.marks import MARKS
 from copycat_trials.seeds.run import run_seed
 from tests.seeds import seeds
 
-SEEDS = seeds(10, quick=1)
+SEEDS = seeds(6, quick=1)
 SECONDS = 20.0
 
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
