@@ -9,12 +9,10 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 SOURCE = Path(__file__).parent.parent / "src"
 
 PURE_PACKAGES = ("copycat.raft.core", "copycat.raft.machine")
-REACHABLE = (*PURE_PACKAGES, "copycat.raft.protocol", "copycat.errors")
+REACHABLE = (*PURE_PACKAGES, "copycat.raft.protocol", "copycat.errors", "copycat.util.typedefs")
 BARRED_WITHIN_REACHABLE = ("copycat.raft.protocol.wire", "copycat.raft.protocol.message_wire")  # msgspec lives there
 # Importing a module also runs the `__init__` of its parents; these two hold names for users, not the heart's needs.
 PARENTS_NOT_FOLLOWED = ("copycat", "copycat.raft")
@@ -23,11 +21,10 @@ PURE_STANDARD_LIBRARY = {
     "__future__", "abc", "array", "bisect", "collections", "collections.abc", "dataclasses", "enum", "functools",
     "hashlib", "heapq", "itertools", "math", "operator", "re", "struct", "types", "typing", "zlib",
 }  # fmt: skip
-PURE_NAMES = {"msgspec.Struct", "msgspec.field"}
-"""To define records: there a Struct is what a dataclass is, and takes a twentieth of the time."""
+PURE_NAMES = {"msgspec.Struct", "msgspec.field", "typing_extensions.TypeForm"}
+"""Structs are records, like dataclasses, but are much faster to define. Only the type checker imports TypeForm."""
 
 
-@pytest.mark.long
 def test_core_and_machine_packages_import_only_pure_modules() -> None:
     assert find_impurities(SOURCE, PURE_PACKAGES) == []
 

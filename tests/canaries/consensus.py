@@ -38,7 +38,7 @@ CONSENSUS = (
         after="""
             role = Candidate(deadline_ms=raft.now, is_pre_vote=False, is_leadership_transfer=is_leadership_transfer)
             raft.become(role)
-            for member in raft.others:
+            for member in raft.peers:
                 raft.send(
                     member, VoteRequest(term=raft.term, last_index=raft.log.last_index, last_term=raft.log.last_term)
                 )

@@ -42,7 +42,7 @@ RETURNING = (
         module="copycat.raft.core.leader",
         before="return max(quorum_activity_ms + raft.config.election_timeout_ms, raft.stall_grace_until_ms)",
         after="""
-            waits = max((progress.flow.under_way // 20 for progress in role.quorum_members), default=0)
+            waits = max((progress.flow.in_transit_bytes // 20 for progress in role.quorum_members), default=0)
             return max(quorum_activity_ms + raft.config.election_timeout_ms + waits, raft.stall_grace_until_ms)
         """,
         danger="its clients wait for a minute, though all others have another leader",

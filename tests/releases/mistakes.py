@@ -28,7 +28,7 @@ MISTAKES: Final = {
     "if lock.try_lock(): pass": "if await",
     'await users.close(); await users.get("a")': "create or get another",
     'await cc.get("nothing", DistributedMap)': "create it",
-    'await cc.create("users", blocking.DistributedMap)': "take DistributedMap of copycat.collections",
+    'await cc.create("users", blocking.DistributedMap)': "use DistributedMap of copycat.collections",
     "copycat.open(nowhere)": "write 'copycat://",
     'await copycat.open("copycat://" + nowhere, timeout=0.2)': "run: copycat status",
     "blocking.open()": "copycat.open",
@@ -96,7 +96,7 @@ GUESSES: Final = {
     "for changes in users.watch(): pass": "write async for",
     "list(users.keys())": "await it for a list",
     "await cc.delete(users)": "write 'users', or handle.path",
-    "await cc.paths(None)": '"" for all',
+    "await cc.paths(None)": '"" matches all paths',
     'await cc.create("users", dict)': "cc.create(path, DistributedMap)",
     'await users.get("a", consistency="strong")': "write copycat.ConsistencyLevel.LINEARIZABLE",
 }

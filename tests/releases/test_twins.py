@@ -80,13 +80,17 @@ class Twin:
         return self
 
 
+RENAMED_FIELDS = {"first": "first_sequence", "act": "command", "found": "result"}
+"""Fields of outcomes that earlier releases call differently."""
+
+
 def _told(outcome: Any) -> list[Any]:
     """An outcome by its name and fields, for each release has classes of its own. What failures say may change."""
     name = type(outcome).__name__
     if name == SessionRegistered.__name__:
         return [name, outcome.session.id]
     names = getattr(outcome, "_fields", ()) or type(outcome).__slots__
-    fields = {field: _plain(getattr(outcome, field)) for field in names}
+    fields = {RENAMED_FIELDS.get(field, field): _plain(getattr(outcome, field)) for field in names}
     if name == Results.__name__:
         fields["data"] = list(map(_plain, decode_results(fields["data"])))
     return [name, fields]

@@ -421,7 +421,7 @@ def test_usage_counts_for_many_quotas_are_spread_over_event_loop_iterations(monk
         for number in range(40):
             await client.create(f"team {number}", DistributedMap[int, int])
             await client.access.set_quota(path=f"team {number}", size_bytes=QUOTA)
-        monkeypatch.setattr(Quotas, "advance", timed)
+        monkeypatch.setattr(Quotas, "advance_usage_counts", timed)
 
         assert len(await client.access.quotas()) == 40
 
