@@ -192,7 +192,6 @@ def test_unescaped_url_path_resolves_to_existing_directory(tmp_path: Path) -> No
 # -- servers -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

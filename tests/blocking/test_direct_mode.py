@@ -200,7 +200,6 @@ def test_guarded_ephemeral_and_overridden_calls_do_not_use_direct_mode(place: Pl
     assert threads == ["copycat-blocking"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("place", WAYS, indirect=True)
 @pytest.mark.parametrize("size", [10_000, 60_000, 900_000])
 def test_large_values_round_trip_in_direct_mode(place: Place, size: int) -> None:

@@ -58,7 +58,6 @@ def beside(function: Callable[..., Any], *arguments: Any) -> threading.Thread:
 # -- locks -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.long
 def test_lock_hold_acquires_on_entry_and_releases_on_exit(locks: list[DistributedLock]) -> None:
     first, second = locks
     scope = first.hold(timeout=5)

@@ -100,7 +100,6 @@ def test_topic_iterator_yields_messages_and_unsubscribes_when_loop_exits(cc: blo
         pass
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("wrong", [None, "a name", pytest.param(lambda: 0, id="a coroutine")])
 def test_listener_must_be_a_synchronous_callable(cc: blocking.Copycat, wrong: Any) -> None:
     async def hear(message: str) -> None: ...

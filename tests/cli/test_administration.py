@@ -175,7 +175,6 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
     assert "no right" not in (await run("access", "log"))[1]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
 async def test_release_ends_the_session_of_the_holder_and_names_the_admin_in_the_error(
     run: Run, tmp_path: Path, type_: Any
@@ -275,7 +274,6 @@ async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Ru
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
 
 
-@pytest.mark.long
 async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

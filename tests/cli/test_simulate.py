@@ -176,7 +176,6 @@ def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsy
     assert capsys.readouterr().out.startswith(f"seed 5: ok, trace {parse(TEXT).run().trace}")
 
 
-@pytest.mark.long
 def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)

@@ -415,7 +415,6 @@ async def test_listener_added_via_with_timeout_belongs_to_original_handle(
     assert_nobody_listens(replicas, *programs)
 
 
-@pytest.mark.long
 async def test_deleting_resource_closes_listener_and_logs_the_deletion(
     programs: list[Any], replicas: Replicas, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:

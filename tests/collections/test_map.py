@@ -303,7 +303,6 @@ async def test_decode_error_in_put_result_reports_command_as_applied(cc: Copycat
 Wrong = Callable[[DistributedMap[Any, Any]], Awaitable[Any]]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrong", "error", "message"),
     [

@@ -92,7 +92,6 @@ def test_replicas_that_skipped_different_expired_items_agree_after_upgrade(monke
     assert one == other
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_the_index_of_expiring_items_agrees_with_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_index, "STALE_HEAP_ENTRIES_ALLOWED", seed)

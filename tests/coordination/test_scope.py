@@ -110,7 +110,6 @@ async def test_release_without_argument_raises_type_error_naming_correct_call(na
         (await handle_of(name)).release()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("example", SCOPES)
 async def test_closing_held_handle_from_another_event_loop_raises_thread_error(example: str) -> None:
     name, make = SCOPES[example]

@@ -2,7 +2,6 @@
 
 from random import Random
 
-import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
@@ -22,7 +21,6 @@ START = PreEncodedHeaders([(b":status", b"200"), (b"content-type", b"application
 DONE = PreEncodedHeaders([(b"grpc-status", b"0")])
 
 
-@pytest.mark.long
 def test_caching_header_decoder_matches_the_hpack_decoder() -> None:
     random = Random(1)
     remembers, reads = CachingHeaderDecoder(1 << 16), Decoder()

@@ -128,7 +128,6 @@ def test_watch_cancelled_while_replaying_history_sends_only_one_cancel_response(
     on_a_gateway(scenario)
 
 
-@pytest.mark.long
 def test_idle_watch_receives_progress_notifications_when_requested() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(progress_notify=True), create(B, watch_id=7)) as stream:

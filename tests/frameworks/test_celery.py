@@ -337,7 +337,6 @@ def test_sending_oversized_task_raises_too_large_error(app: Any, place: Location
         app.tasks["add"].delay("x" * (17 << 20), "")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("how", ["returned", "raised", "passed on"])
 def test_oversized_result_fails_task_without_redelivery(app: Any, how: str) -> None:
     task = app.tasks["too_much"]

@@ -189,7 +189,6 @@ def test_priority_strategy_drains_first_queue_first_within_prefetch_limit(connec
     assert worker.wait(6) == [f"{queue} {number}" for queue in ("urgent", "usual") for number in range(3)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, 4])
 @pytest.mark.parametrize(
     ("strategy", "worker_options", "order"),

@@ -41,7 +41,6 @@ def urls(redis_server, place, url):
     return redis_server.url(), url
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 6))
 def test_random_backend_calls_give_same_outcomes_as_redis(urls, seed):
     random = Random(seed)

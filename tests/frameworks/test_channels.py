@@ -468,7 +468,6 @@ async def largest_step(counter: list[Any], total: int) -> int:
     return largest
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
 async def test_large_group_send_is_split_across_event_loop_iterations(
     other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int

@@ -305,7 +305,6 @@ async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
         await both.check(*call)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_channel_capacity_is_enforced_as_on_redis(compare, redis_server, seed):
     """Each worker has one socket, to which only that worker sends: the page lists the other cases."""
@@ -404,7 +403,6 @@ async def test_worker_cannot_receive_on_channel_of_another_worker(compare):
     assert await both.check("receive", 0, Socket(1)) is AssertionError
 
 
-@pytest.mark.long
 async def test_group_change_by_another_worker_applies_to_next_message(compare):
     both = await compare()
     for number in range(5):

@@ -140,7 +140,6 @@ def entries(place: Location) -> DistributedCache[str, Any]:
     return place.handle("django/cache", DistributedCache[str, Any])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("alias", ["default", "copied"])
 @pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
 def test_large_value_is_stored_in_hidden_parts_that_are_deleted_with_it(
@@ -235,7 +234,6 @@ def test_long_and_non_utf8_keys_can_be_stored_listed_and_deleted() -> None:
     assert cache.delete_pattern("token:*b") == cache.delete_pattern("*\udcff") == 1
 
 
-@pytest.mark.long
 def test_bulk_calls_send_their_commands_in_batches(entries: DistributedCache[str, Any]) -> None:
     """A command's deadline counts from its call, so it must not wait behind all others."""
     cache = caches["default"]

@@ -122,7 +122,6 @@ WRITES: dict[str, Callable[[Cache], object]] = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("write", WRITES)
 def test_failed_write_hides_old_value_and_removes_it_after_outage(cache, entries, write) -> None:
     with late_removals():
@@ -169,7 +168,6 @@ def test_stale_entry_is_hidden_from_all_cache_methods(cache: Cache) -> None:
             assert not find(), number
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("has_overflowed", [False, True])
 @pytest.mark.parametrize("name", ["set", "aset", "set_many"])
 def test_a_pending_removal_does_not_delete_a_later_write(cache, entries, monkeypatch, name, has_overflowed) -> None:

@@ -714,7 +714,6 @@ def test_typed_key_encoder_and_decoder_accept_the_same_keys(kind: Any, key: Any)
     )
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", VALUE_TYPES, ids=str)
 def test_typed_value_encoder_and_decoder_accept_the_same_values(kind: Any) -> None:
     serializer = registered()

@@ -92,7 +92,6 @@ def test_a_single_result_becomes_too_large_at_the_same_byte(level: int) -> None:
     pair.check_states()
 
 
-@pytest.mark.long
 def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair = Pair()
     first = pair.new.returning("list", MIB, 12)
@@ -195,7 +194,6 @@ def test_the_keys_of_a_lease_are_too_large_alike() -> None:
     assert pair.ask([member.etcd, 0, etcd.TIME_TO_LIVE, 1]) == [True]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("may_miss", [True, False])
 def test_large_events_leave_the_same_state_and_snapshot(level: int, may_miss: bool) -> None:

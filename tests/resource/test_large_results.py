@@ -104,7 +104,6 @@ def test_method_runs_but_its_oversized_result_is_not_allocated(member: Member) -
     assert member.executor.machines.machine(member.amplifier).calls == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("level", [1, None])
 @pytest.mark.parametrize(
     ("shape", "each", "count"), [("nested", COUNT, 1), ("list", 2, COUNT // 2), ("bytes", 1, COUNT)]

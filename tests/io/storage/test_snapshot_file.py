@@ -244,7 +244,6 @@ def test_eio_becomes_corruption_error_and_other_os_errors_propagate(monkeypatch:
             file.verify()
 
 
-@pytest.mark.long
 def test_file_shrinking_during_a_read_raises_corruption_error() -> None:
     """Only under another's hands, but then too."""
 

@@ -269,7 +269,6 @@ async def test_abort_passes_its_error_to_local_close_callbacks(world: World) -> 
     assert len(there.closed) == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("failure", [ZeroDivisionError("a bug"), ProtocolError("sent nonsense")])
 async def test_handler_exception_closes_only_its_own_connection(
     world: World, failure: Exception, caplog: pytest.LogCaptureFixture

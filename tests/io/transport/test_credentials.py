@@ -130,7 +130,6 @@ def test_member_certificate_also_matches_ids_with_a_numeric_suffix() -> None:
     assert principal_uri(Role.MEMBER, "10.0.0.1:5001") == "copycat:member/10.0.0.1%3A5001"
 
 
-@pytest.mark.long
 def test_changed_file_is_reloaded_and_invalid_file_is_logged_once(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:

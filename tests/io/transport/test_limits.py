@@ -96,7 +96,6 @@ def test_last_file_descriptors_are_reserved_for_ports_with_few_connections(
     assert is_short_of_descriptors(descriptor, connections) is is_short
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["tcp", "unix", "tls"])
 async def test_listener_refuses_clients_when_file_descriptors_run_short(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -126,7 +126,6 @@ def test_plaintext_client_gets_authentication_error_from_a_tls_server(run: Run, 
     run(test())
 
 
-@pytest.mark.long
 def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -377,7 +376,6 @@ def test_tls_handshake_steps_are_limited_per_loop_iteration(run: Run) -> None:
     run(test())
 
 
-@pytest.mark.long
 def test_all_clients_connect_when_handshakes_exceed_the_per_iteration_limit(
     run: Run, certificates: Certificates
 ) -> None:

@@ -183,7 +183,6 @@ async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
     assert cluster.status(name).cluster_id == cluster.status("a").cluster_id
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3])
 async def test_member_joining_after_a_restore_receives_the_restored_snapshot(size: int, tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
@@ -328,7 +327,6 @@ async def test_restored_member_must_start_with_the_same_member_list(tmp_path: Pa
     await cluster.close()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.9, 1.0])
 async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path, share: float) -> None:
     path = tmp_path / "backup"

@@ -136,7 +136,6 @@ async def call_as(cluster: ClusterOfUsers, user: str, member: str) -> caller.Cal
     return await caller.call(cluster, member)
 
 
-@pytest.mark.long
 async def test_certificate_of_removed_member_is_refused_for_client_connections(
     cluster: ClusterOfUsers,
 ) -> None:

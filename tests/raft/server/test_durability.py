@@ -278,7 +278,6 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
         assert cluster.machines[hurt].values == {"k": 19}
 
 
-@pytest.mark.long
 async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:  # whose votes would find no room either
         client = await cluster.client(session_timeout=60.0)

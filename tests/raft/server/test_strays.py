@@ -172,7 +172,6 @@ def test_member_that_joined_a_cloned_cluster_is_refused_by_original(event: str, 
     simulate(scenario, options=UNOBSERVED)
 
 
-@pytest.mark.long
 def test_rolled_back_leader_stops_leading_when_quorum_of_newer_members_connects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await fork(cluster, "cde")

@@ -89,7 +89,6 @@ def test_overwrites_within_quota_are_never_refused(members: int, limits: ServerL
     run(scenario, members=members, options={"limits": limits})
 
 
-@pytest.mark.long
 def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await client.access.set_quota(path="shop", entries=MAPS + 1)

@@ -16,7 +16,6 @@ QUICK = {"removed_before_it_heard_that_it_was_let_in", "removed_while_it_asks_fo
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "file", [pytest.param(file, id=file.stem, marks=[pytest.mark.long] * (file.stem not in QUICK)) for file in SCRIPTS]
