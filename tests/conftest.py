@@ -1,9 +1,11 @@
 """Every run finds the same surroundings, whichever shell, service or schedule began it. So does what tests start."""
 
+import asyncio
 import gc
 import logging
 import os
 import signal
+import sys
 from contextlib import suppress
 from importlib import import_module
 from resource import RUSAGE_SELF, getrusage
@@ -47,6 +49,29 @@ def _restore_log_levels():
             each.setLevel(level)
 
 
+STALL_EVENTS = {"slow", "slow_disk", "slow_loop", "slow_disk_over", "slow_loop_over"}
+"""The `event` attributes of the warnings that a member logs when its host is busy."""
+
+
+def _is_independent_of_load(record: logging.LogRecord) -> bool:
+    loop = asyncio._get_running_loop()
+    if loop is None or type(loop).__name__ == "VirtualLoop":  # by name, because each release has its own class
+        return True
+    return getattr(record, "event", None) not in STALL_EVENTS and not hasattr(record, "blocked_s")
+
+
+@pytest.fixture
+def caplog(caplog, request):
+    """Omit the warnings about stalls in real time, which a busy host can cause in any test not marked `stalls`."""
+    if request.node.get_closest_marker("stalls"):
+        yield caplog
+        return
+    handler = caplog.handler
+    handler.addFilter(_is_independent_of_load)
+    yield caplog
+    handler.removeFilter(_is_independent_of_load)
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Let each xdist worker import a different share of the test modules before all workers collect all of them.
 
@@ -63,9 +88,31 @@ def pytest_sessionstart(session: pytest.Session) -> None:
             import_module(".".join(path.relative_to(root).with_suffix("").parts))
 
 
-def pytest_collection_finish() -> None:
-    """Spare Python's collector the modules and tests, which stay: it would look at them again in every test."""
-    tune_garbage_collector()
+def _close_plugin_locations() -> None:
+    """Close what the plug-ins keep open until the process exits, so that it logs nothing during later modules."""
+    if plugins := sys.modules.get("copycat.plugins"):
+        for opened in [*plugins._open_locations.values()]:
+            opened.loop.close(timeout=1)  # the servers may be gone
+
+
+_module = None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Keep the objects of earlier tests from disturbing this one.
+
+    What survives a module, such as an imported release, is frozen. Otherwise a full collection would eventually take
+    seconds, and sessions and leaders that run in real time would be lost. Finalizers log, so garbage is also collected
+    before a test that reads the log.
+    """
+    global _module
+    if item.path != _module:
+        _module = item.path
+        _close_plugin_locations()
+        tune_garbage_collector()
+    elif "caplog" in getattr(item, "fixturenames", ()):
+        gc.collect()
 
 
 GROWTH = 100_000  # KiB on Linux

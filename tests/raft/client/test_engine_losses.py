@@ -156,6 +156,7 @@ async def test_loss_is_final_when_the_client_uses_recovery_close() -> None:
 
 
 @virtual
+@pytest.mark.stalls
 async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_session(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -240,6 +240,7 @@ def test_snapshot_part_encodes_identically_from_pieces_or_whole() -> None:
         assert [*decode_chunks(chunks)] == [whole]
 
 
+@pytest.mark.stalls
 async def test_slow_command_and_slow_snapshot_are_logged_with_resource_name(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
