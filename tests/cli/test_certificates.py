@@ -172,4 +172,4 @@ def test_missing_cryptography_package_prints_an_install_hint(
     monkeypatch.setitem(sys.modules, "cryptography", None)
 
     assert make(*MEMBERS) == 1
-    assert "needs the package cryptography: pip install cryptography" in capsys.readouterr().err
+    assert "needs the package cryptography: install Copycat with its extra [certificates]" in capsys.readouterr().err

@@ -11,6 +11,7 @@ from copycat.cli.command import JSON_FLAG, Setting, SettingError, Subcommand, ma
 from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role
+from copycat.util.extras import missing_package_message
 
 ADMIN_USER = "admin"
 DEFAULT_DIRECTORY = "certificates"
@@ -123,7 +124,7 @@ def issue_certificates(
         from copycat.cli.authority import KEY_FILE, CertificateAuthority, read_certificate_host, write_private_file
     except ModuleNotFoundError as error:
         raise ConfigurationError(
-            f"making certificates needs the package {error.name}: pip install cryptography"
+            missing_package_message("making certificates", "cryptography", "certificates")
         ) from error
     is_new = not (directory / KEY_FILE).exists()
     if is_new and (renew or Role.MEMBER not in wanted.values()):

@@ -21,6 +21,7 @@ from copycat.raft.protocol.wire import Reason
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS, RESOLVED_INCIDENT_SUFFIX, Status
+from copycat.util.extras import missing_package_message
 from copycat.util.statistics import Histogram
 
 if TYPE_CHECKING:
@@ -335,7 +336,7 @@ class Collector:
         try:
             import prometheus_client.core as families
         except ImportError as error:
-            raise ConfigurationError("Collector needs prometheus-client: pip install prometheus-client") from error
+            raise ConfigurationError(missing_package_message("Collector", "prometheus-client")) from error
         copycat = getattr(cc, "_awaited", cc)  # unwrap a blocking Copycat
         if not isinstance(copycat, Copycat) or not hasattr(copycat, "server"):
             raise ConfigurationError(f"{cc!r} has no replica, so it has no metrics: scrape the servers, with --http")
