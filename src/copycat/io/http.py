@@ -7,14 +7,15 @@ Source: ASGI specification 3.0, "HTTP & WebSocket ASGI Message Format".
 
 import asyncio
 import json
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, MutableMapping
 from typing import Any
 from urllib.parse import urlsplit
 
 from copycat.util.address import is_loopback
 
-Scope = dict[str, Any]
-Message = dict[str, Any]
+# These are the types that Starlette uses, so that type checkers let a program mount these applications.
+Scope = MutableMapping[str, Any]
+Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 Application = Callable[[Scope, Receive, Send], Awaitable[None]]
