@@ -303,7 +303,11 @@ OPERATIONS: Final[dict[str, Operations]] = {
     },
     "copycat.lock": _LOCK,
     "copycat.election": _LOCK,
-    "copycat.locks": {**_claims(lambda d: [d.one(*KEYS[:3])]), locks.IS_HELD: _key},
+    "copycat.locks": {
+        **_claims(lambda d: [d.one(*KEYS[:3])]),
+        locks.IS_HELD: _key,
+        locks.LIST_REQUESTS_WITH_KEYS: lambda d: [d.one(1, 100)],
+    },
     "copycat.semaphore": _PERMITS,
     "copycat.read_write_lock": _PERMITS,
     "copycat.topic": {

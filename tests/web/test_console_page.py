@@ -9,7 +9,7 @@ import os
 import re
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,15 +17,17 @@ import pytest
 
 import copycat
 from copycat import CopycatReplica, open_all
-from copycat.adapters.base import ConsolePageReader
+from copycat.adapters.base import ADAPTERS, ConsolePageReader
 from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, PermissionDeniedError
+from copycat.io.transport.local import LocalTransport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.inquiry import StatusByMember, is_status_of_reachable_member
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
+from copycat.resource import StateMachine, command
 from copycat.resource.operations import LIST
 from copycat.testing.processes import free_ports
 from copycat.util.loop_thread import LoopThread
@@ -152,9 +154,12 @@ def remember_an_hour(replica: CopycatReplica) -> None:
 
 @pytest.fixture(scope="module")
 def site() -> Iterator[Site]:
+    yield from serve(cluster())
+
+
+def serve(opened: AbstractAsyncContextManager[CopycatReplica]) -> Iterator[Site]:
     thread = LoopThread("site")
     thread.start()
-    opened = cluster()
 
     def run(work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, thread.loop).result(60)
@@ -363,3 +368,103 @@ def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
     assert browser.text.count("You may not see this.") == 2
     assert not any(each in browser.text for each in ("All members are healthy", "There are no resources yet"))
     browser.complaints()  # of sessions, which it may not list
+
+
+class Tally(StateMachine, name="test.console.tally"):
+    count: int = 0
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+
+ODD_VALUES = [math.nan, -math.inf, 2**64, 10**5000, b"\xff", "\0\u202e", {1: 2}, {"__proto__": None}, [], "x" * 70_000]
+TEXT_BY_TYPE = {
+    "copycat.map": ("10 entries", "too large to show"),
+    "copycat.set": ("2 members", "__proto__"),
+    "copycat.value": ("", "No value is set."),
+    "copycat.lock": ("Free", "It is free."),
+    "copycat.election": ("No leader", "There is no leader."),
+    "copycat.topic": ("0 listen", "0 listeners"),
+    "copycat.semaphore": ("Free", "It is free."),
+    "copycat.read_write_lock": ("Free", "It is free."),
+    "copycat.counter": ("9,223,372,036,854,775,807", "9,223,372,036,854,775,807"),
+    "copycat.queue": ("10 items wait", "too large to show"),
+    "copycat.etcd": ("", "It is empty."),
+    "copycat.locks": ("1 holds", MARKUP),
+    "copycat.cache": ("1 entry", "1 entry uses"),
+    Tally.type_name: ("", "This is a custom state machine."),
+}
+"""For each type, its summary in the list of resources, and a part of its page."""
+
+
+@asynccontextmanager
+async def every_type() -> AsyncIterator[CopycatReplica]:
+    """A member with one resource of each type, whose path is the name of the type."""
+    async with CopycatReplica("a", "a=127.0.0.1:1", transport=LocalTransport(), thread=False, resources=[Tally]) as cc:
+        handles: dict[str, Any] = {name: await cc.create(name, each.handle) for name, each in ADAPTERS.items()}
+        await cc.create(Tally.type_name, Tally)
+        for number, value in enumerate(ODD_VALUES):
+            await handles["copycat.map"].put((number, b"\xff"), value)
+            await handles["copycat.queue"].put(value)
+        for member in ("", "__proto__"):
+            await handles["copycat.set"].add(member)
+        await handles["copycat.counter"].add(2**63 - 1)
+        await handles["copycat.cache"].put("/", "hello")
+        await handles["copycat.locks"].lock(MARKUP)
+        yield cc
+
+
+@pytest.fixture(scope="module")
+def site_with_every_type() -> Iterator[Site]:
+    yield from serve(every_type())
+
+
+def test_page_lists_and_opens_every_built_in_type_and_an_unknown_type(
+    site_with_every_type: Site, browser: Browser
+) -> None:
+    assert TEXT_BY_TYPE.keys() == {*ADAPTERS, Tally.type_name}
+    browser.complaints()  # of earlier tests
+    browser.look(width=1280)
+    browser.open(site_with_every_type.url)
+    browser.wait_for(READY)
+    rows = browser.run(
+        "return [...$('resource-list').children].map(row => [row.dataset.id, row.querySelector('small').textContent])"
+    )
+    assert dict(rows) == {name: summary for name, (summary, _) in TEXT_BY_TYPE.items()}
+
+    for name, (_, text) in TEXT_BY_TYPE.items():
+        browser.run("document.querySelector(`[data-id='${arguments[0]}']`).click()", name)
+        browser.wait_for("$('resource').querySelector('h3').firstChild.data === arguments[0]", name)
+        assert text in browser.run("return $('resource').innerText"), name
+        has_search = browser.run("return Boolean($('resource').querySelector('input'))")
+        assert has_search == (name in ("copycat.map", "copycat.set", "copycat.etcd")), name
+    assert browser.run("return $('script-error').innerText") == ""
+    assert browser.complaints() == []
+
+
+def test_page_lists_a_built_in_type_that_the_script_does_not_know(
+    site_with_every_type: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(ADAPTERS["copycat.cache"]), "name", "novelty")
+    browser.open(site_with_every_type.url)
+    browser.wait_for(READY)
+
+    assert "Novelty" in browser.run("return $('resource-list').innerText")
+    assert browser.run("return $('script-error').innerText") == ""
+
+
+@pytest.mark.parametrize("broken", ["renderResourceList", "incidentMarkers"])
+def test_page_shows_a_script_error_and_does_not_blame_the_member(
+    site_with_every_type: Site, browser: Browser, broken: str
+) -> None:
+    browser.open(site_with_every_type.url)
+    browser.wait_for(READY)
+    browser.run(f"{broken} = () => {{ throw new TypeError('on purpose'); }}; $('resource-list').renderedData = null")
+    browser.run("scheduleRefresh(showResources); scheduleRefresh(showCluster)")
+
+    browser.wait_for("$('script-error').innerText.includes('TypeError: on purpose')")
+    assert "does not answer" not in browser.text
+    assert any("on purpose" in each for each in browser.complaints())
+    browser.open("about:blank")  # stops the errors
+    browser.complaints()

@@ -3,17 +3,18 @@
 The cost of computing the notice is bounded, however many locks exist.
 """
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
 import pytest
 
 from copycat import CopycatReplica
-from copycat.coordination import DistributedLock
+from copycat.coordination import DistributedLock, DistributedLocks, locks
 from copycat.coordination.election import ElectionMachine
 from copycat.coordination.lock import LockMachine
 from copycat.coordination.semaphore import SemaphoreMachine
-from copycat.coordination.wait_queue import LIST_REQUESTS, UNKNOWN_AGE
+from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import UnknownResourceError
 from copycat.io.transport.local import LocalTransport
 from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
@@ -103,3 +104,31 @@ async def test_console_reports_a_long_wait_on_a_real_lock(monkeypatch: pytest.Mo
         waiting.cancel()
 
     assert [(each["path"], each["name"], each["waiting"]) for each in found] == [("invoices", "night-job", 1)]
+
+
+async def test_console_names_the_awaited_key_among_more_holders_than_it_lists(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
+    async with CopycatReplica("a", "a=127.0.0.1:1", transport=LocalTransport(), thread=False) as cc:
+        orders = await cc.create("orders", DistributedLocks[int])
+        await asyncio.gather(*(orders.lock(number) for number in range(LISTED_REQUESTS_MAX)))
+        token = await orders.lock(4711)
+        waiting = orders.lock(4711)
+        assert await orders.try_lock(4711) is None  # which comes after that
+        (notice,) = (await ask(Console(cc), "/waits.json")).json["waits"]
+        page = (await ask(Console(cc), "/resource.json", query="path=orders")).json
+        waiting.cancel()
+
+    assert notice["key"] == "4711"
+    assert (page["holding"], len(page["holders"])) == (LISTED_REQUESTS_MAX + 1, LISTED_REQUESTS_MAX)
+    assert (page["holders"][0]["key"], page["holders"][0]["token"], page["line"][0]["key"]) == ("4711", token, "4711")
+
+
+async def test_console_lists_holders_without_keys_at_a_member_of_an_earlier_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(locks, "LIST_REQUESTS_WITH_KEYS", 99)
+    async with CopycatReplica("a", "a=127.0.0.1:1", transport=LocalTransport(), thread=False) as cc:
+        token = await (await cc.create("orders", DistributedLocks[int])).lock(4711)
+        (holder,) = (await ask(Console(cc), "/resource.json", query="path=orders")).json["holders"]
+
+    assert (holder["token"], "key" in holder) == (token, False)

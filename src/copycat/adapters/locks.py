@@ -1,7 +1,7 @@
 """The adapters for resources that sessions acquire and wait for: locks, elections and semaphores."""
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from copycat.adapters.base import (
     DEFAULT_FIELD_CONVERTERS,
@@ -10,6 +10,7 @@ from copycat.adapters.base import (
     FieldConverter,
     FlatRows,
     ResourceAdapter,
+    format_key,
     snapshot_to_tables,
 )
 from copycat.coordination import (
@@ -19,7 +20,9 @@ from copycat.coordination import (
     DistributedReadWriteLock,
     DistributedSemaphore,
 )
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
+from copycat.errors import NotYetSupportedError
 from copycat.resource.resource import Resource
 from copycat.util.typedefs import JsonValue
 
@@ -51,18 +54,21 @@ def lock_snapshot_to_tables(
     return {**shown, "token": shown["token"][0]["token"]}
 
 
-async def holders_and_waiters_page(reader: ConsolePageReader, target: int) -> dict[str, JsonValue]:
+async def holders_and_waiters_page(
+    reader: ConsolePageReader, target: int, query: int = LIST_REQUESTS
+) -> dict[str, JsonValue]:
     """Query a lock-like resource's holders and waiters, with their session names, for the console."""
-    holding, waiting, holders, line = await reader.run_query(target, LIST_REQUESTS, LISTED_REQUESTS_MAX)
+    holding, waiting, holders, line = await reader.run_query(target, query, LISTED_REQUESTS_MAX)
     names = await reader.fetch_session_names(session for session, *_ in (*holders, *line))
 
-    def describe_request(claim: list[int]) -> dict[str, JsonValue]:
-        session, _instance, age_ms, token = claim
+    def describe_request(claim: list[Any]) -> dict[str, JsonValue]:
+        session, _instance, age_ms, token, *key = claim
         return {
             "session": session,
             "name": names.get(session, ""),
             "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
             "token": token,
+            **({"key": format_key(*key)} if key else {}),
         }
 
     return {
@@ -116,6 +122,14 @@ class LocksAdapter(_LockLikeAdapter):
 
     name = "lock table"
     handle = DistributedLocks
+
+    async def console_page(
+        self, reader: ConsolePageReader, target: int, prefix: str, after: str
+    ) -> dict[str, JsonValue]:
+        try:
+            return await holders_and_waiters_page(reader, target, LIST_REQUESTS_WITH_KEYS)
+        except NotYetSupportedError:  # members that run an earlier release do not report keys
+            return await holders_and_waiters_page(reader, target)
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return lock_snapshot_to_tables(

@@ -148,19 +148,18 @@ class WaitQueueMachine(StateMachine, Generic[C]):
         - The request predates the upgrade to a version that stores ages. The upgrade discards all ages, so that the
           members agree.
         """
-        now, since, limit = self._executor.time, self._request_times, min(limit, LISTED_REQUESTS_MAX)
-
-        def request_row(claim: C, token: int) -> list[int]:
-            began = since.get(claim.key)
-            return [claim.session.id, claim.instance, UNKNOWN_AGE if began is None else now - began, token]
-
+        limit = min(limit, LISTED_REQUESTS_MAX)
         holders = self._holders()
         return [
             len(holders),
             len(self._wait_queue),
-            [request_row(claim, token) for token, claim in islice(holders.items(), limit)],
-            [request_row(claim, 0) for claim in islice(self._wait_queue.values(), limit)],
+            [self._request_row(claim, token) for token, claim in islice(holders.items(), limit)],
+            [self._request_row(claim, 0) for claim in islice(self._wait_queue.values(), limit)],
         ]
+
+    def _request_row(self, claim: C, token: int) -> list[int]:
+        began = self._request_times.get(claim.key)
+        return [claim.session.id, claim.instance, UNKNOWN_AGE if began is None else self._executor.time - began, token]
 
     def _notify_deleted(self, holders: Iterable[C]) -> None:
         """Notify each holding or waiting handle once that the resource was deleted, and clear the queue."""

@@ -19,7 +19,8 @@ from importlib.resources import files
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
-from copycat.adapters.base import ADAPTERS, ConsolePageReader, is_error, unwrap_result
+from copycat.adapters.base import ADAPTERS, ConsolePageReader, format_key, is_error, unwrap_result
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, LocksMachine
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     AuthenticationError,
@@ -337,11 +338,17 @@ async def list_long_lock_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
 
     Returns:
         A JSON object. `waits` lists the longest-held locks first, each with its `path`, the numbers of holders and
-        waiters, and its first holder's identity and age. `more` is the number of further such locks.
+        waiters, and its first holder's identity and age. For a lock table, that holder is the one that the first waiter
+        waits for, and `key` is its key. `more` is the number of further such locks.
     """
     (rows,) = await source.run_queries([(CATALOG, LIST, "", "", PAGE_ITEMS_MAX)])
-    held = [(path, target) for path, target, name, *_ in unwrap_result(rows) if name in LOCK_TYPE_NAMES]
-    lines = await source.run_queries([(target, LIST_REQUESTS, 1) for _, target in held])
+    # In a lock table, the oldest holder may hold a different key than the first waiter waits for.
+    held = [
+        (path, (target, LIST_REQUESTS_WITH_KEYS if name == LocksMachine.type_name else LIST_REQUESTS, 1))
+        for path, target, name, *_ in unwrap_result(rows)
+        if name in LOCK_TYPE_NAMES
+    ]
+    lines = await source.run_queries([query for _, query in held])
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)
@@ -368,7 +375,7 @@ def _first_request_age_ms(requests: list[list[int]]) -> float:
 
 
 def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, JsonValue]:
-    holding, waiting, ((session, _, age_ms, _), *_), _ = line
+    holding, waiting, ((session, _, age_ms, _, *key), *_), _ = line
     return {
         "path": path,
         "holding": holding,
@@ -376,6 +383,7 @@ def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dic
         "session": session,
         "name": names.get(session, ""),
         "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
+        **({"key": format_key(*key)} if key else {}),
     }
 
 

@@ -51,19 +51,50 @@ function updateIfChanged(container, data, render) {
   container.renderedData = text;
   const focused = container.contains(document.activeElement) ? document.activeElement.dataset.id : undefined;
   const top = container.scrollTop;
-  container.replaceChildren(...[render(data)].flat());
+  try {
+    container.replaceChildren(...[render(data)].flat());
+  } catch (error) {  // the other sections are still updated
+    container.replaceChildren(el("p", { class: "bad-text" }, "This section cannot be shown: see the error at the top of the page."));
+    showScriptError(error);
+  }
   container.scrollTop = top;
   if (focused) [...container.querySelectorAll("[data-id]")].find(each => each.dataset.id === focused)?.focus();
 }
+
+function showScriptError(error) {
+  console.error(error);
+  $("script-error").replaceChildren(el("div", { class: "notice" },
+    el("p", {}, el("b", {}, "The console has a bug, so this page may be incomplete: "), el("code", {}, String(error))),
+    el("p", {}, "The cluster is not affected. Use ", el("code", {}, "copycat status"), " meanwhile, and please report this error.")));
+}
+
+window.addEventListener("error", event => showScriptError(event.error ?? event.message));
+window.addEventListener("unhandledrejection", event => showScriptError(event.reason));
 
 // -- requests ---------------------------------------------------------------------------------------------------------
 
 const FETCH_TIMEOUT_SECONDS = 8;
 
+// A request that failed, with a message for the user. Any other error is a bug in this script.
+class RequestError extends Error {}
+
+// JavaScript rounds integers above 2^53, such as a large counter. They are only displayed, so keep them as text.
+const keepLargeInteger = (_, value, parsed) => (!Number.isSafeInteger(value) && /^-?\d+$/.test(parsed?.source) ? formatNumber(BigInt(parsed.source)) : value);
+
 async function fetchJson(name, parameters = {}) {
-  const response = await fetch(`${name}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.timeout(FETCH_TIMEOUT_SECONDS * 1000) });
-  if (!response.ok) throw Object.assign(new Error((await response.text()).trim()), { isHttpError: true });
-  return response.json();
+  let response, text;
+  try {
+    response = await fetch(`${name}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.timeout(FETCH_TIMEOUT_SECONDS * 1000) });
+    text = await response.text();
+  } catch (error) {  // the browser's own messages are too technical
+    throw new RequestError(error.name === "TimeoutError" ? `It has not responded for ${FETCH_TIMEOUT_SECONDS} s` : "This browser cannot connect to it");
+  }
+  if (!response.ok) throw Object.assign(new RequestError(text.trim()), { isHttpError: true });
+  try {
+    return JSON.parse(text, keepLargeInteger);
+  } catch {
+    throw new RequestError("The response is not JSON, but perhaps the login page of a proxy: reload the page");
+  }
 }
 
 // -- actions ----------------------------------------------------------------------------------------------------------
@@ -152,7 +183,9 @@ function renderWaits({ waits: found, more }) {
     $("resource").scrollIntoView({ block: "center" });
   } }, each.path);
   return el("div", { class: "notice" },
-    found.map(each => el("p", {}, link(each), `: ${held(each)}, and ${pluralize(each.waiting, "waits", "wait")}.`)),
+    found.map(each => el("p", {}, link(each), "key" in each
+      ? [", key ", el("code", {}, each.key), `: ${who(each)} has held it ${since(each)}, and another client waits.`]
+      : `: ${held(each)}, and ${pluralize(each.waiting, "waits", "wait")}.`)),
     el("p", {}, more ? `${formatNumber(more)} more are in the same state. ` : null, runbookLink("nothing-is-wrong-and-a-program-waits", "What to do if that is too long")));
 }
 
@@ -286,15 +319,16 @@ function resourceSummary(resource) {
   const summary = resource.brief;
   if (summary === null) return "";
   switch (resource.type) {
-    case "map": return pluralize(summary, "entry", "entries");
+    case "map": case "cache": return pluralize(summary, "entry", "entries");
     case "set": return pluralize(summary, "member", "members");
     case "counter": return formatNumber(summary);
     case "topic": return pluralize(summary, "listens", "listen");
     case "queue": return pluralize(summary, "item waits", "items wait");
   }
+  if (!Array.isArray(summary)) return "";  // a type that this script does not know
   const [holding, waiting] = summary;
   const held = resource.type === "election" ? (holding ? "Led" : "No leader")
-    : resource.type === "lock" ? (holding ? "Held" : "Free") : holding ? `${formatNumber(holding)} hold` : "Free";
+    : resource.type === "lock" ? (holding ? "Held" : "Free") : holding ? pluralize(holding, "holds", "hold") : "Free";
   return waiting ? `${held}, ${pluralize(waiting, "waits", "wait")}` : held;
 }
 
@@ -342,12 +376,15 @@ function renderHoldersAndWaiters(found) {
   const who = claim => claim.name || `Session ${claim.session}`;
   const age = claim => (claim.age_ms === null ? "longer than this member has run" : formatDuration(claim.age_ms));
   const detail = claim => `${claim.name ? `session ${claim.session} · ` : ""}token ${formatNumber(claim.token)}`;
-  const one = found.holders.length === 1 && found.type !== "queue" ? found.holders[0] : null;
+  const keyHeading = found.holders.some(each => "key" in each) ? ["Key"] : [];  // for a lock table
+  const keyCell = claim => keyHeading.map(() => el("code", {}, claim.key));
+  const one = found.holders.length === 1 && found.type !== "queue" && !keyHeading.length ? found.holders[0] : null;
   return [
     one ? el("div", { class: "head" }, el("div", {}, el("p", {}, el("b", {}, `${who(one)} ${verb}`), `, ${one.age_ms === null ? "" : "for "}${age(one)}`), el("p", { class: "soft" }, detail(one))), endSessionButton("Release…", one.session, one.name)) : null,
-    !one && found.holders.length ? renderTable(["Holder", "For", "Token", ""], found.holders.map(each => [who(each), age(each), formatNumber(each.token), endSessionButton("Release…", each.session, each.name)]), "stack") : null,
+    !one && found.holders.length ? renderTable([...keyHeading, "Holder", "For", "Token", ""], found.holders.map(each => [...keyCell(each), who(each), age(each), formatNumber(each.token), endSessionButton("Release…", each.session, each.name)]), "stack") : null,
+    found.holders.length && found.holding > found.holders.length ? el("p", { class: "soft" }, `${formatNumber(found.holding - found.holders.length)} more hold it.`) : null,
     !found.holders.length && found.type !== "queue" ? el("p", {}, found.type === "election" ? "There is no leader." : "It is free.") : null,
-    found.line.length ? [el("h4", {}, `In line: ${formatNumber(found.waiting)}`), renderTable(["Client", "Waits for"], found.line.map(each => [who(each), age(each)]), "stack")] : null,
+    found.line.length ? [el("h4", {}, `In line: ${formatNumber(found.waiting)}`), renderTable([...keyHeading, "Client", "Waits for"], found.line.map(each => [...keyCell(each), who(each), age(each)]), "stack")] : null,
   ].flat().filter(Boolean);
 }
 
@@ -377,13 +414,14 @@ function renderResourceContent(found) {
   if ("value" in found) return [found.value === null ? el("p", { class: "soft" }, "No value is set.") : renderValue(found.value)];
   if ("number" in found) return [el("p", { class: "big" }, formatNumber(found.number))];
   if ("listeners" in found) return [el("p", {}, `${pluralize(found.listeners, "listener", "listeners")}. Published messages are not stored.`)];
+  if ("used_bytes" in found) return [el("p", {}, `${pluralize(found.size, "entry uses", "entries use")} ${formatBytes(found.used_bytes)} of ${formatBytes(found.limit_bytes)}. ${pluralize(found.dropped, "entry was", "entries were")} evicted to make room.`)];
   if ("items" in found) return renderQueue(found);
   if ("holders" in found) return renderHoldersAndWaiters(found);
   return [el("p", { class: "soft" }, "This is a custom state machine. ", el("code", {}, "copycat inspect"), " shows its state.")];
 }
 
 function renderResourceHeader(found) {
-  const search = "size" in found ? el("input", {
+  const search = "after" in found ? el("input", {
     type: "search", "data-id": "search", placeholder: "Keys that begin with", "aria-label": "Keys that begin with", autocomplete: "off", spellcheck: "false", value: selection.prefix,
     input: event => { Object.assign(selection, { prefix: event.target.value, pages: [FIRST_PAGE] }); scheduleRefresh(showResource, 150); },
   }) : null;
@@ -398,6 +436,7 @@ async function showResource() {
   try {
     found = await fetchJson("resource.json", { path, prefix, after: page.after });
   } catch (error) {
+    if (!(error instanceof RequestError)) throw error;
     if (path === selection.path) updateIfChanged($("resource"), { path, why: error.message }, data => [el("h3", {}, data.path), el("p", { class: "soft" }, data.why)]);
     return;
   }
@@ -449,7 +488,8 @@ async function runRefresh(refresh) {
     if (!document.hidden) await refresh();
     if (refresh === showCluster) document.body.classList.remove("stale");
   } catch (error) {
-    if (refresh === showCluster) showUnreachable(error);
+    if (!(error instanceof RequestError)) showScriptError(error);
+    else if (refresh === showCluster) showUnreachable(error);
     else if (error.isHttpError && LIST_ELEMENT_IDS.has(refresh)) updateIfChanged($(LIST_ELEMENT_IDS.get(refresh)), error.message, why => el("p", { class: "soft" }, withFullStop(why)));
   } finally {
     if (!refreshTimers.has(refresh)) scheduleRefresh(refresh, REFRESH_SECONDS.get(refresh) * 1000);  // unless already rescheduled
@@ -463,10 +503,8 @@ function scheduleRefresh(refresh, ms = 0) {
 
 function showUnreachable(error) {
   document.body.classList.add("stale");
-  const why = error.isHttpError ? error.message  // the browser's own messages are too technical
-    : error.name === "TimeoutError" ? `It has not responded for ${FETCH_TIMEOUT_SECONDS} s` : "This browser cannot connect to it";
   const todo = "The page shows its last response. Check whether this member is running, and open another member's console.";
-  updateIfChanged($("state"), { problems: [{ title: "This member does not answer", text: why, todo, stops_writes: true }] }, renderHeadline);
+  updateIfChanged($("state"), { problems: [{ title: "This member does not answer", text: error.message, todo, stops_writes: true }] }, renderHeadline);
 }
 
 $("path").addEventListener("input", () => scheduleRefresh(showResources, 150));
