@@ -338,6 +338,34 @@ async def test_repeated_permission_denial_is_logged_once(
     assert written == ["user/ann has no right to create at 'bank'"]
 
 
+@pytest.mark.long
+async def test_new_leader_logs_only_denials_since_its_election(
+    cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
+) -> None:
+    admin = await cluster.user("admin")
+    await admin.access.set_mode("on")
+    ann = await cluster.user("ann")
+
+    async def denials_logged_after_creating(*paths: str) -> list[str]:
+        for path in paths:
+            with pytest.raises(PermissionDeniedError):
+                await ann.create(path, DistributedMap[str, int])
+        await wait_until(lambda: f"create at '{paths[-1]}'" in caplog.text)
+        return [
+            each.getMessage() for each in caplog.records if each.name == "copycat.audit" and each.levelname != "INFO"
+        ]
+
+    with pytest.raises(PermissionDeniedError):
+        await ann.access.grant("ann", "", Right.ADMINISTER)
+    await denials_logged_after_creating("once", "again")
+    await cluster.level()
+    caplog.clear()
+    await admin._session.transfer_leadership(cluster.others(await cluster.elected())[0], 30)
+
+    assert set(await denials_logged_after_creating("again")) == {"user/ann has no right to create at 'again'"}
+    assert "once" in [each.path for each in (await admin.access.log()).refusals]
+
+
 async def test_watch_mode_records_denied_follower_read_on_the_leader() -> None:
     clock = StoppableClock()
     async with ClusterOfUsers(clock=clock) as cluster:

@@ -243,7 +243,7 @@ class RefusalHistory(Derived):
     """
 
     def __init__(self) -> None:
-        self._times_by_user: dict[str, dict[RefusalRecord, int]] = {}
+        self._times_by_user: dict[str, dict[RefusalRecord, tuple[int, int]]] = {}  # (time, `total_count` then)
         self._distinct_count = 0
         self.total_count = 0
 
@@ -252,7 +252,7 @@ class RefusalHistory(Derived):
         self.total_count += 1
         of_user = self._times_by_user.setdefault(refusal.name, {})
         self._distinct_count += of_user.pop(refusal, None) is None
-        of_user[refusal] = now_ms
+        of_user[refusal] = (now_ms, self.total_count)
         if self._distinct_count > REFUSALS_MAX:
             # Drop the oldest entry of the user with the most entries, so that no user can flush out the attempts of
             # others.
@@ -262,8 +262,12 @@ class RefusalHistory(Derived):
 
     def latest(self) -> list[tuple[int, RefusalRecord]]:
         """Return each distinct refusal with the time of its latest occurrence, oldest first."""
-        found = [(time, refusal) for of_user in self._times_by_user.values() for refusal, time in of_user.items()]
+        found = [(time, each) for of_user in self._times_by_user.values() for each, (time, _) in of_user.items()]
         return sorted(found, key=itemgetter(0))
+
+    def recorded_after(self, count: int) -> set[RefusalRecord]:
+        """Return the refusals that have occurred since `total_count` had the value `count`."""
+        return {each for of_user in self._times_by_user.values() for each, (_, at) in of_user.items() if at > count}
 
     def clear(self) -> None:
         """Remove all recorded refusals."""

@@ -151,6 +151,7 @@ class Administration:
         self._callbacks_awaiting_apply: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
         self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._logged_denials: set[RefusalRecord] = set()
+        self._refusal_count_at_election = 0
         self._last_audited_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
         self.unreported_operator_actions: list[str] = []
 
@@ -260,7 +261,7 @@ class Administration:
         noted = refusals.total_count
         is_allowed = rights.may_read_metrics()
         if refusals.total_count != noted:
-            self._log_denials({RefusalRecord(caller.name, int(Right.METRICS), "")})
+            self.log_new_denials(noted)
         return "" if is_allowed else denial_message(caller.name, Right.METRICS, "")
 
     def propose_command(
@@ -312,17 +313,20 @@ class Administration:
             self.unreported_operator_actions.append(f"{name} had its session ended{by}")
         self._callbacks_awaiting_apply.popleft()(done)
 
-    def log_new_denials(self) -> None:
+    def log_new_denials(self, after_count: int | None = None) -> None:
         """Write new permission denials to the audit log, once for each combination of user, right and path.
 
         If permissions are not enforced yet, this logs the calls that would have been denied. Refused admin commands are
         logged by `on_command_applied` instead.
-        """
-        refusals = {each for _, each in self._state.executor.access.refusals.latest()}
-        self._log_denials(refusals)
-        self._logged_denials = refusals
 
-    def _log_denials(self, refusals: set[RefusalRecord]) -> None:
+        Args:
+            after_count: The `total_count` of the refusal history before the denials to log. None means its value when
+                this server became the leader.
+        """
+        history = self._state.executor.access.refusals
+        refusals = history.recorded_after(self._refusal_count_at_election if after_count is None else after_count)
+        # Forget the denials that the history has dropped, which bounds the size of this set.
+        self._logged_denials &= history.recorded_after(0)
         verb = "has" if self._state.executor.access.mode == Mode.ON else "would have"
         for name, rights, path, what in sorted(refusals - self._logged_denials):
             _audit_log.warning(
@@ -335,6 +339,13 @@ class Administration:
                 extra={"caller": name, "path": path},
             )
         self._logged_denials |= refusals
+
+    def start_leading(self) -> None:
+        """Exclude the denials recorded so far from the audit log.
+
+        This server recorded them as a follower, or while it replayed its log. The leader of that time has logged them.
+        """
+        self._refusal_count_at_election = self._state.executor.access.refusals.total_count
 
     def stop_leading(self) -> None:
         """Forget the pending admin commands and the logged denials, after this server has stepped down."""

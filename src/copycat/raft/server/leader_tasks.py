@@ -189,6 +189,7 @@ class LeaderTasks:
         Call this before any command is admitted, so that these entries precede all commands in the log.
         """
         self.next_run_ms = 0
+        self._requests.administration.start_leading()
         self._feature_level_raiser.reset()
         self._propose_feature_levels(admission)
         propose_machine_types(admission, self._driver.executor.machines, self._identity)

@@ -15,6 +15,7 @@ A recurring exception is logged only the 1st, 10th, 100th (and so on) time, with
 import logging
 from collections import Counter
 from collections.abc import Callable
+from datetime import UTC, datetime
 
 from copycat.errors import ConfigurationError, ProtocolError
 from copycat.io.storage.record import Block
@@ -54,10 +55,15 @@ class MachineErrorLogger:
     """Logs the exceptions that a replica's state machines raise, with rate limiting.
 
     The counts are local, and are not part of the replicated state.
+
+    Attributes:
+        replay_end_index: The last index of the log when the member started. An exception from an entry up to this index
+            is marked as replayed, because it did not just happen.
     """
 
     def __init__(self) -> None:
-        self._error_counts = Counter[tuple[type, str | int, type]]()
+        self.replay_end_index = 0
+        self._error_counts = Counter[tuple[type, str | int, type, bool]]()
 
     def __call__(self, host: MachineHost, method: str | int, error: Exception, *, has_caller: bool = False) -> None:
         """Count an exception from a state machine, and log it if it is the 1st, 10th, 100th (and so on) of its kind.
@@ -69,9 +75,11 @@ class MachineErrorLogger:
             method: The name of the method that raised, or the id of the operation.
             has_caller: Whether a client receives the exception as the result of its call.
         """
+        context = host._context
+        is_replayed = 0 < context.index <= self.replay_end_index and method not in host.table.queries
         # A timer may fail a thousand times a minute in each of a thousand resources, so exceptions are counted by class
-        # rather than by resource.
-        kind = type(host.machine), method, type(error)
+        # rather than by resource. Replayed exceptions are counted separately, so that they do not hide the next one.
+        kind = type(host.machine), method, type(error), is_replayed
         self._error_counts[kind] += 1
         count = self._error_counts[kind]
         if count not in OCCURRENCE_COUNTS_TO_LOG:
@@ -86,14 +94,19 @@ class MachineErrorLogger:
             caller_note = ", which its caller was told" if has_caller else ""
             _log.log(
                 level,
-                "%s: %s raised %s%s%s",
+                "%s: %s raised %s%s%s%s",
                 host.description,
                 name,
                 _safe_repr(error),
                 caller_note,
                 count_note,
+                f"; replayed from the log, written at {_format_time(context.wall_ms)}" if is_replayed else "",
                 exc_info=error,
             )
+
+
+def _format_time(wall_ms: int) -> str:
+    return datetime.fromtimestamp(wall_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
 def _safe_repr(error: Exception) -> str:
