@@ -55,9 +55,9 @@ groups:
           runbook: docs/how-to/runbooks.md#no_leader
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
-      # There was a ticket nine days ago. Certificates that were made on one day end on one day, and with them the cluster.
+      # Certificates that were made on the same day expire on the same day, which stops the whole cluster.
       - alert: CopycatCertificateEnds
-        expr: min by (namespace, cluster) (copycat_certificate_end_timestamp_seconds > 0) - time() < 21 * 86400
+        expr: min by (namespace, cluster) (copycat_certificate_end_timestamp_seconds > 0) - time() < 30 * 86400
         for: 1h
         labels: {severity: page}
         annotations:

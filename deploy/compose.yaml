@@ -5,8 +5,8 @@
 name: copycat
 
 x-member: &member
-  build: {context: .., dockerfile: deploy/Dockerfile}
-  image: copycat
+  image: copycat # service a builds it for all three
+  pull_policy: never
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
@@ -30,16 +30,19 @@ x-environment: &environment
 services:
   a:
     <<: *member
+    build: {context: .., dockerfile: deploy/Dockerfile}
     environment: {<<: *environment, COPYCAT_ID: a}
     ports: ["127.0.0.1:5001:5001", "127.0.0.1:5081:5080"]
     volumes: ["a:/data"]
   b:
     <<: *member
+    depends_on: [a]
     environment: {<<: *environment, COPYCAT_ID: b}
     ports: ["127.0.0.1:5002:5001", "127.0.0.1:5082:5080"]
     volumes: ["b:/data"]
   c:
     <<: *member
+    depends_on: [a]
     environment: {<<: *environment, COPYCAT_ID: c}
     ports: ["127.0.0.1:5003:5001", "127.0.0.1:5083:5080"]
     volumes: ["c:/data"]

@@ -22,7 +22,7 @@ kind: PodDisruptionBudget
 metadata:
   name: copycat
 spec:
-  maxUnavailable: 1
+  maxUnavailable: 1 # limits evictions, as when a node is drained, but not rollouts
   selector: {matchLabels: {app: copycat}}
 ---
 apiVersion: apps/v1
@@ -32,7 +32,10 @@ metadata:
 spec:
   serviceName: copycat
   replicas: 3
-  podManagementPolicy: Parallel # a new cluster forms when all members have run at the same time
+  # A new cluster forms only when all members run at the same time, so OrderedReady would wait forever for the first.
+  # WARNING: with Parallel, a rollout may delete a healthy pod while another pod is down, which stops all writes. Before
+  # you restart or change the pods, run: kubectl exec copycat-0 -- copycat status --wait 60
+  podManagementPolicy: Parallel
   selector: {matchLabels: {app: copycat}}
   template:
     metadata:

@@ -9,7 +9,9 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.server.status import KINDS
+from copycat.io.transport.tls import EXPIRY_WARNING_DAYS
+from copycat.raft.server import health
+from copycat.raft.server.status import CLOCK_SKEW_MS_MAX, KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.web.metrics import Meter, format_prometheus_text
 from tests.deploy.manifests import DEPLOY, documents
@@ -97,6 +99,53 @@ def test_paging_alert_refers_only_to_existing_problem_names() -> None:
     (file,) = documents("alerts.yaml")
     (woken,) = {name for rule in file["groups"][0]["rules"] for name in re.findall(r'problem!?=~"(.*?)"', rule["expr"])}
     assert set(woken.split("|")) < set(KINDS)
+
+
+def test_documented_alerts_have_the_durations_severities_and_thresholds_of_their_rules() -> None:
+    (file,) = documents("alerts.yaml")
+    rules = {rule["alert"]: rule for rule in file["groups"][0]["rules"]}
+    page = (DEPLOY.parent / "docs/how-to/deploy.md").read_text(encoding="utf-8")
+    rows = {name: cells for name, *cells in re.findall(r"^\| `(Copycat\w+)` \| (.*) \| (\w+) \| (\w+) \|$", page, re.M)}
+    assert rows.keys() == rules.keys()
+    for name, (condition, lasting, severity) in rows.items():
+        rule = rules[name]
+        assert (lasting, severity) == (rule.get("for", "0s"), rule["labels"]["severity"]), name
+        assert re.findall(r"(\d+) days", condition) == re.findall(r"(\d+) \* 86400", rule["expr"]), name
+        assert "|".join(re.findall(r"`(\w+)`", condition)) == "".join(re.findall(r'problem=~"(.*?)"', rule["expr"]))
+
+
+def test_certificate_alert_and_all_pages_agree_with_the_warning_of_the_members() -> None:
+    (days,) = re.findall(r"(\d+) \* 86400", (DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
+    assert int(days) == EXPIRY_WARNING_DAYS
+    for name in ("run-in-kubernetes", "runbooks", "secure-a-cluster", "deploy"):
+        page = (DEPLOY.parent / f"docs/how-to/{name}.md").read_text(encoding="utf-8")
+        sentences = [each for each in page.split("\n\n") if "ertificate" in each]
+        assert set(re.findall(r"(\d+)\sdays", " ".join(sentences))) == {days}, name
+
+
+@pytest.mark.parametrize(
+    ("problem", "words", "documented", "actual"),
+    [
+        ("no_leader", "two seconds", 2, KINDS["no_leader"].report_after_seconds),
+        ("no_spare", "ten seconds", 10, KINDS["no_spare"].report_after_seconds),
+        ("not_replaced", "Ten minutes", 600, KINDS["not_replaced"].report_after_seconds),
+        ("left_behind", "30 seconds", 30, KINDS["left_behind"].report_after_seconds),
+        ("left_behind", "10,000 entries", 10_000, health.LAG_ENTRIES_MAX),
+        ("far_apart", "30 seconds", 30, KINDS["far_apart"].report_after_seconds),
+        ("wrong_clock", "a minute", 60_000, CLOCK_SKEW_MS_MAX),
+        ("slow_disk", "100 ms", 100e6, health.SLOW_FLUSH_NS),
+        ("slow_disk", "a second", 1, health.HUNG_FLUSH_SECONDS),
+        ("slow_loop", "ten seconds", 10, health.OBSERVATION_WINDOW_SECONDS),
+        ("unsteady", "three times", 3, health.LEADER_CHANGES_MAX),
+        ("unsteady", "ten minutes", 600, health.LEADER_CHANGES_WINDOW_SECONDS),
+        ("sessions_lost", "A fifth", 5, health.EXPIRED_SESSIONS_FRACTION_DIVISOR),
+        ("sessions_lost", "at least ten", 10, health.EXPIRED_SESSIONS_MIN),
+    ],
+)
+def test_runbook_states_the_threshold_of_its_problem(problem: str, words: str, documented: int, actual: float) -> None:
+    page = (DEPLOY.parent / "docs/how-to/runbooks.md").read_text(encoding="utf-8")
+    assert words in page.partition(f"## {problem}\n\n")[2].partition("\n\n")[0]
+    assert documented == actual
 
 
 def test_dashboard_panels_do_not_overlap() -> None:

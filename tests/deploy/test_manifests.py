@@ -80,6 +80,19 @@ def test_compose_services_have_read_only_root_and_separate_volumes_and_ports() -
     assert all(port.startswith("127.0.0.1:") for port in ports)
 
 
+def test_one_compose_service_builds_the_image_and_none_pulls_it() -> None:
+    (file,) = documents("compose.yaml")
+    services = file["services"]
+    assert [name for name, service in services.items() if "build" in service] == ["a"]
+    assert {(service["image"], service["pull_policy"]) for service in services.values()} == {("copycat", "never")}
+
+
+def test_documented_rollout_starts_only_if_every_member_is_ready() -> None:
+    """With parallel pod management, Kubernetes may delete a pod while another pod is down."""
+    (command,) = [line for block in blocks() for line in block.splitlines() if "rollout restart" in line]
+    assert re.search(r"copycat status --wait \d+ && kubectl rollout restart", command)
+
+
 def test_kubernetes_manifest_configures_parallel_start_peer_discovery_and_disruption_budget() -> None:
     service, budget, file = documents("kubernetes.yaml")
     pod = file["spec"]["template"]
