@@ -60,7 +60,7 @@ RIGHTS_ARGUMENTS = (
 )
 
 EXIT_STATUS_HELP = """\
-exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 the cluster refused, or did not respond.
 """
 
 

@@ -78,8 +78,8 @@ cluster reports the problem no_backup.
 
 JSON: path, index, size and cluster_id.
 
-exit status: 0 the backup was written and verified; 1 failed (see the message); 2 usage error; 3 no response from the
-cluster.
+exit status: 0 the backup was written and verified; 1 failed (see the message); 2 usage error; 3 the cluster refused,
+or did not respond.
 """
 
 

@@ -75,7 +75,7 @@ example: copycat bench --rounds 1 --seconds 2
 Without --members it starts three servers on this host, with data in a temporary directory. Each client is a separate
 process. CPU is the user and system time of whole processes, per operation.
 
-exit status: 0 success; 1 failed; 2 usage error; 3 no response from the cluster; 130 interrupted.
+exit status: 0 success; 1 failed; 2 usage error; 3 the cluster refused, or did not respond; 130 interrupted.
 """
 
 KEYS_PER_CLIENT = 10_000

@@ -24,10 +24,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from copycat.errors import (
+    AuthenticationError,
     ConfigurationError,
+    ConflictError,
     CopycatError,
     IndeterminateError,
     InvariantError,
+    OverloadedError,
     PermissionDeniedError,
     RetryableError,
     SessionExpiredError,
@@ -536,6 +539,8 @@ _UNAVAILABLE_ERRORS: Final = (
     TransportError,
     PermissionDeniedError,
 )
+_REFUSAL_ERRORS: Final = (AuthenticationError, ConflictError, OverloadedError, PermissionDeniedError)
+"""The errors with status 3 for which the cluster did respond."""
 
 
 class Argument:
@@ -549,6 +554,9 @@ class Argument:
 JSON_FLAG = Argument("--json", action="store_true", help="print one JSON object")
 JSON_LINES_FLAG = Argument("--json", action="store_true", help="print one JSON object per line")
 ADDRESSES_ARGUMENT = Argument("addresses", metavar="MEMBERS", nargs="?", help="the same as --members")
+PREFIX_ARGUMENT = Argument(
+    "prefix", metavar="PREFIX", nargs="?", help="only paths with this prefix; with --members, a single argument is this"
+)
 
 
 def _not_implemented(_options: Namespace) -> int:
@@ -560,7 +568,7 @@ class Subcommand(Struct, frozen=True, kw_only=True):
     """A decorator that turns a function into the subcommand `copycat NAME`, where NAME is the function's name.
 
     The function receives all settings and arguments in one namespace, and returns the exit status. If it raises a
-    CopycatError, the message is printed and the exit status is 1, or 3 if the cluster is unavailable.
+    CopycatError, the message is printed and the exit status is 1, or 3 if the cluster is unavailable or refuses.
 
     Attributes:
         summary: A one-line description. The help does not list a subcommand without a summary.
@@ -607,6 +615,11 @@ def print_result(options: Namespace, text: str, json_value: object, file: TextIO
     """
     print(json.dumps(json_value) if options.json else text, file=file, flush=True)
     return 0
+
+
+def print_error_as_json(error: CopycatError) -> None:
+    """Print a JSON line to stderr, so that a script can tell a refusal from an outage: both have the exit status 3."""
+    print(json.dumps({"refused": isinstance(error, _REFUSAL_ERRORS), "outcome": error.outcome.value}), file=sys.stderr)
 
 
 def exit_status_for(error: CopycatError) -> int:

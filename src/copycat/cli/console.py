@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from typing import Final, Self
 
 from copycat.cli.command import (
+    ADDRESSES_ARGUMENT,
     CLUSTER_SETTINGS,
     Argument,
     Subcommand,
@@ -33,7 +34,7 @@ needs uvicorn.
 
 JSON: url.
 
-exit status: 0 interrupted; 1 cannot listen on the port; 2 usage error; 3 the cluster refuses this user.
+exit status: 0 interrupted; 1 could not start (see the message); 2 usage error; 3 the cluster refuses this user.
 """
 
 
@@ -82,6 +83,7 @@ def _parse_port(text: str) -> int:
     settings=CLUSTER_SETTINGS,
     epilog=EPILOG,
     arguments=(
+        ADDRESSES_ARGUMENT,
         Argument(
             "--port", type=_parse_port, default=PORT, help=f"the local port (default: {PORT}); 0 picks a free port"
         ),

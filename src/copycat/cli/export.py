@@ -55,7 +55,7 @@ import` loads the export into another cluster of any release.
 
 JSON: path, index, resources, entries and left_out. The summary goes to stderr, or to stdout with --output.
 
-exit status: 0 success; 1 failed (see the message); 2 usage error; 3 no response from the cluster.
+exit status: 0 success; 1 failed (see the message); 2 usage error; 3 the cluster refused, or did not respond.
 """
 
 OMITTED_DATA_LABELS: Final = {

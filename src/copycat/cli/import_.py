@@ -52,8 +52,8 @@ Resources that are not in the file are not changed.
 
 JSON: resources, entries and skipped.
 
-exit status: 0 success; 1 failed (the message says whether any data was written); 2 usage error; 3 no response from the
-cluster.
+exit status: 0 success; 1 failed (the message says whether any data was written); 2 usage error; 3 the cluster refused,
+or did not respond.
 """
 
 RETRY_HINT: Final = "Run the same command again to continue: writing an entry twice is harmless"

@@ -16,12 +16,14 @@ from copycat import __version__
 from copycat.cli import pid1_signals  # noqa: F401  # imported first, for its signal handlers
 from copycat.cli.command import (
     EXIT_FAILED,
+    EXIT_UNAVAILABLE,
     EXIT_WRONG_USAGE,
     INTERRUPTED,
     SettingError,
     Subcommand,
     add_flags,
     exit_status_for,
+    print_error_as_json,
     resolve_settings,
 )
 from copycat.errors import CopycatError
@@ -82,8 +84,8 @@ EPILOG = """\
 example: copycat demo
 
 Settings come from flags, then from COPYCAT_* environment variables, then from the file named with --config.
-exit status: 0 success; 1 not found, or failed (see the message); 2 usage error; 3 no response from the cluster; 130
-interrupted.
+exit status: 0 success; 1 not found, or failed (see the message); 2 usage error; 3 the cluster refused, or did not
+respond; 130 interrupted.
 """
 
 NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -157,7 +159,10 @@ def _run(arguments: list[str]) -> int:
         parsers[command.name].error(str(error))
     except CopycatError as error:
         command.print_error(error)
-        return exit_status_for(error)
+        status = exit_status_for(error)
+        if status == EXIT_UNAVAILABLE and getattr(options, "json", False):
+            print_error_as_json(error)
+        return status
     except BrokenPipeError:  # the reader, such as `head`, has closed the pipe
         _discard_stdout()
     except UnicodeEncodeError as error:

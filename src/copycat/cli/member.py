@@ -41,8 +41,8 @@ To add a member, start it with `copycat server --join`.
 
 JSON: index, members and passive; for transfer, also leader.
 
-exit status: 0 success, even if nothing had to change; 1 failed (see the message); 2 usage error; 3 no response from the
-cluster, or it cannot make the change now.
+exit status: 0 success, even if nothing had to change; 1 failed (see the message); 2 usage error; 3 the cluster refused,
+did not respond, or cannot make the change now.
 """
 
 STATUS_TIMEOUT_SECONDS = 1.0  # per member

@@ -31,6 +31,16 @@ def require_cluster_location(options: Namespace) -> str:
     return given
 
 
+def resolve_prefix_argument(options: Namespace) -> None:
+    """Set `options.prefix` for a command whose arguments are `[MEMBERS] [PREFIX]`.
+
+    A single argument is the prefix if the setting `members` is given, and the location otherwise.
+    """
+    if options.members and options.prefix is None:
+        options.addresses, options.prefix = None, options.addresses
+    options.prefix = options.prefix or ""
+
+
 def open_cluster_location(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 

@@ -58,8 +58,8 @@ JSON: leader (an id or null), refuses_for (low_space, low_memory or null), term,
 each id to that member's status or to {"unreachable": reason}.
 
 exit status: 0 there is a leader, and with --wait every member is ready; 1 otherwise (see the output); 2 usage error; 3
-no member responded. The status is also 0 while the leader refuses writes because disk space or memory is low; the line
-about the leader reports this.
+no member responded, or all refused the certificate. The status is also 0 while the leader refuses writes because disk
+space or memory is low; the line about the leader reports this.
 """
 
 COLUMNS = {
