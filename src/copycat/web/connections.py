@@ -486,7 +486,7 @@ def _instrument_protocol(protocol: Any) -> Any:
                     connection.is_streaming = message.get("more_body", False)
                     return send(message)
 
-                await app(scope | {PRINCIPAL_SCOPE_KEY: principal}, receive, observed_send)
+                await app({**scope, PRINCIPAL_SCOPE_KEY: principal}, receive, observed_send)
 
             self.app = app_with_principal
             if hasattr(self, "conn"):
