@@ -89,7 +89,7 @@ def test_one_compose_service_builds_the_image_and_none_pulls_it() -> None:
 
 def test_documented_rollout_starts_only_if_every_member_is_ready() -> None:
     """With parallel pod management, Kubernetes may delete a pod while another pod is down."""
-    (command,) = [line for block in blocks() for line in block.splitlines() if "rollout restart" in line]
+    (command,) = blocks(section="Restart or upgrade")
     assert re.search(r"copycat status --wait \d+ && kubectl rollout restart", command)
 
 
