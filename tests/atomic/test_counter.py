@@ -245,7 +245,7 @@ async def test_wait_for_rejects_async_or_non_callable_condition(counter: Distrib
     async def condition(number: int) -> bool:
         return number > 0
 
-    with pytest.raises(TypeError, match="a condition is a plain function, and this one is an `async def`"):
+    with pytest.raises(TypeError, match="a condition must be a plain function, not an `async def`"):
         await counter.wait_for(lambda number: condition(number))  # a coroutine, which is always true
     for wrong in (condition, 5):
         with pytest.raises(TypeError, match="wait_for on 'the one' takes a plain function, not"):

@@ -158,8 +158,8 @@ async def test_inspect_reports_a_diverged_member_and_its_quarantined_snapshot(tm
     seen = shown(tmp_path)
 
     (note,) = seen["notes"]
-    assert note.startswith(f"at index {index} the state of this member was found not to be the others'")
-    assert "look into this file" in seen["leftovers"][str(aside)]
+    assert note.startswith(f"at index {index} this member's state diverged from the other members")
+    assert "see `copycat inspect FILE`" in seen["leftovers"][str(aside)]
     assert shown(aside, "--at", "end", "--resource", "limit")["state"]["value"] == 7
 
 

@@ -145,7 +145,7 @@ async def test_wait_for_evaluates_condition_at_every_version(
     async def condition(here: MapMirror[Any, Any]) -> bool:
         return len(here) > 0
 
-    with pytest.raises(TypeError, match="a condition is a plain function"):
+    with pytest.raises(TypeError, match="a condition must be a plain function"):
         await local.wait_for(condition)
 
 

@@ -42,7 +42,7 @@ LEFTOVER_FILE_DESCRIPTIONS = {
     ".torn": "a torn write that recovery removed from the end of a segment",
     ".faulty": "a segment that was set aside because it or an earlier segment was damaged",
     ".bad": "a corrupt snapshot that was set aside",
-    DIVERGED_SUFFIX: "this member's state when it was found not to be the others': look into this file by its name",
+    DIVERGED_SUFFIX: "this member's state when it diverged from the other members: see `copycat inspect FILE`",
     ".tmp": "half written; the next start removes it",
     ".received": "a partly received snapshot; the next start removes it",
 }
@@ -240,8 +240,8 @@ def _inspect_once(disk: Disk, directory: str, in_use_by: str | None) -> Inspecti
             found.leftover_files[path] = LEFTOVER_FILE_DESCRIPTIONS[suffix]
     if found.diverged_at:
         found.notes.append(
-            f"at index {found.diverged_at} the state of this member was found not to be the others': it does not start "
-            "again, unless states are not compared there"
+            f"at index {found.diverged_at} this member's state diverged from the other members: it will not start "
+            "again, except with --check-interval 0"
         )
     if found.metadata is not None and found.metadata.outdated:
         found.notes.append(
