@@ -54,8 +54,9 @@ _log = logging.getLogger(__name__)
 
 
 def _encode_iso_with_offset(moment: datetime | time) -> bytes:
-    if moment.tzinfo is not None and moment.tzinfo.__class__ is not timezone:
-        warn_time_zone_lost(moment.tzinfo.__class__.__name__)
+    zone = moment.tzinfo.__class__
+    if moment.tzinfo is not None and zone is not timezone and zone.__name__ != "TzInfo":  # pydantic's fixed offset
+        warn_time_zone_lost(zone.__name__)
     return moment.isoformat().encode()
 
 

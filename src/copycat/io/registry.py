@@ -4,7 +4,6 @@ A registered type is decoded as its own class, even if the reader specifies no t
 all processes that share data must register the same types with the same ids.
 """
 
-import dataclasses
 import enum
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
@@ -13,6 +12,7 @@ import msgspec
 from copycat.errors import DecodeError, RegistrationError, SerializationError
 from copycat.io.buffer import BufferReader, BufferWriter
 from copycat.io.msgpack import NATIVELY_ENCODED_TYPES
+from copycat.io.records import has_models, is_record
 from copycat.util.typedefs import TypeHint
 
 if TYPE_CHECKING:
@@ -123,11 +123,6 @@ class TypeRegistry:
         self._inherited_lookup_cache.clear()
 
 
-def is_struct_or_dataclass(cls: type) -> bool:
-    """Return whether a class is a msgspec Struct or a dataclass."""
-    return issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls)
-
-
 def is_copycat_serializable(cls: type) -> bool:
     """Return whether a class implements the `CopycatSerializable` protocol."""
     return hasattr(cls, "write_object") and hasattr(cls, "read_object")
@@ -136,6 +131,11 @@ def is_copycat_serializable(cls: type) -> bool:
 def type_name(cls: TypeHint) -> str:
     """Return the name of a type for use in error messages."""
     return getattr(cls, "__qualname__", None) or str(cls)
+
+
+def custom_serializer_advice(cls: type) -> str:
+    """Return the advice for a class that only a custom serializer can encode."""
+    return f"register it with a serializer, as Serializer().register({cls.__name__}, YourTypeSerializer(), id=2000)"
 
 
 def enum_member_name(member: enum.Enum) -> str:
@@ -165,10 +165,13 @@ def enum_member_by_name(cls: type, name: str) -> enum.Enum:
 def _check_serializable(cls: type) -> None:
     if is_copycat_serializable(cls) or issubclass(cls, enum.Enum):
         return
-    if not is_struct_or_dataclass(cls):
+    if not is_record(cls):
         raise RegistrationError(
-            f"{type_name(cls)} is no Enum, dataclass, Struct or CopycatSerializable: register it with a serializer"
+            f"{type_name(cls)} is no Enum, dataclass, Struct, attrs class, pydantic model or CopycatSerializable: "
+            f"{custom_serializer_advice(cls)}"
         )
+    if has_models(cls):  # which msgspec does not decode
+        return
     try:
         msgspec.msgpack.Decoder(cls)
     # Fail at registration, rather than when data that was written years ago must be read.

@@ -36,18 +36,25 @@ from copycat.io.msgpack import (
     map_header,
     parse_extension_header,
 )
+from copycat.io.records import has_models, is_record
 from copycat.io.registry import (
     RESERVED_IDS,
     CopycatSerializable,
     Resolver,
     TypeRegistry,
     TypeSerializer,
-    is_struct_or_dataclass,
     type_name,
 )
 from copycat.io.resolvers import PrimitiveTypeResolver, StdlibTypeResolver
 from copycat.io.sizes import MessagePackSizeCalculator, ValueSizeCalculator, encode_if_fits, may_exceed_size
-from copycat.io.values import EncodingWithoutDefaults, LossWarningEncoding, PreEncodedValue, ValueEncoding, encode_plain
+from copycat.io.values import (
+    BASE_CLASS_ADVICE,
+    EncodingWithoutDefaults,
+    LossWarningEncoding,
+    PreEncodedValue,
+    ValueEncoding,
+    encode_plain,
+)
 from copycat.util.typedefs import Decoder, Encoder, TypeHint
 
 __all__ = [
@@ -144,7 +151,8 @@ class Serializer:
         """Register `type`, so that its objects are decoded as that class even without a type argument.
 
         Args:
-            type: An Enum, a dataclass, a Struct or a CopycatSerializable, or any class if `serializer` is given.
+            type: An Enum, a dataclass, a Struct, an attrs class, a pydantic model or a CopycatSerializable, or any
+                class if `serializer` is given.
             serializer: A custom serializer for the class and its subclasses.
             id: The number that identifies the class in encoded data, from 0 to 65535. The ids 128 to 1023 are reserved.
                 With None, the class's module and name are stored instead, which takes more space and breaks when the
@@ -260,10 +268,8 @@ class Serializer:
         """
         if value.__class__ is bytes or (value.__class__ is str and value.isascii()):  # a common case
             data = encode_plain(value)
-        elif value is None:
+        elif (data := self._value_encoding.encode(value)) == b"\xc0":  # None, or a RootModel that holds None
             raise SerializationError("None cannot be a value: it means absent; remove the value instead")
-        else:
-            data = self._value_encoding.encode(value)
         return self._enforce_max_size(data)
 
     def _enforce_max_size(self, data: bytes) -> bytes:
@@ -429,6 +435,13 @@ class Serializer:
         except SerializationError:
             return value
         merged = self._enums_by_value_encoding.preserve_unknown_fields(value, data, read, stored)
+        if merged != data and has_models(type):
+            # A model may read a field that it does not declare, as an extra field or as the old name of a field.
+            try:
+                if self.stored_encoder(type)(self.decode_value(merged, type)) != data:
+                    return value
+            except SerializationError:
+                return value
         return value if merged == data else cast("T", PreEncodedValue(merged))
 
     def _encode_with_depth_limit(self, value: object) -> bytes:
@@ -452,7 +465,8 @@ class Serializer:
             data: The encoded value.
             type: Any type that msgspec supports, such as `list[User]`, `User | None` or a Literal. With `Any`, the
                 value keeps the built-in or registered type that it was encoded from. Only lossless conversions are
-                made: an int to a float, a list to a set or tuple, and a map to a dataclass.
+                made: an int to a float, a list to a set or tuple, and a map to a dataclass, attrs class or
+                pydantic model.
 
         Raises:
             DecodeError: If `data` is not a valid encoding, or the value does not match `type`.
@@ -460,7 +474,7 @@ class Serializer:
         value = self._value_encoding.decode(data)
         if value is None:
             raise DecodeError("None cannot be a value: it means absent")
-        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
+        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type, True)
 
     @cached_per_type
     def value_decoder(self, type: TypeHint) -> Decoder:
@@ -597,7 +611,9 @@ class Serializer:
             self._check_size_without_encoding(self._encoding_without_defaults, value)
         data = self._enforce_max_size(self._encoding_without_defaults.encode(value))
         try:
-            self.decode_value(data, type)
+            read = self.decode_value(data)
+            if type is not Any and read.__class__ is not type:
+                self._value_encoding.convert(read, type)
         except DecodeError as error:
             raise SerializationError(str(error)) from error
         return data
@@ -656,12 +672,12 @@ class Serializer:
     def copy(self, obj: T) -> T:
         """Return a deep copy of `obj`, made by encoding and decoding it.
 
-        A dataclass or Struct *inside* a container becomes a dict, unless its class is registered.
+        A dataclass or other record *inside* a container becomes a dict, unless its class is registered.
         """
         if obj is None:
             return obj
         cls = obj.__class__
-        return cast(T, self.decode_value(self.encode_value(obj), cls if is_struct_or_dataclass(cls) else Any))
+        return cast(T, self.decode_value(self.encode_value(obj), cls if is_record(cls) else Any))
 
 
 def _needs_chunking(value: object) -> TypeGuard[_Chunkable]:
@@ -688,7 +704,12 @@ def _undecodable_error(reason: str, type: TypeHint, where: str) -> Serialization
     if "unions may not contain more than one dataclass" in reason:  # msgspec's error message
         reason = f"{type_name(type)} has a union of dataclasses, and a stored value does not say which of them it is"
         advice = "make them msgspec Structs with tag=True"
-    return SerializationError(f"{where}{': ' if where else ''}{reason}, so it could not be read again: {advice}")
+    elif "matches several members of a union" in reason:
+        advice = 'give each class a field such as kind: Literal["cat"]'
+    elif "unhashable type: 'dict'" in reason:
+        advice = "use a list instead of the set, or register the class of its elements"
+    ending = "" if BASE_CLASS_ADVICE in reason else f", so it could not be read again: {advice}"
+    return SerializationError(f"{where}{': ' if where else ''}{reason}{ending}")
 
 
 # The serializer of the functions below. Nothing is registered with it, so that no module changes another's encoding.

@@ -1,33 +1,34 @@
 """Encodes values as MessagePack, and decodes them.
 
-An unregistered dataclass or Struct is encoded as a plain map, so the reader must supply its type to get the class back.
-Dicts keep their order, so the same items in a different order are a different value. All NaNs have the same encoding,
-but 0.0 and -0.0 have different encodings.
+An unregistered record (a dataclass, Struct, attrs class or pydantic model) is encoded as a plain map, so the reader
+must supply its type to get the class back. Dicts keep their order, so the same items in a different order are a
+different value. All NaNs have the same encoding, but 0.0 and -0.0 have different encodings.
 
 Source: protocol §7.1.
 """
 
-import builtins
 import dataclasses
 import enum
 import logging
 import sys
 import threading
 from collections.abc import Callable, Collection, Sequence
-from functools import cached_property, lru_cache
+from contextlib import suppress
+from functools import cached_property, lru_cache, partial
 from itertools import chain, islice
 from operator import attrgetter
+from pathlib import Path, PurePosixPath
 from types import UnionType
 from typing import (
     TYPE_CHECKING,
     Annotated,
     Any,
     Final,
-    ForwardRef,
     Literal,
     TypeAlias,
     TypeVar,
     Union,
+    cast,
     get_args,
     get_origin,
     get_type_hints,
@@ -59,18 +60,30 @@ from copycat.io.msgpack import (
     parse_extension_header,
     unwrap_freezegun_class,
 )
+from copycat.io.records import (
+    extra_fields,
+    field_default,
+    field_names,
+    has_models,
+    is_pydantic_class,
+    is_record,
+    is_root_model,
+    is_struct_or_dataclass,
+    record_classes_in,
+)
 from copycat.io.registry import (
     Registration,
     TypeRegistry,
+    custom_serializer_advice,
     enum_member_by_name,
     enum_member_name,
     is_copycat_serializable,
-    is_struct_or_dataclass,
     type_name,
 )
 from copycat.util.typedefs import TypeHint
 
 if TYPE_CHECKING:
+    from copycat.io.models import ModelEncoding
     from copycat.io.serializer import Serializer
 
 _log = logging.getLogger(__name__)
@@ -78,11 +91,13 @@ _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _NAN: Final = float("nan")
-_TYPES_LEFT_UNCONVERTED: Final = (bytes, bytearray, *EXTENSION_ENCODERS)
+_convert: Final = partial(msgspec.convert, builtin_types=(bytes, bytearray, *EXTENSION_ENCODERS))
 _ALLOWED_VALUE_TYPES_TEXT: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
-    "dataclasses, msgspec Structs and registered types"
+    "dataclasses, msgspec Structs, attrs classes, pydantic models and registered types"
 )
+
+BASE_CLASS_ADVICE: Final = "it is stored as its base class: declare it as"
 
 BULK_ITEMS_MIN: Final = 16
 """The container length from which the encoder checks all items together, which is faster than one at a time."""
@@ -100,7 +115,7 @@ encode_plain: Final = msgspec.msgpack.Encoder().encode
 
 
 class _RecordLayout(msgspec.Struct, frozen=True, dict=True):
-    """Describes how a dataclass or Struct is encoded.
+    """Describes how a record is encoded.
 
     Attributes:
         fields: The attribute name and the encoded name of each field.
@@ -108,6 +123,7 @@ class _RecordLayout(msgspec.Struct, frozen=True, dict=True):
         is_array: Whether the record is encoded as an array instead of a map.
         defaults: The default values, by attribute name, of the fields that have a default.
         matches_msgspec_encoding: Whether msgspec's own encoding of the record is identical to Copycat's.
+        is_model: Whether pydantic validates the record.
     """
 
     fields: tuple[tuple[str, str], ...]
@@ -115,6 +131,7 @@ class _RecordLayout(msgspec.Struct, frozen=True, dict=True):
     is_array: bool
     defaults: dict[str, Any]
     matches_msgspec_encoding: bool
+    is_model: bool = False
 
     @cached_property
     def getters(self) -> list[Callable[[Any], Any]]:
@@ -288,7 +305,7 @@ class ValueEncoding:
             return value if self._includes_default_fields else [[*value], converted]
         parts = [map_header(len(value))]  # encoded directly, because an Ext cannot be a dict key
         for key, each in value.items():
-            if is_struct_or_dataclass(key.__class__) and self._registry.find_for_encoding(key.__class__) is None:
+            if is_record(key.__class__) and self._registry.find_for_encoding(key.__class__) is None:
                 raise SerializationError(f"register {type_name(key.__class__)} to use it as the key of a dict")
             parts.append(encode_plain(self._to_encodable(key, depth - 1, use_fast_path)))
             parts.append(encode_plain(self._to_encodable(each, depth - 1, use_fast_path)))
@@ -298,14 +315,14 @@ class ValueEncoding:
         cls = value.__class__
         registration = self._registry.find_for_encoding(cls)
         if registration is None:
-            if is_struct_or_dataclass(cls):
+            if is_record(cls):
                 return self._record_to_encodable(value, depth, use_fast_path)
             if self._encodes_enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
                 enum_member_name(value)  # refuses a combination of flags, which could not be read
                 return value.value
             if (leaf := EXTENSION_ENCODERS.get(unwrap_freezegun_class(cls))) is not None:
                 return msgspec.msgpack.Ext(leaf[0], leaf[1](value))
-            raise SerializationError(_unsupported_type_message(value))
+            return self._unsupported_to_encodable(value, depth, use_fast_path)
         body: bytes | str | _Encodable
         if registration.serializer is not None or is_copycat_serializable(cls):
             writer = Buffer.allocate(64)
@@ -324,12 +341,36 @@ class ValueEncoding:
             body = enum_member_name(value)
         else:
             body = self._record_to_encodable(value, depth - 1, use_fast_path)
+            if is_root_model(cls):  # its root may be bytes, which stand for the output of a custom serializer
+                body = [body]
         return msgspec.msgpack.Ext(REGISTERED_TYPE, encode_plain([registration.wire_id, body]))
+
+    def _unsupported_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+        raise SerializationError(_unsupported_type_message(value))
+
+    @cached_property
+    def _model_encoding(self) -> "ModelEncoding":
+        from copycat.io.models import ModelEncoding
+
+        return ModelEncoding(self)
+
+    def _model_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+        # A pydantic dataclass keeps the bytes that earlier releases wrote, if they could write all its fields.
+        shape = self._record_layout(value.__class__)
+        if dataclasses.is_dataclass(value) and not extra_fields(value):
+            with suppress(SerializationError):
+                return self._fields_to_encodable(value, shape, depth, use_fast_path)
+        return msgspec.Raw(self._model_encoding.encode_model(value, depth))
 
     def _record_to_encodable(self, value: object, depth: int, use_fast_path: bool) -> _Encodable:
         shape = self._record_layout(value.__class__)
         if depth <= 0:
             raise self._too_deep_error()
+        if shape.is_model:
+            return cast(_Encodable, self._model_to_encodable(value, depth, use_fast_path))
+        return self._fields_to_encodable(value, shape, depth, use_fast_path)
+
+    def _fields_to_encodable(self, value: object, shape: _RecordLayout, depth: int, use_fast_path: bool) -> _Encodable:
         plain: dict[str, Any] = dict(shape.tag)
         for attribute, name in shape.fields:
             member = getattr(value, attribute)
@@ -344,13 +385,13 @@ class ValueEncoding:
         shape = self._layout_by_class.get(cls)
         if shape is None:
             self._on_new_record_class(cls)
-            shape = self._layout_by_class[cls] = _build_record_layout(
-                cls, {} if self._includes_default_fields else _field_defaults(cls)
-            )
+            names = () if self._includes_default_fields else field_names(cls)
+            defaults = {name: each for name in names if (each := field_default(cls, name)) is not msgspec.NODEFAULT}
+            shape = self._layout_by_class[cls] = _build_record_layout(cls, defaults)
         return shape
 
     def _on_new_record_class(self, cls: type) -> None:
-        """A hook that is called once for each dataclass or Struct class, before its first instance is encoded."""
+        """A hook that is called once for each record class, before its first instance is encoded."""
 
     def _too_deep_error(self) -> SerializationError:
         return SerializationError(
@@ -378,6 +419,10 @@ class ValueEncoding:
         cls = value.__class__
         if cls is not old_value.__class__ or data == stored or not self._is_ordered_container(cls):
             return data
+        if is_pydantic_class(cls) and self is not self._model_encoding:  # its fields may need that encoding
+            return self._model_encoding.preserve_unknown_fields(value, data, old_value, stored)
+        if is_root_model(cls) and self._registry.find_for_encoding(cls) is None:
+            return self.preserve_unknown_fields(value.root, data, old_value.root, stored)
         body = self._unwrap_extension(data)
         old_body = self._unwrap_extension(stored)
         if _is_map(body) and _is_map(old_body):
@@ -388,7 +433,7 @@ class ValueEncoding:
         elif _is_array(body) and _is_array(old_body):
             keep = (
                 self._preserve_unknown_fields_in_array_struct
-                if is_struct_or_dataclass(cls)
+                if is_record(cls)
                 else self._preserve_unknown_fields_in_list
             )
             parts = keep(value, self._split_array(body), old_value, self._split_array(old_body))
@@ -399,11 +444,11 @@ class ValueEncoding:
         return encode_plain(msgspec.msgpack.Ext(code, body)) if start else body
 
     def _is_ordered_container(self, cls: type) -> bool:
-        """Return whether `cls` is a list, tuple, dict, dataclass or Struct, and has no custom serializer."""
+        """Return whether `cls` is a list, tuple, dict or record, and has no custom serializer."""
         registration = self._registry.find_for_encoding(cls)
         if registration is not None and (registration.serializer is not None or is_copycat_serializable(cls)):
             return False
-        return cls in (list, tuple, dict) or is_struct_or_dataclass(cls)
+        return cls in (list, tuple, dict) or is_record(cls)
 
     def _unwrap_extension(self, data: bytes) -> bytes:
         """Return the array or map inside the MessagePack extension for a tuple or registered class, or else `data`."""
@@ -581,31 +626,31 @@ class ValueEncoding:
             self.decode_without_depth_check(array_header(len(members)) + b"".join(members)), target_type
         )
 
-    def convert(self, value: Any, target_type: TypeHint) -> Any:
+    def convert(self, value: Any, target_type: TypeHint, validates: bool = False) -> Any:
         """Convert a decoded value to `target_type`.
+
+        Args:
+            validates: Whether to validate pydantic dataclasses, too. Earlier releases did not, so state machines must
+                not: logs and snapshots must keep their meaning. Pydantic models are always validated.
 
         Raises:
             DecodeError: If the value does not match the type.
         """
         try:
-            if isinstance(target_type, type) and isinstance(value, target_type) and not isinstance(value, int):
-                return value
-            return msgspec.convert(
-                value, target_type, builtin_types=_TYPES_LEFT_UNCONVERTED, dec_hook=_require_instance
-            )
+            try:
+                if isinstance(target_type, type) and isinstance(value, target_type) and not isinstance(value, int):
+                    return value
+            except TypeError:  # a TypedDict, which allows no instance checks
+                value = _enums_to_values(value)
+            if not has_models(target_type):
+                return convert_with_msgspec(value, target_type, require_instance)
+            from copycat.io import models
+
+            return models.convert(value, target_type, "$", validates)
         except Exception as error:
             if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
                 raise
-            # msgspec converts values to Enum members but rejects the members themselves, so retry with their values.
-            try:
-                lowered = _enums_to_values(value)
-                return msgspec.convert(
-                    lowered, target_type, builtin_types=_TYPES_LEFT_UNCONVERTED, dec_hook=_require_instance
-                )
-            except Exception as again:
-                if is_from_signal_handler(again):
-                    raise
-                raise DecodeError(f"the value is not {type_name(target_type)}: {error}") from error
+            raise DecodeError(f"the value is not {type_name(target_type)}: {error}") from error
 
     def _decode_extension(self, code: int, data: memoryview) -> Any:
         if code == TUPLE:
@@ -630,9 +675,9 @@ class ValueEncoding:
             return self._decode_with_custom_serializer(registration, body)
         if issubclass(cls, enum.Enum):
             return enum_member_by_name(cls, body)
-        if not is_struct_or_dataclass(cls):
+        if not is_record(cls):
             raise DecodeError(f"{type_name(cls)} wants bytes, not {body.__class__.__name__}")
-        return self.convert(body, cls)
+        return self.convert(_require_list(body)[0] if is_root_model(cls) else body, cls)
 
     def _decode_with_custom_serializer(self, registration: Registration, body: bytes) -> Any:
         cls = registration.cls
@@ -653,6 +698,20 @@ class ValueEncoding:
         if reader.remaining:
             raise DecodeError(f"{reader.remaining} bytes too many for {type_name(cls)}")
         return value
+
+
+def convert_with_msgspec(value: Any, target_type: TypeHint, convert_custom_type: Callable[[Any, Any], Any]) -> Any:
+    """Convert a decoded value with msgspec, whose exceptions propagate."""
+    try:
+        return _convert(value, target_type, dec_hook=convert_custom_type)
+    except Exception as error:
+        if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
+            raise
+        # msgspec converts values to Enum members but rejects the members themselves, so retry with their values.
+        try:
+            return _convert(_enums_to_values(value), target_type, dec_hook=convert_custom_type)
+        except Exception as again:
+            raise again if is_from_signal_handler(again) else error from None
 
 
 def _as_bytes(data: Any) -> bytes:
@@ -703,21 +762,21 @@ class PreEncodedValue:
 class LossWarningEncoding(ValueEncoding):
     """A `ValueEncoding` for application data, which warns about objects that would not be read back as their own class.
 
-    An unregistered dataclass or Struct that does not appear in `type` is decoded as a base class or a dict. One warning
+    An unregistered record that does not appear in `type` is decoded as a base class or a dict. One warning
     is logged for each such class.
     """
 
     def __init__(self, serializer: "Serializer", registry: TypeRegistry, type: TypeHint) -> None:
         super().__init__(serializer, registry)
         self._type = type
-        self._declared_record_classes = _record_classes_in(type)
+        self._declared_record_classes, self._is_type_resolved = record_classes_in(type)
 
     def encode(self, value: Any) -> bytes:
         return value.data if value.__class__ is PreEncodedValue else ValueEncoding.encode(self, value)
 
     def _on_new_record_class(self, cls: type) -> None:
         if (
-            self._declared_record_classes is None
+            not self._is_type_resolved
             or cls in self._declared_record_classes
             or self._registry.find_for_encoding(cls) is not None
         ):
@@ -730,30 +789,6 @@ class LossWarningEncoding(ValueEncoding):
             type_name(self._type),
             type_name(base),
         )
-
-
-def _record_classes_in(type: TypeHint) -> set[type] | None:
-    """Return the dataclasses and Structs that appear in a type annotation, including in their fields.
-
-    Return None if an annotation cannot be resolved.
-    """
-    found = set[builtins.type]()
-    left = [type]
-    while left:
-        each = left.pop()
-        cls = get_origin(each) or each
-        if cls is Literal:
-            continue
-        left += get_args(each)
-        if isinstance(cls, str | ForwardRef):
-            return None
-        if isinstance(cls, builtins.type) and is_struct_or_dataclass(cls) and cls not in found:
-            found.add(cls)
-            try:
-                left += get_type_hints(cls).values()
-            except Exception:  # for example, the class is local to a function
-                return None
-    return found
 
 
 class EncodingWithoutDefaults(ValueEncoding):
@@ -785,9 +820,11 @@ def _unsupported_type_message(value: object) -> str:
     if is_copycat_serializable(cls):
         return f"{type_name(cls)} writes itself, but must be registered to be read again"
     base = next((each for each in cls.__mro__[1:] if each in NATIVELY_ENCODED_TYPES), None)
-    if base is not None:
-        return f"a {type_name(cls)} would come back as {base.__name__}: convert it, or register it with a serializer"
-    return f"a {type_name(cls)} cannot be a value; allowed are {_ALLOWED_VALUE_TYPES_TEXT}"
+    advice = f"convert it, or {custom_serializer_advice(cls)}"
+    if base is not None and base is not object:
+        return f"a {type_name(cls)} would come back as {base.__name__}: {advice}"
+    allowed = f"a {type_name(cls)} cannot be a value; allowed are {_ALLOWED_VALUE_TYPES_TEXT}"
+    return allowed if base is None else f"{allowed}: {advice}"  # `object` itself cannot be registered
 
 
 @lru_cache(maxsize=1024)
@@ -804,28 +841,11 @@ def _field_has_default_value(shape: _RecordLayout, attribute: str, member: Any) 
     return default.__class__ is member.__class__ and bool(default == member)
 
 
-def _field_defaults(cls: Any) -> dict[str, Any]:
-    """Return the default values of a dataclass's or Struct's fields, calling default factories where needed."""
-    found: Any = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
-    defaults: dict[str, Any] = {}
-    for each in found:
-        if not _is_no_default_sentinel(each.default):
-            defaults[each.name] = each.default
-        elif not _is_no_default_sentinel(each.default_factory):
-            defaults[each.name] = each.default_factory()
-    return defaults
-
-
-def _is_no_default_sentinel(default: Any) -> bool:
-    return default is msgspec.NODEFAULT or default is dataclasses.MISSING
-
-
 def _build_record_layout(cls: Any, defaults: dict[str, Any]) -> _RecordLayout:
     if not issubclass(cls, msgspec.Struct):
         is_native = not issubclass(cls, (*SCALAR_TYPES, list, tuple, dict, set, frozenset))
-        return _RecordLayout(
-            tuple((each.name, each.name) for each in dataclasses.fields(cls)), (), False, defaults, is_native
-        )
+        names = tuple((name, name) for name in field_names(cls))
+        return _RecordLayout(names, (), False, defaults, is_native, is_pydantic_class(cls))
     fields = tuple((each.name, each.encode_name) for each in msgspec.structs.fields(cls))
     config = cls.__struct_config__
     tag = () if config.tag is None else ((str(config.tag_field), config.tag),)
@@ -870,9 +890,14 @@ def _require_list(value: Any) -> Any:
     return value
 
 
-def _require_instance(cls: type[T], value: Any) -> T:
+def require_instance(cls: type[T], value: Any) -> T:
+    """Return a value for which msgspec has no conversion, or raise TypeError if it is not an instance of `cls`."""
     if not isinstance(value, cls):
-        raise TypeError(f"expected {type_name(cls)}, got {type_name(value.__class__)}")
+        found = type_name(value.__class__)
+        # For example, a Path is written by the serializer of its base class PurePosixPath.
+        is_base = issubclass(cls, value.__class__) or (cls is Path and value.__class__ is PurePosixPath)
+        advice = f" ({BASE_CLASS_ADVICE} {found} instead, or {custom_serializer_advice(cls)})" if is_base else ""
+        raise TypeError(f"expected {type_name(cls)}, got {found}{advice}")
     return value
 
 

@@ -31,6 +31,9 @@ _DEFAULT_OBJECT_EQ: Any = object.__eq__
 _untyped_type_of: Any = type  # hides from mypy that the class is a cache key, which it considers unhashable
 _CODE_TYPES = (FunctionType, MethodType, BuiltinMethodType, type)
 
+_MODULES_OF_VALUES: Final = ("pathlib", "ipaddress", "pydantic")
+"""The modules of immutable types, such as paths, URLs and secrets, whose attributes may be caches."""
+
 SHARED_OBJECT_HINT: Final = "(an object that is also referenced elsewhere: freeze its class, or store it only once)"
 
 Dump = tuple[Any, ...]
@@ -121,6 +124,8 @@ def _dumper_for_type(cls: type) -> _Dumper:
         return lambda _, __: ("derived", name)
     if issubclass(cls, Timer):
         return _dump_timer
+    if cls.__module__.partition(".")[0] in _MODULES_OF_VALUES and not hasattr(cls, "model_fields"):
+        return lambda value, _: (mark, value)
     whole = _contents_dumper(cls, name)
     return whole if _is_frozen(cls) else _detect_shared_references(whole)  # aliasing an immutable object is harmless
 
@@ -194,6 +199,10 @@ def _is_frozen(cls: type) -> bool:
     """Return whether instances of a class are shallowly immutable."""
     if issubclass(cls, (tuple, frozenset)) or cls in EXTENSION_ENCODERS:
         return True
+    if getattr(cls.__setattr__, "__name__", "") == "_frozen_setattrs":
+        return True  # a frozen attrs class
+    if hasattr(cls, "__pydantic_root_model__"):
+        return bool(getattr(cls, "model_config", {}).get("frozen"))
     parameters = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
     return parameters is not None and bool(parameters.frozen)
 
@@ -206,6 +215,11 @@ def _has_value_equality(value: Any) -> bool:
 def _instance_attributes(value: Any) -> list[tuple[str, Any]] | None:
     """Return an object's attributes in a canonical order, or None if it has no inspectable attributes."""
     cls = _untyped_type_of(value)
+    if hasattr(cls, "__pydantic_root_model__"):  # a snapshot keeps neither cached properties nor which fields were set
+        members = {name: getattr(value, name) for name in cls.model_fields}
+        return [*(members | (value.__pydantic_extra__ or {}) | (value.__pydantic_private__ or {})).items()]
+    if hasattr(cls, "__attrs_attrs__") and not hasattr(value, "__dict__"):  # its other slots are caches
+        return [(each.name, getattr(value, each.name, None)) for each in cls.__attrs_attrs__]
     held = [(slot, getattr(value, slot)) for slot in _slot_names(cls) if hasattr(value, slot)]
     if not hasattr(value, "__dict__"):
         return held or None

@@ -204,7 +204,7 @@ class Odd(Kept):
         (Holding, "attribute 'owner' of Holding is a Session: keep its id instead"),
         (Slotted, "attribute 'hidden' of Slotted is not annotated"),
         (Unreadable, "the annotations of Unreadable cannot be read: name 'Nowhere' is not defined"),
-        (Odd, "attribute 'what' of Odd cannot be encoded: a SimpleNamespace would come back as object"),
+        (Odd, "attribute 'what' of Odd cannot be encoded: a SimpleNamespace cannot be a value"),
         (Odd, "; it is namespace(text='xxx"),
     ],
 )

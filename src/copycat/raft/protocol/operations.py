@@ -34,6 +34,8 @@ from zlib import crc32
 
 from copycat.errors import ApplicationError, ConfigurationError, CopycatError, DecodeError, Outcome, SerializationError
 from copycat.raft.protocol.rights import Right
+from copycat.util.generics import TypeArguments, substitute_type_variables
+from copycat.util.generics import type_arguments as type_arguments
 from copycat.util.typedefs import Decoder, Encoder, TypeHint
 
 if TYPE_CHECKING:
@@ -606,7 +608,7 @@ class Method:
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
             # The type is built at run time.
-            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
+            return codec.decode_state(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc]
         except DecodeError as error:
             place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
@@ -709,37 +711,6 @@ class Method:
                 "as version=2, upgrades=1"
             )
         return ""
-
-
-TypeArguments = Mapping[TypeVar, TypeHint]
-"""A mapping from the type variables of a generic class to the types that they are bound to."""
-
-
-def type_arguments(machine: type) -> dict[type, TypeArguments]:
-    """Return how `machine` binds the type variables of each generic ancestor.
-
-    For a subclass of `Store[User]`, the result is `{Store: {T: User}}`.
-    """
-    found: dict[type, TypeArguments] = {}
-    left: list[tuple[type, TypeArguments]] = [(machine, {})]
-    while left:
-        kind, own = left.pop()
-        for base in vars(kind).get("__orig_bases__", kind.__bases__):
-            ancestor = get_origin(base) or base
-            if variables := getattr(ancestor, "__parameters__", ()):
-                filled = [substitute_type_variables(each, own) for each in get_args(base)]
-                found[ancestor] = dict(zip(variables, filled, strict=False))
-            if ancestor is not Generic:
-                left.append((ancestor, found.get(ancestor, {})))
-    return found
-
-
-def substitute_type_variables(annotation: Any, arguments: TypeArguments) -> Any:
-    """Return `annotation` with its type variables replaced from `arguments`. Unbound variables become Any."""
-    if isinstance(annotation, TypeVar):
-        return arguments.get(annotation, Any)
-    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) is not None else ()
-    return annotation[tuple(arguments.get(each, Any) for each in variables)] if variables else annotation
 
 
 class MethodCall(Operation[Any]):

@@ -1,0 +1,357 @@
+"""Encodes pydantic models, and converts decoded values to types that contain models or attrs classes.
+
+A model is stored like a dataclass, as a map from field names to attribute values. Its own `model_dump` would omit
+excluded fields, add computed fields, and apply serializers that may be lossy. A model is validated when it is read,
+and validators may change or refuse the values. The encoder therefore reads each model back, and stores it only in a
+form that restores it.
+
+This module is imported on first use. It imports pydantic only for a class that the program has defined with pydantic.
+"""
+
+import dataclasses
+import enum
+import logging
+from collections import abc
+from collections.abc import Iterator
+from functools import cache, lru_cache
+from pathlib import Path, PurePosixPath
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
+
+import msgspec
+
+from copycat.errors import DecodeError, SerializationError
+from copycat.io.msgpack import NATIVELY_ENCODED_TYPES, array_header, is_from_signal_handler
+from copycat.io.records import (
+    extra_fields,
+    field_default,
+    field_names,
+    field_types,
+    generic_origin,
+    has_models,
+    is_attrs_class,
+    is_pydantic_class,
+    is_record,
+    is_root_model,
+    pydantic_fields,
+    record_classes_in,
+    unwrap_alias,
+)
+from copycat.io.registry import RESERVED_IDS, custom_serializer_advice, type_name
+from copycat.io.values import ValueEncoding, convert_with_msgspec, encode_plain, require_instance
+from copycat.util.typedefs import TypeHint
+
+_log = logging.getLogger(__name__)
+
+_DUMP_OPTIONS: Final[tuple[dict[str, Any], ...]] = (
+    {"by_alias": False},  # for fields that are validated from another form, such as Json and Base64Bytes
+    {"by_alias": True},  # for a class with its own __init__, and for pydantic before 2.11
+    {"by_alias": False, "exclude_defaults": True},  # for a default that is invalid, as in `name: str = None`
+    {"by_alias": False, "mode": "json"},  # for a custom type that has only a JSON serializer
+)
+"""The forms of pydantic's own dump that are tried, in order, if a model's attributes do not restore the model."""
+
+_STRICT_CLASS_ERRORS: Final = frozenset({"is_instance_of", "dataclass_exact_type", "set_type", "frozen_set_type"})
+"""The errors with which strict mode refuses the stored form of a field, such as the text of a Path."""
+
+_COLLECTION_CLASSES: Final[dict[Any, type]] = {
+    **{each: each for each in (list, tuple, set, frozenset)},
+    **dict.fromkeys((abc.Sequence, abc.MutableSequence, abc.Collection), list),
+}
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+class ModelEncoding(ValueEncoding):
+    """The encoding of a pydantic model and everything in it, which may have any type that pydantic can validate.
+
+    Args:
+        outer: The encoding of the value that contains the model.
+    """
+
+    def __init__(self, outer: ValueEncoding) -> None:
+        super().__init__(outer._serializer, outer._registry, with_defaults=outer._includes_default_fields)
+        self._model_encoding = self
+        self._record_layout = outer._record_layout  # type: ignore[method-assign]  # it logs the warnings of `outer`
+
+    def encode_model(self, model: Any, depth: int) -> bytes:
+        """Return the encoding of the first form of `model` from which validation restores it.
+
+        Raises:
+            SerializationError: If there is no such form.
+        """
+        reasons = []
+        for options in (None, *_DUMP_OPTIONS):
+            try:
+                data = self._encode_form(model, options, depth)
+                read = _validate(model.__class__, self.decode_without_depth_check(data), "$", False)
+                changes = [*self._find_changes(model, read, "$")]
+                for path, before, after in changes:
+                    if before != after and not _is_read_as_base_or_dict(before, after):
+                        how = "another value" if type(before) is type(after) else f"a {type_name(type(after))}"
+                        raise DecodeError(f"the {type_name(type(before))} at `{path}` would come back as {how}")
+                # An equal value of another type, such as 0 for a float, would never match in `compare_and_set`.
+                return self._encode_form(read, options, depth) if changes and read == model else data
+            except Exception as error:  # validators and serializers may raise any exception
+                if is_from_signal_handler(error):
+                    raise
+                reasons.append(str(error))
+        raise SerializationError(
+            f"a {type_name(model.__class__)} cannot be stored: {reasons[0]}; give each field a valid value and an "
+            f"exact annotation, and let validators keep their own results, or {custom_serializer_advice(type(model))}"
+        )
+
+    def _encode_form(self, model: Any, options: dict[str, Any] | None, depth: int) -> bytes:
+        if options is None:
+            return encode_plain(self._record_to_encodable(model, depth, False))
+        dumped = model.__pydantic_serializer__.to_python(model, round_trip=True, warnings=False, **options)
+        return encode_plain(self._to_encodable(dumped, depth, False))
+
+    def _find_changes(self, before: Any, after: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+        """Yield the path and both values of each part of `before` that has another value or class in `after`."""
+        cls = before.__class__
+        is_container = self._is_ordered_container(cls)
+        if cls is not after.__class__:
+            yield path, before, after
+        if is_container and is_record(after.__class__) and isinstance(before, generic_origin(after.__class__)):
+            if getattr(before, "__pydantic_private__", None) != getattr(after, "__pydantic_private__", None):
+                _warn_private_attributes_lost(cls)
+            members = _members(before)
+            for name, member in _members(after).items():
+                yield from self._find_changes(members.get(name), member, f"{path}.{name}")
+        elif cls is after.__class__:
+            if is_container and len(before) == len(after) and (cls is not dict or before.keys() == after.keys()):
+                for key in before if cls is dict else range(len(before)):
+                    yield from self._find_changes(before[key], after[key], f"{path}[{key!r}]")
+            elif cls in NATIVELY_ENCODED_TYPES or self._registry.find_for_encoding(cls):  # `==` may fail, as for NaN
+                if self.encode(before) != self.encode(after):
+                    yield path, before, after
+            elif before != after:
+                yield path, before, after
+
+    def _convert_in_bulk(self, members: Any, depth: int, use_fast_path: bool) -> None:
+        """Disable bulk conversion, because its column-wise output cannot be read back."""
+
+    def _to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+        cls = value.__class__
+        found = self._registry.find_for_encoding(cls)
+        if found is not None and found.cls is not cls and found.wire_id in RESERVED_IDS:
+            # A built-in serializer would restore only the base class, such as PurePosixPath for a Path.
+            return self._unsupported_to_encodable(value, depth, use_fast_path)
+        if cls in (set, frozenset) and any(is_record(each.__class__) for each in value):
+            # Maps cannot be decoded into a set, so write a list, which pydantic converts.
+            members = sorted(encode_plain(self._to_encodable(each, depth - 1, use_fast_path)) for each in value)
+            return msgspec.Raw(array_header(len(members)) + b"".join(members))
+        return super()._to_encodable(value, depth, use_fast_path)
+
+    def _model_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+        if is_root_model(value.__class__):
+            return self._to_encodable(value.root, depth - 1, use_fast_path)
+        defaults = self._record_layout(value.__class__).defaults
+        return {
+            name: self._to_encodable(member, depth - 1, use_fast_path)
+            for name, member in _members(value).items()
+            if name not in defaults or defaults[name] != member
+        }
+
+    def _unsupported_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
+        from pydantic_core import to_jsonable_python
+
+        if isinstance(value, enum.Enum):
+            plain = value.value
+        elif hasattr(value, "get_secret_value"):
+            plain = value.get_secret_value()
+        elif isinstance(value, dict | tuple):  # such as a defaultdict or a named tuple
+            plain = dict(value) if isinstance(value, dict) else tuple(value)
+        elif isinstance(value, Iterator):
+            raise SerializationError("storing an iterator would consume it")
+        else:
+            plain = to_jsonable_python(value)  # such as a Path or a URL
+        return self._to_encodable(plain, depth - 1, use_fast_path)
+
+
+def _members(record: Any) -> dict[str, Any]:
+    """Return the values of a record's fields by name, including the extra fields of a model."""
+    return {name: getattr(record, name) for name in field_names(record.__class__)} | extra_fields(record)
+
+
+def _is_read_as_base_or_dict(before: object, after: object) -> bool:
+    """Return whether a record lost only its class, which is a warning of `LossWarningEncoding`, as for a dataclass."""
+    cls = after.__class__
+    is_base = cls is not before.__class__ and isinstance(before, generic_origin(cls))
+    return is_record(before.__class__) and (is_base or cls is dict)
+
+
+@cache
+def _warn_private_attributes_lost(cls: type) -> None:
+    _log.warning("the private attributes of %s are not stored: to keep their values, make them fields", type_name(cls))
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+def convert(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
+    """Convert a decoded value like `ValueEncoding.convert`, leaving the parts without models to msgspec.
+
+    Args:
+        path: The position of `value` in the whole value, such as `$[0].id`.
+
+    Raises:
+        DecodeError: If the value does not match `hint`.
+    """
+    cls: Any = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if has_models(hint):
+        if unwrap_alias(hint) is not hint and (cls is Annotated or not arguments):
+            return convert(value, unwrap_alias(hint), path, validates)
+        if cls in (Union, UnionType):
+            return _convert_union(value, arguments, path, validates)
+        if isinstance(cls, type) and is_record(cls):
+            if isinstance(value, cls):  # its class is registered
+                return value
+            if is_pydantic_class(cls):
+                return _convert_model(value, hint, path, validates)
+            if value.__class__ is dict:
+                return _build_record(value, hint, path, validates)
+        if cls in (dict, abc.Mapping, abc.MutableMapping) and value.__class__ is dict:
+            return {
+                convert(key, arguments[0], path, validates): convert(each, arguments[1], f"{path}[...]", validates)
+                for key, each in value.items()
+            }
+        if cls in _COLLECTION_CLASSES and value.__class__ in _COLLECTION_CLASSES:
+            hints = arguments if cls is tuple and arguments[-1] is not ... else arguments[:1] * len(value)
+            if len(hints) == len(value):
+                items = enumerate(zip(value, hints, strict=True))
+                return _COLLECTION_CLASSES[cls](convert(*each, f"{path}[{index}]", validates) for index, each in items)
+    try:
+        return convert_with_msgspec(value, hint, _convert_custom_type)
+    except msgspec.ValidationError as error:
+        reason, _, inner_path = str(error).partition(" - at `$")
+        raise DecodeError(f"{reason} - at `{path}{inner_path or '`'}") from None
+
+
+def _convert_custom_type(cls: Any, value: Any) -> Any:
+    """Convert a model in a type that only msgspec knows, such as a TypedDict, or a Path in any class."""
+    if cls is Path and value.__class__ is PurePosixPath:
+        return Path(value)
+    return (
+        convert(value, cls, "$", False) if is_pydantic_class(get_origin(cls) or cls) else require_instance(cls, value)
+    )
+
+
+def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates: bool) -> Any:
+    """Convert a value to the only member of a union that accepts it without dropping a field."""
+    plain = tuple(each for each in hints if not has_models(each))
+    if value is None and type(None) in plain:
+        return None
+    found = []
+    reasons = []
+    for hint in [*filter(has_models, hints), *([Union[plain]] if plain else [])]:  # noqa: UP007  # built at run time
+        try:
+            found.append(convert(value, hint, path, validates))
+        except DecodeError as error:
+            reasons.append(error)
+    if len(found) > 1 and value.__class__ is dict:
+        found = [each for each in found if not is_record(type(each)) or value.keys() <= _members(each).keys()] or found
+    if not found:
+        raise reasons[0]
+    if any(each != found[0] for each in found[1:]):
+        raise DecodeError(f"the value at `{path}` matches several members of a union")
+    return found[0]
+
+
+def _convert_model(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
+    cls: Any = get_origin(hint) or hint
+    # Earlier releases stored pydantic dataclasses as dataclasses. Validators must not change what those releases read.
+    if dataclasses.is_dataclass(cls) and value.__class__ is dict and cls.__pydantic_config__.get("extra") != "allow":
+        try:
+            record = _build_record(value, hint, path, False)
+        except DecodeError:  # it has a field or a default that only pydantic understands
+            return _validate(cls, value, path, validates)
+        if validates:
+            _validate(cls, _members(record), path, validates)
+        return record
+    return _validate(cls, value, path, validates)
+
+
+def _validate(cls: Any, value: Any, path: str, validates: bool) -> Any:
+    """Create a pydantic model or dataclass. Errors leave out the stored values, which may be secrets."""
+    from pydantic import ValidationError
+
+    options, foreign_fields = _validation_plan(cls)
+    if is_root_model(cls) and foreign_fields:
+        value = convert(value, foreign_fields["root"], path, validates)
+    elif foreign_fields and value.__class__ is dict:
+        value = value | _convert_fields(value, foreign_fields, path, validates)
+    try:
+        try:
+            return cls.__pydantic_validator__.validate_python(value, **options)
+        except ValidationError as error:
+            excused = {each["loc"][:1] for each in error.errors() if each["type"] in _STRICT_CLASS_ERRORS}
+            problems = [each for each in error.errors() if each["loc"][:1] not in excused]
+        if not problems:
+            return cls.__pydantic_validator__.validate_python(value, strict=False, **options)
+    except ValidationError as error:
+        problems = error.errors()
+    reasons = [f"{each['msg']} - at `{'.'.join([path, *map(str, each['loc'])])}`" for each in problems[:3]]
+    raise DecodeError("; ".join(reasons))
+
+
+@lru_cache(maxsize=1024)
+def _validation_plan(cls: Any) -> tuple[dict[str, bool], dict[str, TypeHint]]:
+    """Return the options of a model's validator, and the types of the fields that pydantic cannot build from maps."""
+    from pydantic import VERSION
+
+    # Aliases let a program rename a field, but are ignored if one of them would read the value of another field.
+    by_alias = True
+    for each in filter(is_pydantic_class, record_classes_in(cls)[0]):
+        fields = pydantic_fields(each)
+        for name, field in fields.items():
+            for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
+                by_alias &= alias == name or getattr(alias, "path", [alias])[0] not in fields
+    foreign_fields = {
+        name: hint
+        for name, hint in field_types(cls).items()
+        if any(is_attrs_class(each) or issubclass(each, msgspec.Struct) for each in record_classes_in(hint)[0])
+    }
+    has_options = tuple(map(int, VERSION.split(".")[:2])) >= (2, 11)
+    return {"by_name": True, "by_alias": by_alias} if has_options else {}, foreign_fields
+
+
+def _convert_fields(value: dict[Any, Any], hints: dict[str, TypeHint], path: str, validates: bool) -> dict[str, Any]:
+    return {name: convert(value[name], hints[name], f"{path}.{name}", validates) for name in hints if name in value}
+
+
+def _build_record(value: dict[Any, Any], hint: TypeHint, path: str, validates: bool) -> Any:
+    """Create a Struct, dataclass or attrs object. As in msgspec, validators run, but converters do not."""
+    cls: Any = get_origin(hint) or hint
+    hints = field_types(hint)
+    try:
+        if issubclass(cls, msgspec.Struct):
+            config = cls.__struct_config__
+            if config.tag is not None and value.get(config.tag_field, config.tag) != config.tag:
+                raise ValueError(f"Expected the tag {config.tag!r}")
+            if config.forbid_unknown_fields and value.keys() - {config.tag_field, *cls.__struct_encode_fields__}:
+                raise ValueError("Object contains an unknown field")
+            names = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
+            value = {name: value[stored] for name, stored in names if stored in value}
+            return cls(**_convert_fields(value, hints, path, validates))
+        members = _convert_fields(value, hints, path, validates)
+        record = cls.__new__(cls)
+        getattr(record, "__attrs_pre_init__", bool)()
+        for name in hints:
+            member = members[name] if name in members else field_default(cls, name, record)
+            if member is msgspec.NODEFAULT or type(member).__name__ == "FieldInfo":
+                raise ValueError(f"Object missing required field `{name}`")
+            object.__setattr__(record, name, member)
+        for field in getattr(cls, "__attrs_attrs__", ()):
+            if field.validator is not None:
+                field.validator(record, field, getattr(record, field.name))
+        if "_attrs_cached_hash" in getattr(getattr(cls.__hash__, "__code__", None), "co_names", ()):  # cache_hash=True
+            object.__setattr__(record, "_attrs_cached_hash", None)
+        getattr(record, "__attrs_post_init__" if is_attrs_class(cls) else "__post_init__", bool)()
+    except (TypeError, ValueError) as error:
+        if isinstance(error, DecodeError):
+            raise
+        raise DecodeError(f"{error.args[0] if error.args else repr(error)} - at `{path}`") from None
+    return record
