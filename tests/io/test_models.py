@@ -388,7 +388,7 @@ def test_pydantic_dataclass_keeps_the_bytes_and_snapshots_of_earlier_releases() 
             Path("/a"),
             (Path, AsText()),
         ),
-        (Box[Path], Box(Path("/a")), "declare it as Pure", Box[PurePosixPath], Box(Path("/a")), (Path, AsText())),
+        (list[Path], [Path("/a")], "declare it as Pure", list[PurePosixPath], [Path("/a")], (Path, AsText())),
         (HttpUrl, HttpUrl("http://a"), r"convert it, or .*register\(HttpUrl, ", str, "http://a", (HttpUrl, AsText())),
         (set[Tag], {Tag(name="a")}, "use a list .* or register", list[Tag], [Tag(name="a")], (Tag,)),
         (Order | Twin, Twin(id=1), "a field such as kind: Literal", Cat | Dog, Dog(), (Twin,)),

@@ -8,7 +8,6 @@ form that restores it.
 This module is imported on first use. It imports pydantic only for a class that the program has defined with pydantic.
 """
 
-import dataclasses
 import enum
 import logging
 from collections import abc
@@ -33,6 +32,7 @@ from copycat.io.records import (
     is_pydantic_class,
     is_record,
     is_root_model,
+    is_struct_or_dataclass,
     pydantic_fields,
     record_classes_in,
     unwrap_alias,
@@ -246,7 +246,8 @@ def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates
         return None
     found = []
     reasons = []
-    for hint in [*filter(has_models, hints), *([Union[plain]] if plain else [])]:  # noqa: UP007  # built at run time
+    choices: list[Any] = [Union[plain]] if plain else []  # noqa: UP007  # built at run time
+    for hint in [*filter(has_models, hints), *choices]:
         try:
             found.append(convert(value, hint, path, validates))
         except DecodeError as error:
@@ -263,7 +264,7 @@ def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates
 def _convert_model(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
     cls: Any = get_origin(hint) or hint
     # Earlier releases stored pydantic dataclasses as dataclasses. Validators must not change what those releases read.
-    if dataclasses.is_dataclass(cls) and value.__class__ is dict and cls.__pydantic_config__.get("extra") != "allow":
+    if is_struct_or_dataclass(cls) and value.__class__ is dict and cls.__pydantic_config__.get("extra") != "allow":
         try:
             record = _build_record(value, hint, path, False)
         except DecodeError:  # it has a field or a default that only pydantic understands
@@ -322,7 +323,7 @@ def _convert_fields(value: dict[Any, Any], hints: dict[str, TypeHint], path: str
     return {name: convert(value[name], hints[name], f"{path}.{name}", validates) for name in hints if name in value}
 
 
-def _build_record(value: dict[Any, Any], hint: TypeHint, path: str, validates: bool) -> Any:
+def _build_record(value: dict[Any, Any], hint: Any, path: str, validates: bool) -> Any:
     """Create a Struct, dataclass or attrs object. As in msgspec, validators run, but converters do not."""
     cls: Any = get_origin(hint) or hint
     hints = field_types(hint)

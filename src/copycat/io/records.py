@@ -10,8 +10,7 @@ from typing import Annotated, Any, ForwardRef, Literal, get_args, get_origin, ge
 
 import msgspec
 
-from copycat.util.generics import substitute_type_variables, type_arguments
-from copycat.util.typedefs import TypeHint
+from copycat.util.typedefs import TypeHint, substitute_type_variables, type_arguments
 
 
 def is_record(cls: type) -> bool:
@@ -48,7 +47,7 @@ def pydantic_fields(cls: Any) -> dict[str, Any]:
     """Return the FieldInfo of each field of a pydantic model or dataclass."""
     if not cls.__pydantic_complete__:  # it refers to a class that was defined later
         getattr(cls.__pydantic_validator__, "title", None)  # any use of the placeholder completes the class
-    return dict(cls.__pydantic_fields__ if dataclasses.is_dataclass(cls) else cls.model_fields)
+    return dict(cls.model_fields if hasattr(cls, "__pydantic_root_model__") else cls.__pydantic_fields__)
 
 
 def _fields(cls: Any) -> dict[str, Any]:
@@ -144,7 +143,7 @@ def unwrap_alias(hint: Any) -> Any:
     return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", hint)
 
 
-def has_models(hint: TypeHint) -> bool:
+def has_models(hint: Any) -> bool:
     """Return whether a pydantic or attrs class appears in an annotation, so that msgspec alone cannot convert to it."""
     try:
         return _has_models(hint)

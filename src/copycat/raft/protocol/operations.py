@@ -34,9 +34,8 @@ from zlib import crc32
 
 from copycat.errors import ApplicationError, ConfigurationError, CopycatError, DecodeError, Outcome, SerializationError
 from copycat.raft.protocol.rights import Right
-from copycat.util.generics import TypeArguments, substitute_type_variables
-from copycat.util.generics import type_arguments as type_arguments
-from copycat.util.typedefs import Decoder, Encoder, TypeHint
+from copycat.util.typedefs import Decoder, Encoder, TypeArguments, TypeHint, substitute_type_variables
+from copycat.util.typedefs import type_arguments as type_arguments
 
 if TYPE_CHECKING:
     from copycat.raft.protocol.state_machine import StateMachine
@@ -607,8 +606,9 @@ class Method:
             count = len(arguments) if arguments.__class__ is tuple else "no"
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
-            # The type is built at run time.
-            return codec.decode_state(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc]
+            # The type is built at run time. `decode_value` would also validate pydantic's dataclasses, and so change
+            # the meaning of existing log entries.
+            return codec.decode_state(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
         except DecodeError as error:
             place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
