@@ -1,4 +1,9 @@
-"""A pytest plugin with the `copycat_cluster` fixture, a simulated cluster that the `copycat` marker configures.
+"""A pytest plugin whose fixtures give a test its own Copycat, or a simulated cluster.
+
+`copycat_blocking` and `copycat_async` are open Copycats, and `copycat_url` is their location. They have the same data,
+which is empty at the start of each test. While a test uses one of them, all plug-ins use that data, too.
+
+`copycat_cluster` is a simulated cluster that the `copycat` marker configures:
 
     @pytest.mark.copycat(seeds=range(10), resources=[Counter])
     async def test_a_hit_survives_its_leader(copycat_cluster):
@@ -10,8 +15,8 @@ Such a test runs in virtual time, once for each seed. The cluster has a leader w
 the test ends. pytest discovers this plugin automatically, and no other part of Copycat imports pytest.
 
 pytest therefore loads the plugin in every project that has Copycat installed, with any version of pytest. For that
-reason, the module is outside the `copycat` package, which is slow to import. It imports the simulator only when a
-cluster is needed, and uses only features of pytest 6. Being outside also keeps pytest from treating the whole package
+reason, the module is outside the `copycat` package, which is slow to import. It imports Copycat only when a
+fixture is needed, and uses only features of pytest 6. Being outside also keeps pytest from treating the whole package
 as a plugin.
 
 This plugin runs these tests even if pytest-asyncio is installed, in either mode, because that plugin's loops use real
@@ -24,8 +29,9 @@ from __future__ import annotations  # pytest's exported type names differ betwee
 import inspect
 import os
 import sys
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator
 from importlib.machinery import PathFinder
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
@@ -34,19 +40,22 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Awaitable, Callable, Sequence
     from importlib.machinery import ModuleSpec
-    from types import ModuleType
 
     from pluggy import Result
 
+    from copycat import Copycat, blocking
     from copycat.testing.simulator.cluster import SimulatedCluster
 
 FIXTURE = "copycat_cluster"
 MARKER = (
     "copycat(seeds=[0], members=3, resources=[], machines=None, config=None, rule=None): what copycat_cluster is; the "
-    "test runs once for each seed"
+    "test runs once for each seed. For the other fixtures: copycat(resources=[], serializer=None)"
 )
 CLUSTER_OPTIONS = ("members", "resources", "machines", "config", "rule")
 """The marker arguments that are passed to SimulatedCluster."""
+
+OPEN_OPTIONS = ("resources", "serializer")
+"""The marker arguments that the other fixtures pass to `copycat.open`."""
 
 CLUSTER_RUN_ATTRIBUTE = "_copycat_run"
 """The attribute of a test item in which the fixture stores its ClusterRun. `item.stash` would need pytest 7."""
@@ -97,7 +106,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the `copycat` marker, and validate `--copycat-seeds`."""
+    """Register the `copycat` marker and the fixture for pytest-asyncio, and validate `--copycat-seeds`."""
+    plugins = config.pluginmanager
+    runner = sys.modules.get("pytest_asyncio.plugin")
+    if runner is not None and plugins.is_registered(runner) and not plugins.has_plugin("copycat_asyncio"):
+        # In strict mode, pytest-asyncio runs only the async fixtures that its own decorator has made.
+        plugin: Any = ModuleType("copycat_asyncio")
+        plugin._copycat_on_asyncio = runner.fixture(_make_async_fixture())
+        plugins.register(plugin)
     config.addinivalue_line("markers", MARKER)
     count = config.getoption("--copycat-seeds")
     if count is not None and count < 1:
@@ -108,7 +124,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize each test that uses `copycat_cluster` with its seeds."""
     name = metafunc.definition.name
     if FIXTURE not in metafunc.fixturenames:
-        if any(mark.name == "copycat" for mark in metafunc.definition.own_markers):
+        is_marked = any(mark.name == "copycat" for mark in metafunc.definition.own_markers)
+        if is_marked and "copycat_blocking" not in metafunc.fixturenames:
             pytest.fail(
                 f"{name} is marked with copycat and does not take {FIXTURE}, which the marker configures", pytrace=False
             )
@@ -130,16 +147,75 @@ def _validate_seeds(name: str, given: Any) -> list[int]:
 
 def _marker_options(item: pytest.Item) -> dict[str, Any]:
     """Merge the arguments of a test's `copycat` markers. The marker closest to the test takes precedence."""
+    known = ("seeds", *CLUSTER_OPTIONS, *(() if FIXTURE in getattr(item, "fixturenames", ()) else ("serializer",)))
     found: dict[str, Any] = {}
     for mark in item.iter_markers("copycat"):
-        unknown = [repr(each) for each in mark.args] + [
-            key for key in mark.kwargs if key not in ("seeds", *CLUSTER_OPTIONS)
-        ]
+        unknown = [repr(each) for each in mark.args] + [key for key in mark.kwargs if key not in known]
         if unknown:
-            takes = ", ".join(f"{key}=…" for key in ("seeds", *CLUSTER_OPTIONS))
+            takes = ", ".join(f"{key}=…" for key in known)
             pytest.fail(f"{item.name}: the marker copycat takes {takes}, not {', '.join(unknown)}", pytrace=False)
         found = {**mark.kwargs, **found}
     return found
+
+
+def _open_options(request: pytest.FixtureRequest) -> dict[str, Any]:
+    return {key: value for key, value in _marker_options(request.node).items() if key in OPEN_OPTIONS}
+
+
+@pytest.fixture
+def copycat_blocking(request: pytest.FixtureRequest, _copycat_directory: str) -> Iterator[blocking.Copycat]:
+    """Provide an open, empty Copycat without `await`. Plug-ins use its data instead of their configured locations."""
+    from copycat import blocking
+    from copycat.plugins import _redirect_locations
+
+    # This instance opens first, and so serves the others from its own thread, even if a test blocks its event loop.
+    with (
+        blocking.open(_copycat_directory, shared=True, **_open_options(request)) as cc,
+        _redirect_locations(_copycat_directory),
+    ):
+        yield cc
+
+
+@pytest.fixture
+def _copycat_directory() -> Iterator[str]:
+    from tempfile import TemporaryDirectory
+
+    # Unlike `tmp_path`, this is deleted at once: each log reserves disk space.
+    with TemporaryDirectory(prefix="copycat-") as directory:
+        yield os.path.join(directory, "data")
+
+
+@pytest.fixture
+def copycat_url(copycat_blocking: blocking.Copycat, _copycat_directory: str) -> str:
+    """Provide the URL of `copycat_blocking`, for a program or subprocess that calls `copycat.open` itself."""
+    from urllib.parse import quote
+
+    return f"copycat://{quote(_copycat_directory)}"
+
+
+@pytest.fixture
+def copycat_async(request: pytest.FixtureRequest, copycat_url: str) -> Copycat:
+    """Provide an open Copycat with the data of `copycat_blocking` to an async test of pytest-asyncio or AnyIO."""
+    is_anyio = "anyio_backend" in request.fixturenames
+    if not is_anyio and not request.config.pluginmanager.has_plugin("copycat_asyncio"):
+        pytest.fail("copycat_async needs pytest-asyncio, or a test with the marker anyio", pytrace=False)
+    cc: Copycat = request.getfixturevalue("_copycat_on_anyio" if is_anyio else "_copycat_on_asyncio")
+    return cc
+
+
+def _make_async_fixture() -> Callable[..., AsyncIterator[Copycat]]:
+    """Return a new fixture function for each runner of async tests, because pytest-asyncio modifies the function."""
+
+    async def open_copycat(request: pytest.FixtureRequest, copycat_url: str) -> AsyncIterator[Copycat]:
+        import copycat
+
+        async with copycat.open(copycat_url, serializer=_open_options(request).get("serializer")) as cc:
+            yield cc
+
+    return open_copycat
+
+
+_copycat_on_anyio = pytest.fixture(name="_copycat_on_anyio")(_make_async_fixture())
 
 
 @pytest.fixture
