@@ -204,7 +204,7 @@ def test_bare_address_is_rejected_as_ambiguous_with_suggested_spellings(target: 
     with pytest.raises(ConfigurationError) as caught:
         copycat.open(target)
     assert str(caught.value) == (
-        f"{target!r} has two readings: to connect to servers write 'copycat://{target}', for a directory "
+        f"{target!r} is ambiguous: to connect to servers write 'copycat://{target}', for a directory "
         f"'{Path.cwd()}/{target}'"
     )
 
@@ -212,7 +212,7 @@ def test_bare_address_is_rejected_as_ambiguous_with_suggested_spellings(target: 
 @pytest.mark.parametrize("target", ["https://host:5000", "copycats://h:1", "copycat+tls://h:1"])
 def test_url_with_other_scheme_is_rejected(target: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ConfigurationError, match=r"is no directory, .*; servers are copycat://host:5001"):
+    with pytest.raises(ConfigurationError, match=r"is not a directory: .*, or servers as copycat://host:5001"):
         copycat.open(target)
     assert list(tmp_path.iterdir()) == []
 
@@ -310,9 +310,9 @@ MEMBERS = "a=h:1,b=h:2"
         (
             "copycat://h:1?tls=",
             {},
-            "'tls=' is nothing that a URL says; it may say .leader, .followers, .only and",
+            "'tls=' is not a URL option; the options are .leader, .followers, .only and",
         ),
-        ("copycat://h:1?timeout=5", {}, "'timeout=5' is nothing that a URL says"),
+        ("copycat://h:1?timeout=5", {}, "'timeout=5' is not a URL option"),
         ("copycat://h:1", {"tls": "a.pem", "transport": TcpTransport()}, "transport= and tls= cannot be combined"),
         ("data/", {"id": "c", "members": MEMBERS}, "member 'c' is not in the member list a=h:1, b=h:2"),
         ("data/", {"id": "a", "members": "a=h:1,a=h:2"}, "two members have the id 'a': every id must be listed once"),

@@ -185,7 +185,8 @@ async def test_client_reads_data_written_through_replica() -> None:
             lambda m: m.put("k", object()),
             SerializationError,
             "a object cannot be a value; allowed are str, bytes, int, float, bool, list, tuple, dict, set, frozenset, "
-            "Decimal, UUID, datetime, date, time, timedelta, dataclasses, msgspec Structs and registered types",
+            "Decimal, UUID, datetime, date, time, timedelta, dataclasses, msgspec Structs, attrs classes, pydantic "
+            "models and registered types",
         ),
         (
             lambda m: m.put("k", None),

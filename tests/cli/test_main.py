@@ -117,7 +117,7 @@ def test_command_without_arguments_shows_an_example_and_the_missing_argument(
             "member 'nonsense' is not of the form id=host:port or host:port, and there is no such",
         ),
         (["status", "127.0.0.1"], "member '127.0.0.1' is not of the form"),
-        (["status", "https://h:1"], "'https://h:1' is no directory, which reads /srv/data or"),
+        (["status", "https://h:1"], "'https://h:1' is not a directory: write a directory as /srv/data or"),
         (["status", "copycat://h:1/shop"], "write 'copycat://h:1', and begin paths with 'shop/'"),
         (["member", "list"], "invalid choice: 'list'"),
         (["member", "remove", "b", "--members", "h"], "member 'h' is not of the form id=host:port or host:port"),

@@ -79,8 +79,8 @@ def test_location_reopens_in_forked_child(place: Location) -> None:
     [
         ("data/", {}, "WHERE is 'data/', which each process would look for in its own working directory"),
         ("copycat://data/", {}, "WHERE: 'copycat://data/' names no port: .* three slashes"),
-        ("redis://h1:5001", {}, "WHERE: 'redis://h1:5001' is no directory"),
-        ("", {}, "WHERE: '' names no place: a directory is "),
+        ("redis://h1:5001", {}, "WHERE: 'redis://h1:5001' is not a directory"),
+        ("", {}, "WHERE: '' is empty: write a directory as "),
         (None, {}, "WHERE: .* takes a directory or a copycat:// URL, not None"),
         ("/proc/nowhere", {}, "WHERE: "),
         ("/tmp/data", {"colour": 1}, "WHERE: .*colour"),

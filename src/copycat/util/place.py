@@ -101,13 +101,13 @@ def parse_directory(given: str) -> str:
     text = _strip_bom_and_space(given)
     if not text:
         raise ConfigurationError(
-            f"{given!r} names no place: a directory is /srv/data, servers are {URL_SCHEME}host:5001"
+            f"{given!r} is empty: write a directory as /srv/data, or servers as {URL_SCHEME}host:5001"
         )
     is_url = text.startswith(DIRECTORY_URL_PREFIX)
     if "://" in text and not is_url:
         raise ConfigurationError(
-            f"{given!r} is no directory, which reads /srv/data or {DIRECTORY_URL_PREFIX}srv/data; servers are "
-            f"{URL_SCHEME}host:5001"
+            f"{given!r} is not a directory: write a directory as /srv/data or {DIRECTORY_URL_PREFIX}srv/data, or "
+            f"servers as {URL_SCHEME}host:5001"
         )
     if is_url:
         name = text.removeprefix(URL_SCHEME)
@@ -119,7 +119,7 @@ def parse_directory(given: str) -> str:
     there = {os.path.realpath(each): each for each in reversed(readings) if os.path.isdir(each)}
     if len(there) > 1:
         named = " or ".join(repr(URL_SCHEME + quote(each) if is_url else _unambiguous_path(each)) for each in there)
-        raise ConfigurationError(f"{given!r} has two readings, and there is a directory for each: write {named}")
+        raise ConfigurationError(f"{given!r} has several meanings, and there is a directory for each: write {named}")
     likely = [each for each in readings if os.path.isdir(os.path.dirname(each) or os.curdir)]
     directory = [*there.values(), *likely, *readings][0]
     warn_if_unexpanded(directory.removeprefix("/") if is_url else directory)
@@ -150,7 +150,7 @@ def _unambiguous_path(path: str) -> str:
 
 def _ambiguity_error(given: str, servers: str, directory: str) -> ConfigurationError:
     return ConfigurationError(
-        f"{given!r} has two readings: to connect to servers write {servers!r}, for a directory "
+        f"{given!r} is ambiguous: to connect to servers write {servers!r}, for a directory "
         f"{os.path.abspath(directory)!r}"
     )
 
@@ -175,14 +175,14 @@ def _parse_server_url(text: str, end: str) -> Servers:
             tls = unquote(value)
         else:
             raise ConfigurationError(
-                f"{text!r}: {part!r} is nothing that a URL says; it may say ?leader, ?followers, ?only and ?tls=FILE"
+                f"{text!r}: {part!r} is not a URL option; the options are ?leader, ?followers, ?only and ?tls=FILE"
             )
     if "://" in rest:
         return Servers(rest)  # invalid; parsing the member list will report the error
     members, slash, namespace = rest.partition("/")
     if slash and end and not query:
         raise ConfigurationError(
-            f"{text + end!r} has two readings: write {text!r}, or {text + quote(end)!r} for a namespace that ends in "
+            f"{text + end!r} is ambiguous: write {text!r}, or {text + quote(end)!r} for a namespace that ends in "
             "white space, as earlier releases read it"
         )
     if members and not _PORT_SUFFIX_PATTERN.search(members):

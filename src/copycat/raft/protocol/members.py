@@ -118,7 +118,7 @@ def parse_servers(members: str | Iterable[str | Member]) -> tuple[Member, ...]:
     for text in (part.strip() for part in parts if isinstance(part, str)):
         host, _, port = text.rpartition(":")
         if ":" in host and not set("[=/") & set(text):
-            raise ConfigurationError(f"{text!r} has two readings: write [{host}]:{port}, or with a port [{text}]:5001")
+            raise ConfigurationError(f"{text!r} is ambiguous: write [{host}]:{port}, or with a port [{text}]:5001")
     return _parse_member_list(parts)
 
 
