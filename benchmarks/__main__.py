@@ -36,6 +36,7 @@ from benchmarks import (
     threads,
     topics,
     wire,
+    writes,
 )
 from benchmarks.answers import fill_summary_tables
 from benchmarks.benchmark import Benchmark, Options, run
@@ -69,6 +70,7 @@ BENCHMARKS: Sequence[Benchmark] = (
     startup.BENCHMARK,
     threads.BENCHMARK,
     calls.BENCHMARK,
+    writes.BENCHMARK,
     secured.BENCHMARK,
     ratios.BENCHMARK,
     peers.BENCHMARK,
@@ -95,8 +97,8 @@ def make_parser() -> ArgumentParser:
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help=f"benchmarks to run ({' '.join(DEFAULT_BENCHMARKS)}); see below"
     )
-    parser.add_argument("--rounds", type=positive_integer, default=3, help="the number of rounds for each median (3)")
-    parser.add_argument("--seconds", type=positive_number, default=3.0, help="the duration of each measurement (3)")
+    parser.add_argument("--rounds", type=positive_integer, help="the number of rounds for each median (usually 3)")
+    parser.add_argument("--seconds", type=positive_number, help="the duration of each measurement (usually 3)")
     parser.add_argument(
         "--patience",
         type=positive_number,
@@ -122,6 +124,7 @@ def make_parser() -> ArgumentParser:
             f"the baseline program for writes ({DEFAULT_BASELINE_PROGRAM}), or '' for none; see benchmarks/yardstick.py"
         ),
     )
+    parser.add_argument("--against", type=Path, metavar="DIR", help="the other checkout, for the benchmark writes")
     parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
     parser.set_defaults(known=known)
     return parser
@@ -140,6 +143,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"there is no benchmark {', '.join(unknown)}; there are {', '.join(parsed.known)}")
     if parsed.ceiling and not Path(parsed.ceiling[0]).is_file():
         parser.error(f"--ceiling: there is no file {parsed.ceiling[0]}")
+    if parsed.against is not None and not (parsed.against / "src" / "copycat").is_dir():
+        parser.error(f"--against: {parsed.against} is not a checkout of Copycat: it has no src/copycat")
     command_line = reproducible_arguments(sys.argv[1:] if arguments is None else arguments)
     try:
         for name in parsed.names or DEFAULT_BENCHMARKS:
@@ -161,13 +166,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def reproducible_arguments(arguments: Sequence[str]) -> str:
     """Return the command line without machine-specific paths, so that others can repeat it.
 
-    `--out` and its value are dropped, and an absolute `--ceiling` path is reduced to its file name.
+    `--out` and its value are dropped, and an absolute path after `--ceiling` or `--against` is reduced to its name.
     """
     kept: list[str] = []
     wanted = True
     for each in arguments:
         if wanted and each != "--out":
-            is_elsewhere = kept[-1:] == ["--ceiling"] and Path(each).is_absolute()
+            is_elsewhere = kept[-1:] in (["--ceiling"], ["--against"]) and Path(each).is_absolute()
             kept.append(Path(each).name if is_elsewhere else each)
         wanted = each != "--out"
     return shlex.join(kept)
@@ -181,10 +186,11 @@ def run_and_report(benchmark: Benchmark, parsed: Namespace, command_line: str) -
 
     options = Options(
         directory=parsed.data if parsed.data is not None else Path(tempfile.gettempdir()),
-        rounds=parsed.rounds,
-        seconds=parsed.seconds,
+        rounds=parsed.rounds or benchmark.rounds,
+        seconds=parsed.seconds or benchmark.seconds,
         idle_wait_seconds=parsed.patience,
         ceiling=parsed.ceiling,
+        other_checkout=parsed.against,
         only=parsed.only,
         tiny=parsed.tiny,
     )

@@ -5,6 +5,9 @@ import re
 from pathlib import Path
 from typing import Final
 
+from benchmarks import calls
+from benchmarks.report import Report, format_ratio
+
 BEGIN_MARKER: Final = "<!-- make bench ARGS=page writes these tables -->\n"
 END_MARKER: Final = "<!-- to here -->\n"
 
@@ -20,8 +23,6 @@ TABLES_TEMPLATE: Final = """
 [may be slightly old](../how-to/choose-a-consistency-level.md) |
 | How many reads a second? | {reads: linearizable, leader, 1: per_second: ,.0f} one after another, \
 {reads: linearizable, leader, 1,024: per_second: ,.0f} with 1,024 at once |
-| How long does a blocking `get` take in a shared directory? | {calls: Copycat: get: median_us: .0f} µs; with Redis \
-{calls: Redis: get: median_us: .0f} µs |
 | How long does it take to lock and unlock? | {locks: lock and unlock, 1 lock: median_ms: .1f} ms. A process that \
 waits gets the lock {locks: hand-off between 2 sessions: median_ms: .1f} ms after its release |
 | How soon is the lock of a killed process free? | At once where processes [share a \
@@ -48,7 +49,13 @@ Other systems, through the usual Python client of each, in a run of their own:
 | ZooKeeper | {peers: ZooKeeper: put, 1: median_ms: .1f} ms | {peers: ZooKeeper: put, 64: per_second: ,.0f} | \
 {peers: ZooKeeper: lock and unlock, 1: median_ms: .1f} ms |
 
+Blocking calls in a [shared directory](../how-to/share-a-directory.md), from `python -m benchmarks calls`. In brackets
+is Copycat's figure divided by the other system's: above 1, the other system is ahead. Redis `everysec` and diskcache do
+not flush each write.
+
 """
+CALL_UNITS: Final = {calls.MEMORY_MIB: "MiB", calls.BYTES_PER_KEY: "bytes"}
+"""The units of the results of `calls` that are not microseconds."""
 
 
 def fill_summary_tables(page: str, directory: Path) -> str:
@@ -70,4 +77,30 @@ def fill_summary_tables(page: str, directory: Path) -> str:
         return format(known[benchmark, case][column], form)
 
     tables = re.sub(r"\{(\w+): ([^}]+): (\w+): ([^}]+)\}", format_result, TABLES_TEMPLATE)
-    return f"{before}{BEGIN_MARKER}{tables}{END_MARKER}{after}"
+    tables += format_calls_table(json.loads((directory / "calls.json").read_text(encoding="utf-8")))
+    return f"{before}{BEGIN_MARKER}{tables}\n{END_MARKER}{after}"
+
+
+def format_calls_table(report: Report) -> str:
+    """Format a report of `calls` as a table with a column for each system. Rows that were not measured are omitted."""
+    results = {result["case"]: result for result in report["results"]}
+    ratios = {ratio["ratio"]: ratio["median"] for ratio in report["ratios"]}
+
+    def format_figure(row: calls.Row, system: str) -> str | None:
+        figure = results.get(row.case_name(system), {}).get(row.column.key)
+        if figure is None:
+            return None
+        return f"{figure:,.{1 if figure < 20 else 0}f} {CALL_UNITS.get(row.column, 'µs')}"
+
+    def format_peer(row: calls.Row, system: str, peer: str) -> str:
+        ratio = ratios.get(row.ratio_name(system, peer))
+        return "–" if ratio is None else f"{format_figure(row, peer)} ({format_ratio(ratio)})"
+
+    lines = ["| | Copycat | Redis `always` | Redis `everysec` | diskcache |", "|---|---:|---:|---:|---:|"]
+    for row in calls.ROWS:
+        for system in row.systems:
+            if system not in calls.PEERS and (figure := format_figure(row, system)):
+                label = row.name + system.removeprefix(calls.COPYCAT)
+                cells = [label, figure, *(format_peer(row, system, peer) for peer in calls.PEERS)]
+                lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"

@@ -24,6 +24,9 @@ from copycat.errors import CopycatError
 
 T = TypeVar("T")
 
+DEFAULT_ROUNDS = 3
+DEFAULT_SECONDS = 3.0
+
 
 class BenchmarkError(CopycatError):
     """A measurement failed. The message gives the reason."""
@@ -38,15 +41,17 @@ class Options:
         seconds: The duration of each measurement.
         idle_wait_seconds: The total number of seconds to wait for the machine to become idle before measurements.
         ceiling: The baseline program and its first arguments (see `yardstick`). If empty, no baseline is measured.
+        other_checkout: The root of the checkout that the benchmark `writes` compares with this checkout.
         only: Measure only the cases whose names contain this text.
         tiny: Use tiny sizes, which only show that the benchmark runs.
     """
 
     directory: Path
-    rounds: int = 3
-    seconds: float = 3.0
+    rounds: int = DEFAULT_ROUNDS
+    seconds: float = DEFAULT_SECONDS
     idle_wait_seconds: float = 0.0
     ceiling: Sequence[str] = ()
+    other_checkout: Path | None = None
     only: str = ""
     tiny: bool = False
 
@@ -59,11 +64,14 @@ class Options:
 class Case:
     """A named measurement that is taken once per round.
 
-    `measure` returns a dict of results, whose keys are those of the benchmark's columns.
+    Attributes:
+        measure: Returns a dict of results, whose keys are those of the benchmark's columns.
+        first_round_only: Skip the later rounds, because the case is slow and its results hardly vary.
     """
 
     name: str
     measure: Callable[[], Awaitable[Measurements]]
+    first_round_only: bool = field(default=False, kw_only=True)
 
 
 async def do_nothing() -> None:
@@ -76,11 +84,13 @@ class Plan:
 
     Attributes:
         notes: Remarks to print with the results, for example that a system was skipped because it is not installed.
+        alternates_order: Reverse the cases in every second round, so that no case always follows the same other case.
     """
 
     cases: Sequence[Case]
     before_round: Callable[[], Awaitable[None]] = do_nothing
     notes: list[str] = field(default_factory=list)
+    alternates_order: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +112,8 @@ class Benchmark:
 
     Attributes:
         prepare: Returns a context manager that starts the system under test, yields the plan, and stops the system.
+        rounds: The default of `--rounds`.
+        seconds: The default of `--seconds`.
     """
 
     name: str
@@ -110,6 +122,8 @@ class Benchmark:
     chart: ChartSpec
     prepare: Callable[[Options], AbstractAsyncContextManager[Plan]]
     ratios: Sequence[Ratio] = ()
+    rounds: int = DEFAULT_ROUNDS
+    seconds: float = DEFAULT_SECONDS
 
 
 async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[str], None]) -> dict[str, Any]:
@@ -132,11 +146,13 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
             why = f"no case has {options.only!r} in its name" if options.only else " ".join(plan.notes)
             raise BenchmarkError(f"{benchmark.name}: there is nothing to measure: {why}")
         rounds: list[dict[str, Measurements]] = []
-        quiet = IdleWaiter(options.idle_wait_seconds, sample=options.full_or_tiny(SAMPLE_S, 0.01))
+        quiet = IdleWaiter(options.idle_wait_seconds, sample=min(SAMPLE_S, options.seconds / 5))
         for number in range(1, options.rounds + 1):
             await plan.before_round()
             rounds.append({})
-            for case in cases:
+            for case in reversed(cases) if plan.alternates_order and number % 2 == 0 else cases:
+                if case.first_round_only and number > 1:
+                    continue
                 log_progress(f"{benchmark.name}, round {number} of {options.rounds}: {case.name}")
                 await quiet.wait()
                 try:

@@ -42,6 +42,7 @@ class Ratio:
 
     Attributes:
         baseline_key: The key of the denominator. None means the same as `key`.
+        goal: The highest ratio that the project aims for, if any.
     """
 
     name: str
@@ -49,10 +50,11 @@ class Ratio:
     case: str
     baseline_case: str
     baseline_key: str | None = None
+    goal: float | None = None
 
 
 def compute_ratio(ratio: Ratio, rounds: Sequence[Mapping[str, Measurements]]) -> dict[str, Any] | None:
-    """Compute a ratio in each round that measured both cases, and return its median, minimum and maximum.
+    """Compute a ratio in each round that measured both cases, and return its median, minimum, maximum and goal.
 
     Return None if no round measured both cases, if a value is missing, or if a denominator is zero.
     """
@@ -72,4 +74,5 @@ def compute_ratio(ratio: Ratio, rounds: Sequence[Mapping[str, Measurements]]) ->
         "median": round(statistics.median(found), 3),
         "least": round(min(found), 3),
         "most": round(max(found), 3),
+        **({} if ratio.goal is None else {"goal": ratio.goal}),
     }

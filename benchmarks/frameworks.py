@@ -118,12 +118,8 @@ def measure_rate(call: Callable[[], object], seconds: float) -> Measurements:
     return {"per_second": count / (time.perf_counter() - began)}
 
 
-def framework_calls(url: str, limits_url: str = "") -> dict[str, Callable[[], object]]:
-    """Return the Django cache and rate-limit calls to measure against the server at `url`, by name.
-
-    Args:
-        limits_url: The URL to pass to the `limits` package, if that differs from `url`.
-    """
+def framework_calls(url: str) -> dict[str, Callable[[], object]]:
+    """Return the Django cache and rate-limit calls to measure against the server at `url`, by name."""
     from django.conf import settings
     from limits import parse
     from limits.storage import storage_from_string
@@ -137,7 +133,7 @@ def framework_calls(url: str, limits_url: str = "") -> dict[str, Callable[[], ob
     from copycat.django import Cache
 
     cache: Any = Cache(url, {}) if url.startswith("copycat") else RedisCache(url, {})
-    limiter, limit = FixedWindowRateLimiter(storage_from_string(limits_url or url)), parse("1000000000/hour")
+    limiter, limit = FixedWindowRateLimiter(storage_from_string(url)), parse("1000000000/hour")
     reads = {CACHE_READ_CASE: cache}
     if url.startswith("copycat"):
         reads[LIVE_COPY_READ_CASE] = Cache(url, {"OPTIONS": {"LIVE_COPY": True, "PATH": "copied"}})

@@ -74,11 +74,17 @@ def format_table(columns: Sequence[Column], results: Sequence[Report]) -> str:
 
 
 def format_ratio_table(ratios: Sequence[Report]) -> str:
-    """Format ratios as a Markdown table."""
-    keys = ("median", "least", "most")
-    return markdown_table(
-        ["ratio", *keys], [[ratio["ratio"], *(format_number(ratio[key], 2) for key in keys)] for ratio in ratios]
-    )
+    """Format ratios as a Markdown table, with a column for goals if any ratio has a goal."""
+    keys = ["median", "least", "most"]
+    if any("goal" in ratio for ratio in ratios):
+        keys.append("goal")
+    rows = [[ratio["ratio"], *(format_ratio(ratio.get(key)) for key in keys)] for ratio in ratios]
+    return markdown_table(["ratio", *keys], rows)
+
+
+def format_ratio(ratio: float | None) -> str:
+    """Format a ratio with two decimal places, or with three if two would leave only one significant digit."""
+    return format_number(ratio, 3 if ratio is not None and 0 < ratio < 0.1 else 2)
 
 
 def describe_run(report: Report) -> str:

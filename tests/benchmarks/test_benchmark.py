@@ -1,7 +1,9 @@
 """Tests of the benchmark runner: rounds, medians and ratios."""
 
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -68,6 +70,22 @@ async def test_each_benchmark_round_measures_all_cases_in_order() -> None:
         "ended",
     ]
     assert seen[1] == "made-up, round 1 of 2: one"
+
+
+async def test_alternating_plan_reverses_every_second_round_and_measures_slow_cases_once() -> None:
+    seen: list[str] = []
+
+    async def measure(name: str) -> Measurements:
+        seen.append(name)
+        return {"per_second": 1.0}
+
+    cases = [Case(name, partial(measure, name), first_round_only=name == "slow") for name in ("one", "other", "slow")]
+    benchmark = replace(made_up({}, []), prepare=lambda _: nullcontext(Plan(cases, alternates_order=True)))
+
+    report = await run(benchmark, Options(directory=HERE, rounds=3), ignore)
+
+    assert seen == ["one", "other", "slow", "other", "one", "one", "other"]
+    assert report["results"][-1] == {"case": "slow", "per_second": 1.0}
 
 
 async def test_report_contains_medians_and_the_results_of_each_round() -> None:

@@ -10,7 +10,7 @@ from xml.etree import ElementTree
 from benchmarks.__main__ import BENCHMARKS, PERFORMANCE_PAGE, RESULTS, RESULTS_PAGE, reproducible_arguments
 from benchmarks.answers import fill_summary_tables
 from benchmarks.benchmark import Benchmark, ChartSpec, Options, Plan
-from benchmarks.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND
+from benchmarks.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
 from benchmarks.picture import bar_chart, line_chart
 from benchmarks.report import (
     BUSY_MACHINE_WARNING,
@@ -73,6 +73,15 @@ MACHINE = "2 CPUs, Linux, Python 3.12.1"
 
 def test_report_section_contains_tables_notes_command_and_machine() -> None:
     assert format_section(BENCHMARK, REPORT) == f"{SECTION} On {MACHINE}.\n"
+
+
+def test_report_section_shows_the_goal_next_to_its_ratio() -> None:
+    ratio = Ratio(name="a / b", key="us", case="a", baseline_case="b", goal=0.05)
+    ratios = [*REPORT["ratios"], compute_ratio(ratio, [{"a": {"us": 3.9}, "b": {"us": 100}}])]
+
+    text = format_section(BENCHMARK, {**REPORT, "ratios": ratios})
+
+    assert "| one / other | 0.50 | 0.25 | 2.00 | – |\n| a / b | 0.039 | 0.039 | 0.039 | 0.050 |\n" in text
 
 
 def test_report_section_warns_when_the_machine_was_busy() -> None:

@@ -3,6 +3,7 @@
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from benchmarks import (
     etcd,
     failover,
     gateway,
+    hosts,
     life,
     locks,
     ratios,
@@ -31,6 +33,7 @@ from benchmarks import (
     threads,
     topics,
     wire,
+    writes,
 )
 from benchmarks.__main__ import ROOT, main
 from benchmarks.benchmark import Benchmark, BenchmarkError, Options, run
@@ -80,7 +83,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
 @pytest.fixture(autouse=True)
 def _one_cluster(shared: Shared, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalCluster, "_popen", staticmethod(forked.Popen))
-    for module in (bench_client, gateway, locks, sessions, topics):
+    for module in (bench_client, gateway, hosts, locks, sessions, topics):
         monkeypatch.setattr(module, "spawn", forked_client.spawn)
     for module in (cluster, startup):
         monkeypatch.setattr(module, "LocalCluster", lambda directory, size=3: shared)
@@ -119,13 +122,21 @@ async def test_benchmark_produces_a_result_for_every_case(
         # It waits for elections, so it gets a cluster of its own with the default timeout.
         monkeypatch.setattr(cluster, "LocalCluster", LocalCluster)
     keys = [column.key for column in benchmark.columns]
+    seconds = 0.005 if benchmark is calls.BENCHMARK else 0.05  # it has about fifty cases
 
-    report = await run(benchmark, tiny(tmp_path), lambda _: None)
+    report = await run(benchmark, replace(tiny(tmp_path), seconds=seconds), lambda _: None)
 
     missed = [each for each in report["results"] if all(each.get(key) is None for key in keys)]
     assert report["results"]
     assert not missed, report
     assert any(result.get(benchmark.chart.column.key) is not None for result in report["results"])
+
+
+async def test_writes_benchmark_compares_two_checkouts(tmp_path: Path) -> None:
+    report = await run(writes.BENCHMARK, tiny(tmp_path, other_checkout=ROOT, only="directory, put, 1"), lambda _: None)
+
+    assert report["ratios"][0]["ratio"] == "shared directory, put, 1,024 at once, µs for each: this / other"
+    assert report["ratios"][0]["median"] > 0
 
 
 @pytest.mark.parametrize("only", ["live keys", "sessions", "serializable"])
