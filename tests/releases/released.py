@@ -9,19 +9,20 @@ stands in what they import; see also SHARED and PORTED.
 """
 
 import ast
-import atexit
 import importlib
+import marshal
 import re
-import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
+from hashlib import sha256
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
-from importlib.util import find_spec, spec_from_file_location
+from importlib.util import MAGIC_NUMBER, find_spec, spec_from_file_location
 from io import BytesIO
 from operator import attrgetter
 from pathlib import Path
@@ -36,6 +37,9 @@ from tests.releases.merged import MERGED, NOW
 ROOT: Final = Path(__file__).parents[2]
 PACKAGE: Final = "copycat"
 TRIALS: Final = "copycat_trials"
+
+CACHE: Final = ROOT / "build" / "releases"
+"""The extracted releases and their compiled code, which all workers and runs share."""
 
 SHARED: Final = (
     "errors",
@@ -194,22 +198,34 @@ HERE: Final = Release(ROOT / "src", PACKAGE)
 
 @cache
 def released(commit: str) -> Release:
-    """The release at this commit; its files are there as long as this process. Skips the test without a history."""
+    """Return the release at this commit, whose files must not be changed. Skips the test without a history."""
+    directory = CACHE / commit
+    if not directory.is_dir():
+        _extract(commit, directory)
+    release = Release(directory / "src", f"{PACKAGE}_{commit}")
+    for name in SHARED:
+        sys.modules[f"{release.package}.{name}"] = HERE.module(NOW.get(name, name))
+    sys.meta_path.insert(0, _Finder(release))
+    return release
+
+
+def _extract(commit: str, directory: Path) -> None:
+    """Extract a commit into `directory`, which appears only when it is complete."""
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run([*git, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("needs the history: git fetch --unshallow")
     archive = subprocess.run([*git, "archive", commit, "src", "docs"], capture_output=True, check=True).stdout
-    directory = tempfile.mkdtemp(prefix=f"{PACKAGE}-{commit}-")
-    atexit.register(shutil.rmtree, directory, ignore_errors=True)
-    with tarfile.open(fileobj=BytesIO(archive)) as files:
-        files.extractall(directory, filter="data")
-    release = Release(Path(directory, "src"), f"{PACKAGE}_{commit}")
-    for name in SHARED:
-        sys.modules[f"{release.package}.{name}"] = HERE.module(NOW.get(name, name))
-    sys.meta_path.insert(0, _Finder(release))
-    return release
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=CACHE) as temporary, tarfile.open(fileobj=BytesIO(archive)) as files:
+        extracted = Path(temporary, commit)
+        files.extractall(extracted, filter="data")
+        try:
+            extracted.rename(directory)
+        except OSError:
+            if not directory.is_dir():  # otherwise another worker was quicker
+                raise
 
 
 class _Finder(MetaPathFinder):
@@ -263,7 +279,7 @@ class _Parts(Loader):
 
 
 class _Loader(SourceFileLoader):
-    """Loads a module that imports from its own release. Never from a cache, which knows no other names."""
+    """Loads a module that imports from its own release. Never from `__pycache__`, which knows no other names."""
 
     def __init__(self, name: str, path: str, release: Release) -> None:
         super().__init__(name, path)
@@ -285,11 +301,29 @@ class _Loader(SourceFileLoader):
 
     def get_code(self, fullname: str) -> CodeType:
         path = self.get_filename(fullname)
-        tree = _Renamed(self._release).visit(ast.parse(self.get_data(path), path))
+        source = self.get_data(path)
+        key = sha256(b"\0".join([_translator_digest(), fullname.encode(), path.encode(), source])).hexdigest()
+        cached = self._release.source.parent / "code" / key
+        with suppress(FileNotFoundError):
+            loaded: CodeType = marshal.loads(cached.read_bytes())
+            return loaded
+        code = self._translate(source, path)
+        self.set_data(str(cached), marshal.dumps(code))  # atomically
+        return code
+
+    def _translate(self, source: bytes, path: str) -> CodeType:
+        tree = _Renamed(self._release).visit(ast.parse(source, path))
         if Path(path).is_relative_to(self._release.source):
             _respell(tree)
         code: CodeType = compile(tree, path, "exec", dont_inherit=True)
         return code
+
+
+@cache
+def _translator_digest() -> bytes:
+    """Return a hash of everything besides a module's own source that determines its compiled code."""
+    sources = [path.read_bytes() for path in (Path(__file__), Path(__file__).with_name("merged.py"))]
+    return sha256(b"\0".join([MAGIC_NUMBER, bytes([sys.flags.optimize]), *sources])).digest()
 
 
 def _respell(tree: ast.AST) -> None:
