@@ -106,7 +106,7 @@ class CopycatStore(Store):
         return asyncio.run(call_all())
 
     def find_first_key(self) -> str:
-        return next(iter(self._values.keys()))
+        return next(iter(self._values.keys(ordered=True)))
 
     def create_django_cache(self) -> Any:
         from copycat.django import Cache
