@@ -5,25 +5,30 @@ from pathlib import Path
 
 import griffe
 import pytest
-from tools.site.docstrings import DataStructs
 
 from copycat import CopycatReplica
 from copycat.util.address import Address
+from copycat.util.lazy_import import paused_collector
 from copycat.util.statistics import Latencies
 
 ROOT = Path(__file__).parent.parent.parent
 
 
-@pytest.mark.long
-def test_api_docs_list_constructor_options_with_their_descriptions() -> None:
-    package = griffe.load(
-        "copycat",
-        search_paths=[ROOT / "src"],
-        try_relative_path=False,
-        allow_inspection=False,
-        extensions=griffe.load_extensions(str(ROOT / "tools/site/docstrings.py")),
-    )
+@pytest.fixture(scope="module")
+def package() -> griffe.Module:
+    """The package as the site's builder sees it. It is loaded once, because that takes seconds."""
+    with paused_collector():
+        return griffe.load(
+            "copycat",
+            search_paths=[ROOT / "src"],
+            try_relative_path=False,
+            allow_inspection=False,
+            extensions=griffe.load_extensions(str(ROOT / "tools/site/docstrings.py")),
+        )
 
+
+@pytest.mark.long
+def test_api_docs_list_constructor_options_with_their_descriptions(package: griffe.Module) -> None:
     construct = package["replica.CopycatReplica.__init__"]
 
     assert {each.name for each in construct.parameters} - {"self"} == set(signature(CopycatReplica).parameters)
@@ -33,15 +38,7 @@ def test_api_docs_list_constructor_options_with_their_descriptions() -> None:
 
 
 @pytest.mark.long
-def test_api_docs_show_struct_fields_as_constructor_parameters() -> None:
-    package = griffe.load(
-        "copycat",
-        search_paths=[ROOT / "src"],
-        try_relative_path=False,
-        allow_inspection=False,
-        extensions=griffe.load_extensions(DataStructs),
-    )
-
+def test_api_docs_show_struct_fields_as_constructor_parameters(package: griffe.Module) -> None:
     for place, kind in (("util.address.Address", Address), ("util.statistics.Latencies", Latencies)):
         shown = {each.name: each.kind.value for each in package[f"{place}.__init__"].parameters if each.name != "self"}
         assert shown == {each.name: each.kind.description for each in signature(kind).parameters.values()}
