@@ -159,11 +159,18 @@ class Finding:
 
 
 def find(
-    canary: Canary, *where: str, mishaps: int = 1, kinds: str = "", plan: str = "", seconds: float = 60.0
+    canary: Canary,
+    *where: str,
+    mishaps: int = 1,
+    kinds: str = "",
+    plan: str = "",
+    first_fault: str = "",
+    seconds: float = 60.0,
 ) -> Finding:
     """Search for this mistake in a process of its own. where: a ground, and workloads. kinds: of mishaps, such as
-    "old,away"; all by default. plan: tried first. seconds: of CPU."""
-    asked = json.dumps([canary.name, where, mishaps, kinds, plan, seconds])
+    "old,away"; all by default. plan: tried first. first_fault: plans that begin with it are searched before the
+    others. seconds: of CPU."""
+    asked = json.dumps([canary.name, where, mishaps, kinds, plan, first_fault, seconds])
     child = subprocess.run(
         [sys.executable, "-m", "tests.testing.search.mistakes", "--find", asked],
         cwd=SOURCE.parent,
@@ -179,7 +186,9 @@ def by_name(name: str) -> Canary:
     return next(canary for canary in (*CORE, *DIRECTORIES, *CANARIES) if canary.name == name)
 
 
-def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, seconds: float) -> Finding:
+def _find(
+    name: str, where: list[str], mishaps: int, kinds: str, begin: str, first_fault: str, seconds: float
+) -> Finding:
     let_in(by_name(name))
     from tools.search.plan import Plan, PlanError  # only now: with the mistake in it
     from tools.search.search import TARGETS, FaultFilter, explore, run
@@ -205,6 +214,7 @@ def _find(name: str, where: list[str], mishaps: int, kinds: str, begin: str, sec
             seen: dict[int, int] = {}
             outcome = TARGETS[ground][0](Plan(ground, workload), 1, None)
             starts = [Plan(ground, workload, (each,)) for each in choice.select(outcome.next_faults)] if most else []
+            starts.sort(key=lambda start: str(start.faults[0]) != first_fault)
             for plan in starts or [Plan(ground, workload)]:
                 part = explore(plan, max(most - 1, 0), choice, seen=seen if most > 1 else None)
                 schedules += part.schedules
