@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from copycat.coordination.semaphore import DistributedSemaphore, HeldPermits
     from copycat.coordination.topic import DistributedTopic
     from copycat.group import DistributedGroup, Team
-# Import each module only when it is first used. Groups are outside this package because they are built on maps.
+    from copycat.periodic import PeriodicRun
+# Import each module only when it is first used. Groups and periodic jobs are outside this package because they are
+# built on maps and values.
 else:
     __getattr__ = lazy_module_getattr(
         __name__,
@@ -34,6 +36,7 @@ else:
             "HeldLock": "copycat.coordination.lock",
             "HeldPermits": "copycat.coordination.semaphore",
             "HeldScope": "copycat.coordination.scope",
+            "PeriodicRun": "copycat.periodic",
             "Retry": "copycat.coordination.items",
             "TakenItem": "copycat.coordination.items",
             "Team": "copycat.group",
@@ -57,6 +60,7 @@ __all__ = [
     "HeldLock",
     "HeldPermits",
     "HeldScope",
+    "PeriodicRun",
     "Retry",
     "TakenItem",
     "Team",
