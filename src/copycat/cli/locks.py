@@ -1,11 +1,11 @@
 """The commands `locks`, `release` and `queue`.
 
 `locks` lists holders and waiters, `release` takes a lock away from a hung holder, and `queue` lists the items of a
-queue.
+queue, or revives or discards its dead-lettered items.
 """
 
 import asyncio
-from argparse import Namespace
+from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -255,8 +255,12 @@ example: copycat queue mail --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:50
 Lists the items that workers have taken (longest-held first), the waiting items (in delivery order), and the items that
 were set aside because they failed too often. The command does not take any items.
 
+--revive returns an item that was set aside to its position, with its attempts reset, and --discard removes it for good.
+Give the id from the list, or "all". An id that is not in that list is an error.
+
 JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
-waiting item has age and delay; a dead item has why.
+waiting item has age and delay; a dead item has why. With --revive or --discard: path, and the number of items as revived
+or discarded.
 
 {EXIT_STATUS_HELP}"""
 
@@ -269,14 +273,29 @@ LIMIT_SETTING = Setting(
 )
 
 
+def _parse_dead_item(text: str) -> int | str:
+    if text != "all" and not (text.isdecimal() and 0 < int(text) < 2**63):
+        raise ArgumentTypeError(f'expected the id of an item that was set aside, or "all", not {text!r}')
+    return text if text == "all" else int(text)
+
+
 @Subcommand(
-    summary="list the items of a queue: taken, waiting and set aside",
+    summary="list the items of a queue, or revive or discard those set aside",
     settings=(*SETTINGS, STALE_READ_SETTING, LIMIT_SETTING),
     epilog=QUEUE_EPILOG,
-    arguments=(Argument("path", metavar="PATH", help="the path of a queue"), JSON_LINES_FLAG),
+    arguments=(
+        Argument("path", metavar="PATH", help="the path of a queue"),
+        Argument("--revive", metavar="ID", type=_parse_dead_item, help='retry an item that was set aside, or "all"'),
+        Argument("--discard", metavar="ID", type=_parse_dead_item, help='remove an item that was set aside, or "all"'),
+        JSON_LINES_FLAG,
+    ),
 )
 def queue(options: Namespace) -> int:
-    """Print the taken, waiting and dead-lettered items of a queue."""
+    """Print the taken, waiting and dead-lettered items of a queue, or revive or discard dead-lettered items."""
+    if options.revive and options.discard:
+        raise ConfigurationError("give --revive or --discard, not both")
+    if options.revive or options.discard:
+        return run_in_session(options, _revive_or_discard)
     lists = run_in_session(options, _fetch_queue_items)
     if options.json:
         for state, (_, items) in lists.items():
@@ -329,13 +348,29 @@ QUEUE_TABLE_FORMATS: Final = {
 }
 
 
+async def _open_queue(shell: ShellClient, path: str) -> DistributedQueue[JsonValue]:
+    kind, handle = await open_existing_resource(shell, path)
+    if not isinstance(handle, DistributedQueue):
+        raise ResourceTypeError(f"{path!r} is a {kind.name}, not a queue: copycat get {path}")
+    return handle
+
+
+async def _revive_or_discard(shell: ShellClient, options: Namespace) -> int:
+    path = options.path
+    handle = await _open_queue(shell, path)
+    which = options.revive or options.discard
+    change, verb = (handle.revive, "revived") if options.revive else (handle.discard, "discarded")
+    count = await change(None if which == "all" else which)
+    if not count and which != "all":
+        raise ConfigurationError(f"{path!r} has set aside no item with the id {which}: copycat queue lists the ids")
+    return print_result(options, f"{verb}: {count:,}", {"path": path, verb: count})
+
+
 async def _fetch_queue_items(
     shell: ShellClient, options: Namespace
 ) -> dict[str, tuple[int, Sequence[ListedItem[JsonValue]]]]:
     """Return the total count and the first `options.limit` items for each state: taken, waiting and dead."""
-    kind, handle = await open_existing_resource(shell, options.path)
-    if not isinstance(handle, DistributedQueue):
-        raise ResourceTypeError(f"{options.path!r} is a {kind.name}, not a queue: copycat get {options.path}")
+    handle = await _open_queue(shell, options.path)
     lengths: list[int] = await handle.query(LENGTHS, what="queue")
     claims: list[Any] = await handle.query(LIST_REQUESTS, 1, what="queue")
     (waiting, dead_lettered), taken = lengths, claims[0]
