@@ -10,7 +10,7 @@ Wall clocks decide only when a run starts. The times of the runs follow from the
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import partial
@@ -125,7 +125,7 @@ def _find_time_zone(zone: str | tzinfo | None) -> tzinfo:
         ) from error
 
 
-def _parse_cron(expression: object) -> Callable[[datetime], Any]:
+def _parse_cron(expression: object) -> Callable[[datetime], Iterator[datetime]]:
     """Validate a cron expression. Return a function that iterates over its times after a given local time."""
     # Libraries disagree on whether a sixth field, for seconds, comes first or last.
     if not isinstance(expression, str) or len(expression.split()) != 5:
@@ -200,8 +200,10 @@ class PeriodicJob:
         attempt = 1
         while not self._drain.is_started:
             due = record.next_run
-            while (now := self._now()) < due:
+            now = self._now()
+            if now < due:
                 await asyncio.sleep(min((due - now).total_seconds(), CLOCK_CHECK_SECONDS))
+                continue
             is_current = record.schedule == schedule.description
             if is_current and self._coalesces:
                 due = schedule.latest_due(due, now)

@@ -259,8 +259,8 @@ were set aside because they failed too often. The command does not take any item
 Give the id from the list, or "all". An id that is not in that list is an error.
 
 JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
-waiting item has age and delay; a dead item has why. With --revive or --discard: path, and the number of items as revived
-or discarded.
+waiting item has age and delay; a dead item has why. With --revive or --discard: path, and the number of items as
+revived or discarded.
 
 {EXIT_STATUS_HELP}"""
 

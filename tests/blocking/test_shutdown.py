@@ -1,0 +1,91 @@
+"""Tests of `shutdown_timeout` in the blocking API: closing from another thread, SIGTERM and interpreter exit."""
+
+import sys
+from pathlib import Path
+from threading import Event, Thread
+
+import pytest
+
+from copycat import blocking
+from copycat.coordination import HeldItem
+from tests.forked import run
+
+PROGRAM = """
+import os, signal, sys, threading, time
+from copycat import blocking
+
+directory, kind, stop, outcome = sys.argv[1:]
+started = threading.Event()
+
+def job(argument):
+    grant = argument if kind == "queue" else argument.term
+    started.set()
+    if stop == "SIGTERM":
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    if outcome == "interrupted":
+        grant.wait()
+    while not any(drain.is_started for drain in list(cc._awaited._client.holders.drains)) and not grant.lost:
+        time.sleep(0.001)
+    print("interrupted" if grant.lost else "finished", flush=True)
+
+def work():
+    seconds = 60 if outcome == "finished" else 0.01
+    with cc:
+        if kind == "queue":
+            jobs = cc.create("jobs", blocking.DistributedQueue)
+            jobs.put_all([1, 2])
+            jobs.run(job, shutdown_timeout=seconds)
+        else:
+            cc.run_periodic("job", job, every=0.01, shutdown_timeout=seconds)
+
+cc = blocking.open(directory)
+if stop == "SIGTERM":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    work()
+else:
+    threading.Thread(target=work, daemon=True).start()
+    started.wait()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("outcome", ["finished", "interrupted"])
+@pytest.mark.parametrize("stop", ["SIGTERM", "exit"])
+@pytest.mark.parametrize("kind", ["queue", "periodic"])
+def test_stopping_process_completes_only_a_job_that_finishes_in_time(
+    tmp_path: Path, kind: str, stop: str, outcome: str
+) -> None:
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path / "data"), kind, stop, outcome]
+    ended = run(command, capture_output=True, text=True, timeout=50, check=False)
+
+    assert (ended.returncode, ended.stdout) == (0, f"{outcome}\n"), ended.stderr
+    assert "Traceback" not in ended.stderr
+    with blocking.open(tmp_path / "data") as cc:
+        if kind == "queue":
+            left = [(each.item, each.attempts) for each in cc.get("jobs", blocking.DistributedQueue).waiting()]
+            assert left == ([(2, 0)] if outcome == "finished" else [(1, 0), (2, 0)])
+        else:
+            record = cc.get("job/last-run", blocking.DistributedAtomicValue).get()
+            assert record is not None
+            assert (record["last_run"] is not None) == (outcome == "finished")
+
+
+def test_job_can_use_the_copycat_while_close_waits_for_it(cc: blocking.Copycat) -> None:
+    started = Event()
+    sizes: list[int] = []
+
+    def job(item: HeldItem[int]) -> None:
+        started.set()
+        while not cc._awaited._client.holders.is_draining and not item.wait(0.001):
+            pass
+        sizes.append(jobs.size())
+        item.check()
+
+    jobs = cc.create("jobs", blocking.DistributedQueue[int])
+    jobs.put_all([1, 2])
+    worker = Thread(target=lambda: jobs.run(job, shutdown_timeout=60))
+    worker.start()
+    assert started.wait(30)
+    cc.close()
+    assert sizes == [1]
+    worker.join()

@@ -1,0 +1,43 @@
+"""Tests of `copycat queue --revive` and `--discard`."""
+
+import asyncio
+import json
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import copycat
+from copycat.cli.main import main
+from copycat.coordination import DistributedQueue
+
+
+async def test_queue_command_revives_and_discards_dead_items(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    async def run(*arguments: str) -> tuple[int, str]:
+        status = await asyncio.to_thread(main, ["queue", "mail", *arguments, "--members", str(tmp_path)])
+        return status, "".join(capfd.readouterr())
+
+    async with copycat.open(tmp_path, shared=True) as cc:
+        mail = await cc.create("mail", DistributedQueue[str])
+        await mail.put_all(["ann", "bob", "cid", "dan"])
+        with suppress(LookupError):
+            async with mail.take_many(4, attempts=1):
+                raise LookupError("no address")
+        await mail.join()
+        ann, bob, *_ = [str(each.id) async for each in mail.dead()]
+
+        assert await run("--revive", ann) == (0, "revived: 1\n")
+        assert json.loads((await run("--discard", bob, "--json"))[1]) == {"path": "mail", "discarded": 1}
+        status, message = await run("--discard", ann)
+        assert (status, "no item with the id" in message) == (1, True)
+        assert (await run("--revive", "all", "--discard", "all"))[0] == 1
+        assert await run("--revive", "all") == (0, "revived: 2\n")
+        assert await run("--discard", "all") == (0, "discarded: 0\n")
+        assert [(each.item, each.attempts) for each in await mail.waiting()] == [("ann", 0), ("cid", 0), ("dan", 0)]
+
+
+@pytest.mark.parametrize("which", ["0", "", "every"])
+def test_queue_command_refuses_an_invalid_id(which: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with suppress(SystemExit):
+        main(["queue", "mail", "--discard", which])
+    assert "expected the id of an item" in capfd.readouterr().err
