@@ -28,6 +28,7 @@ from copycat_trials.workload.group import GroupWorkload
 from copycat_trials.workload.guards import GuardsWorkload
 from copycat_trials.workload.ledger import BurstWorkload, LedgerMachine, LedgerWorkload
 from copycat_trials.workload.map import MapWorkload
+from copycat_trials.workload.periodic import PeriodicWorkload
 from copycat_trials.workload.presence import PresenceWorkload
 from copycat_trials.workload.queue import QueueWorkload
 from copycat_trials.workload.quotas import ByteQuotasWorkload, QuotasWorkload
@@ -76,6 +77,7 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
     "readers": ReadersWorkload,
     "byte-quotas": ByteQuotasWorkload,
     "expiry": ExpiryWorkload,
+    "periodic": PeriodicWorkload,
 }
 """The standard workloads, plus optional workloads that put a heavy load on the cluster or change its settings."""
 
