@@ -3,22 +3,13 @@
 python once_a_night.py
 """
 
-from datetime import datetime, timedelta
-from zoneinfo import ZoneInfo
-
 from copycat import blocking
-from copycat.blocking import DistributedAtomicValue, DistributedLeaderElection
-from copycat.coordination import Term
+from copycat.coordination import PeriodicRun
 
 
-def nights(term: Term) -> None:
-    while not term.wait(1):  # sleeps a second; True once this process is no longer the leader
-        night = (datetime.now(ZoneInfo("Europe/Rome")) - timedelta(hours=3)).date().isoformat()  # changes at 03:00
-        if night > (done.get() or ""):
-            print("sending the invoices of", night, flush=True)
-            done.set(night, guard=term)  # if this process dies first, the next leader repeats the night
+def send_invoices(run: PeriodicRun) -> None:
+    print("sending the invoices of", run.scheduled_at.date(), flush=True)
 
 
 with blocking.open("data/", shared=True) as cc:
-    done = cc.create("nightly/done", DistributedAtomicValue[str])
-    cc.create("nightly", DistributedLeaderElection).keep(nights)
+    cc.run_periodic("invoices", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")
