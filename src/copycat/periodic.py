@@ -78,7 +78,7 @@ class JobRecord:
     schedule: str
 
 
-class Schedule:
+class JobSchedule:
     """The times at which a job is due. Its methods take and return UTC, in which no time is ambiguous."""
 
     def __init__(self, every: float | None, cron: str | None, zone: str | tzinfo | None) -> None:
@@ -145,14 +145,14 @@ def _parse_cron(expression: object) -> Callable[[datetime], Iterator[datetime]]:
     return partial(CronSim, expression)
 
 
-class PeriodicJob:
+class PeriodicWorker:
     """One process's part in a periodic job. See `Copycat.run_periodic` for the arguments."""
 
     def __init__(
         self,
         path: str,
         function: Callable[[PeriodicRun], Awaitable[object]],
-        schedule: Schedule,
+        schedule: JobSchedule,
         clock: Clock,
         *,
         coalesce: bool,

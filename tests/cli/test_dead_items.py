@@ -12,6 +12,7 @@ from copycat.cli.main import main
 from copycat.coordination import DistributedQueue
 
 
+@pytest.mark.long
 async def test_queue_command_revives_and_discards_dead_items(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     async def run(*arguments: str) -> tuple[int, str]:
         status = await asyncio.to_thread(main, ["queue", "mail", *arguments, "--members", str(tmp_path)])

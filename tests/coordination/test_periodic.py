@@ -12,7 +12,7 @@ from copycat import Copycat
 from copycat.atomic import DistributedAtomicValue
 from copycat.coordination import DistributedLeaderElection, PeriodicRun, Retry
 from copycat.errors import ConfigurationError, NoLeaderError, OverloadedError, ResourceTypeError
-from copycat.periodic import JobRecord, Schedule
+from copycat.periodic import JobRecord, JobSchedule
 from copycat.testing import SimulatedCluster, simulate
 from copycat.util.typedefs import CoroutineOf
 from tests.resource.harness import Replicas, connect
@@ -199,6 +199,7 @@ async def test_job_outlasts_an_outage_that_began_before_its_call(workers: Worker
     assert seconds == [10, 20, 30, 40, 50]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stop", ["close", "cancel"])
 @pytest.mark.parametrize(("shutdown_timeout", "repeats"), [(5, []), (0.5, [("w2", 10)]), (0, [("w2", 10)])])
 def test_shutdown_repeats_only_a_run_that_outlasts_the_timeout(
@@ -236,7 +237,7 @@ def test_refused_record_is_written_again_without_repeating_the_run(monkeypatch: 
 
 
 def local_times(cron: str, start: str, count: int) -> list[str]:
-    schedule = Schedule(None, cron, "Europe/Rome")
+    schedule = JobSchedule(None, cron, "Europe/Rome")
     time = datetime.fromisoformat(start).astimezone(UTC)
     return [f"{(time := schedule.next_after(time)).astimezone(schedule.zone):%d %H:%M%z}" for _ in range(count)]
 
@@ -260,8 +261,8 @@ def test_cron_handles_both_changes_of_daylight_saving_time(cron: str, start: str
 def test_latest_due_time_is_found_after_years(schedule: tuple[float | None, str | None, str | None]) -> None:
     latest = START + timedelta(days=3000)
     for late in (0, 0.001, 59.999):
-        assert Schedule(*schedule).latest_due(START, latest + timedelta(seconds=late)) == latest
-    assert Schedule(*schedule).latest_due(START, START) == START
+        assert JobSchedule(*schedule).latest_due(START, latest + timedelta(seconds=late)) == latest
+    assert JobSchedule(*schedule).latest_due(START, START) == START
 
 
 async def do_nothing(run: PeriodicRun) -> None:
@@ -295,7 +296,7 @@ async def test_invalid_arguments_are_refused(options: dict[str, Any], message: s
 def test_missing_cronsim_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cronsim", None)
     with pytest.raises(ConfigurationError, match=r"\[cron\]"):
-        Schedule(None, "* * * * *", None)
+        JobSchedule(None, "* * * * *", None)
 
 
 async def test_permanent_errors_reach_the_caller() -> None:
