@@ -8,15 +8,18 @@ import shlex
 import subprocess
 import sys
 from collections import Counter
+from datetime import UTC, datetime
 from difflib import unified_diff
 from importlib.metadata import entry_points
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from copycat import periodic
 from copycat.cli.main import NAMES, load, make_parsers
-from copycat.coordination import Term
+from copycat.errors import ClosedError
 from copycat.testing.processes import free_ports
 
 ROOT = Path(__file__).parent.parent
@@ -311,13 +314,19 @@ def test_custom_resource_example_prints_expected_output(reader: Reader) -> None:
 
 @pytest.mark.long
 def test_nightly_job_example_runs_once_across_leader_change(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two leaders follow each other, and each looks twice, on a day that does not change meanwhile."""
-    answers = iter([False, False, True] * 2)
-    monkeypatch.setattr(Term, "wait", lambda *_: next(answers))
-    program = EXAMPLES_TEXT["once_a_night.py"].replace(".keep(", ".run(")
-    program = program.replace("datetime.now(", "datetime(2026, 12, 25, 2, 59, tzinfo=")
+    """Three leaders follow each other: one before 03:00 in Rome, and two after it. Each stops when it has to wait."""
 
-    assert [reader.run(program), reader.run(program)] == ["sending the invoices of 2026-12-24\n", ""]
+    async def stop_instead_of_waiting(_seconds: float) -> None:
+        raise ClosedError("the test has seen enough")
+
+    monkeypatch.setattr(periodic, "asyncio", SimpleNamespace(sleep=stop_instead_of_waiting))
+    shown = []
+    for hour in (1, 2, 3):
+        now = datetime(2026, 12, 25, hour, 30, tzinfo=UTC)
+        monkeypatch.setattr(periodic.PeriodicWorker, "_now", lambda _, now=now: now)
+        shown.append(reader.run(EXAMPLES_TEXT["once_a_night.py"]))
+
+    assert shown == ["", "sending the invoices of 2026-12-25\n", ""]
 
 
 @pytest.mark.long

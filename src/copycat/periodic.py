@@ -24,6 +24,7 @@ from copycat.coordination.items import CLUSTER_OUTAGE_ERRORS, REFUSAL_RETRY_SECO
 from copycat.coordination.queue_machine import REASON_CHARS_MAX
 from copycat.errors import ClosedError, ConfigurationError, IndeterminateError, RetryableError, SessionExpiredError
 from copycat.util.clock import Clock
+from copycat.util.extras import missing_package_message
 from copycat.util.tasks import (
     CallbackGuard,
     HolderTracker,
@@ -135,9 +136,7 @@ def _parse_cron(expression: object) -> Callable[[datetime], Iterator[datetime]]:
     try:
         from cronsim import CronSim, CronSimError
     except ImportError as error:
-        raise ConfigurationError(
-            "cron= needs the package cronsim: add copycat-raft[cron] to your program's dependencies"
-        ) from error
+        raise ConfigurationError(missing_package_message("cron=", "cronsim", "cron")) from error
     try:
         next(CronSim(expression, UNIX_EPOCH))
     except (CronSimError, StopIteration) as error:

@@ -101,6 +101,7 @@ WRAPPERS_BY_METHOD = {
     **dict.fromkeys(("Copycat.exists", "Copycat.delete", "Copycat.paths", "Resource.delete"), "call"),
     "DistributedLeaderElection.on_election": "listen_and_wait",
     "DistributedQueue.run": "run_on_threads",
+    "Copycat.run_periodic": "run_job_on_thread",
     **dict.fromkeys(
         ("DistributedLock.guard", "DistributedLocks.guard", "DistributedLeaderElection.guard"), "unwrapped"
     ),

@@ -49,6 +49,8 @@ REPLACEMENTS = {
     "and so does leaving the scope.",
     "When the leadership is lost the function is cancelled, and": "The function runs on the calling thread. When the "
     "leadership is lost, `term.lost` becomes true, and the function should return. Afterwards,",
+    "When the leadership is lost the function is cancelled.": "The function runs on another thread. When the "
+    "leadership is lost, `run.term.lost` becomes true, and the function should return.",
     "Cancelling this call resigns.": "Interrupting this call with Ctrl-C resigns.",
     "Cancelling this call returns the items in progress to the queue.": "The function runs on a pool of threads. If "
     "its item is lost, `job.lost` becomes true. After Ctrl-C, this call waits for the items in progress.",

@@ -6,19 +6,25 @@ queue, or revives or discards its dead-lettered items.
 
 import asyncio
 from argparse import ArgumentTypeError, Namespace
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from copycat.adapters.base import ADAPTERS, format_inline_value
+from copycat.adapters.base import ADAPTERS, format_inline_value, format_key
+from copycat.adapters.json_form import key_to_json
 from copycat.cli.command import (
+    ADDRESSES_ARGUMENT,
     JSON_FLAG,
     JSON_LINES_FLAG,
+    PREFIX_ARGUMENT,
     Argument,
     Setting,
+    SettingError,
     Subcommand,
     make_number_parser,
     print_result,
 )
+from copycat.cli.servers import resolve_prefix_argument
 from copycat.cli.shell import (
     CONCURRENT_CALLS_MAX,
     EXIT_STATUS_HELP,
@@ -34,21 +40,30 @@ from copycat.cli.shell import (
 from copycat.cli.text import format_table
 from copycat.coordination import DistributedQueue
 from copycat.coordination.items import ListedItem
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, DistributedLocks
 from copycat.coordination.queue_machine import LENGTHS
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
-from copycat.errors import ConfigurationError, PermissionDeniedError, ResourceTypeError, UnknownResourceError
+from copycat.errors import (
+    ConfigurationError,
+    NotYetSupportedError,
+    PermissionDeniedError,
+    ResourceTypeError,
+    UnknownResourceError,
+)
+from copycat.resource.resource import Resource
 from copycat.util.options import Range
 from copycat.util.typedefs import JsonValue
 
 EPILOG = f"""\
 example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
+         copycat locks data/
 
 Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which fencing token, and
-who is waiting.
+who is waiting. A DistributedLocks has a line for each of up to 100 held keys, first for those that have waiters.
 
 JSON: path, type, holding and waiting (counts), and holders and line (the first 100 holders and waiters). Each of these
-has session, name, token and age_ms. age_ms is null only for requests made before the feature levels of 0.10 were
-active.
+has session, name, token and age_ms, and in a DistributedLocks also key. age_ms is null only for requests made before
+the feature levels of 0.10 were active. Members that run 0.9 or earlier report no keys.
 
 {EXIT_STATUS_HELP}"""
 
@@ -72,21 +87,19 @@ class LockState(NamedTuple):
     type_name: str
     holder_count: int | None
     waiter_count: int | None
-    holders: list[list[int]]
-    line: list[list[int]]
+    holders: list[list[Any]]
+    line: list[list[Any]]
 
 
 @Subcommand(
     summary="list locks and elections with their holders and waiters",
     settings=(*SETTINGS, STALE_READ_SETTING),
     epilog=EPILOG,
-    arguments=(
-        Argument("prefix", metavar="PREFIX", nargs="?", default="", help="only paths with this prefix"),
-        JSON_LINES_FLAG,
-    ),
+    arguments=(ADDRESSES_ARGUMENT, PREFIX_ARGUMENT, JSON_LINES_FLAG),
 )
 def locks(options: Namespace) -> int:
     """Print each lock, election and semaphore with its holders and waiters."""
+    resolve_prefix_argument(options)
     found, names, scope = run_in_session(options, _list_locks)
     if options.json:
         for each in found:
@@ -97,10 +110,26 @@ def locks(options: Namespace) -> int:
             counts = {"holding": each.holder_count, "waiting": each.waiter_count}
             print_result(options, "", {"path": each.path, "type": short_type_name(each.type_name), **counts, **claims})
     elif found:
-        print(format_table(["path", "type", "held by", "waiting"], [format_lock_row(each, names) for each in found]))
+        rows = [format_lock_row(each, names) for state in found for each in _split_by_key(state)]
+        print(format_table(["path", "type", "held by", "waiting"], rows))
     else:
-        print(f"there are none{scope}")
+        print(f"there are none{scope}" + (f" whose paths begin with {options.prefix!r}" if options.prefix else ""))
     return 0
+
+
+def _split_by_key(state: LockState) -> Iterator[LockState]:
+    """Yield one state for each listed key of a lock table, or `state` itself if its requests have no keys."""
+    keys = [key for _, _, _, _, *key in state.holders]
+    if not any(keys):
+        yield state
+        return
+    for holder in state.holders:
+        line = [waiter for waiter in state.line if waiter[-1] == holder[-1]]
+        yield LockState(f"{state.path}[{format_key(holder[-1])}]", state.type_name, 1, len(line), [holder], line)
+    holding = (state.holder_count or 0) - len(state.holders)
+    waiting = (state.waiter_count or 0) - len(state.line)
+    if holding or waiting:
+        yield LockState(state.path, state.type_name, holding, waiting, [], [])
 
 
 def format_lock_row(state: LockState, names: Mapping[int, str]) -> list[str]:
@@ -113,9 +142,9 @@ def format_lock_row(state: LockState, names: Mapping[int, str]) -> list[str]:
         return [state.path, short_type_name(state.type_name), NO_READ_PERMISSION_TEXT]
     holders = [
         f"{describe_session(session, age_ms)}, token {token}"
-        for session, _, age_ms, token in state.holders[:SESSIONS_SHOWN_MAX]
+        for session, _, age_ms, token, *_ in state.holders[:SESSIONS_SHOWN_MAX]
     ]
-    line = [describe_session(session, age_ms) for session, _, age_ms, _ in state.line[:SESSIONS_SHOWN_MAX]]
+    line = [describe_session(session, age_ms) for session, _, age_ms, *_ in state.line[:SESSIONS_SHOWN_MAX]]
     return [
         state.path,
         short_type_name(state.type_name),
@@ -138,13 +167,14 @@ def _format_duration(seconds: float | None) -> str:
     return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
-def _lock_request_as_dict(request: list[int], names: Mapping[int, str]) -> dict[str, JsonValue]:
-    session, _, age_ms, token = request
+def _lock_request_as_dict(request: list[Any], names: Mapping[int, str]) -> dict[str, JsonValue]:
+    session, _, age_ms, token, *key = request
     return {
         "session": session,
         "name": names.get(session),
         "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
         "token": token or None,
+        **({"key": key_to_json(*key)} if key else {}),
     }
 
 
@@ -175,11 +205,19 @@ async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
         return hidden
     try:
         _, handle = await open_existing_resource(shell, listed.path)
-        return await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what="locks")
+        return await _list_requests(handle, "locks")
     except UnknownResourceError:
         return None
     except PermissionDeniedError:
         return hidden
+
+
+async def _list_requests(handle: Resource, what: str) -> Any:
+    """Return the counts and lists of a lock's holders and waiters. For a lock table, each row ends with its key."""
+    if isinstance(handle, DistributedLocks):
+        with suppress(NotYetSupportedError):  # members that run an earlier release do not report keys
+            return await handle.query(LIST_REQUESTS_WITH_KEYS, LISTED_REQUESTS_MAX, what=what)
+    return await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what=what)
 
 
 # -- release -----------------------------------------------------------------------------------------------------------
@@ -195,7 +233,7 @@ The command ends the holder's session, which loses everything that it holds. The
 The next waiter gets the lock once the session has timed out. If you give TOKEN, as shown by `copycat locks`, nothing
 happens if the lock has changed hands since. The command needs the read and administer rights.
 
-JSON: path, token, session, name and within_ms.
+JSON: path, token, session, name and within_ms, and for a DistributedLocks also key.
 
 {EXIT_STATUS_HELP}"""
 
@@ -205,6 +243,7 @@ JSON: path, token, session, name and within_ms.
     settings=SETTINGS,
     epilog=RELEASE_EPILOG,
     arguments=(
+        ADDRESSES_ARGUMENT,
         Argument("path", metavar="NAME", help="the path of a lock, an election, a semaphore or a queue"),
         Argument("token", metavar="TOKEN", nargs="?", type=int, help="the fencing token of the holder to release"),
         JSON_FLAG,
@@ -212,6 +251,12 @@ JSON: path, token, session, name and within_ms.
 )
 def release(options: Namespace) -> int:
     """End the session of a lock's holder, and print which client it belonged to."""
+    # argparse reads two arguments as MEMBERS and NAME. With the setting `members`, they are NAME and TOKEN.
+    if options.members and options.addresses is not None and options.token is None:
+        try:
+            options.addresses, options.path, options.token = None, options.addresses, int(options.path)
+        except ValueError:
+            raise SettingError(f"TOKEN is a number, not {options.path!r}") from None
     return run_in_session(options, _release)
 
 
@@ -220,21 +265,21 @@ async def _release(shell: ShellClient, options: Namespace) -> int:
     adapter, handle = await open_existing_resource(shell, path)
     if not adapter.has_wait_queue:
         raise ResourceTypeError(f"{path!r} is a {adapter.name}, which cannot be held")
-    claims: list[Any] = await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what="release")
-    holding, _, holders, _ = claims
-    matching = [(session, token) for session, _, _, token in holders if options.token in (None, token)]
+    holding, _, holders, _ = await _list_requests(handle, "release")
+    matching = [(session, token, key) for session, _, _, token, *key in holders if options.token in (None, token)]
     if len(matching) != 1:
         raise ConfigurationError(f"{_explain_no_matching_holder(path, holding, options.token)}; nothing was released")
-    ((session, token),) = matching
+    ((session, token, key),) = matching
     timeout_ms, name = (await shell.describe_sessions([session])).get(session, (None, ""))
     await shell.end_session(session)
     when = "when that has timed out" if timeout_ms is None else f"in about {timeout_ms / 1000:g} s"
+    lock = f"{path!r}, key {format_inline_value(format_key(*key))}" if key else repr(path)
     text = (
-        f"the session of {format_inline_value(name) or f'client {session}'} is ended: {path!r}, token {token}, passes "
+        f"the session of {format_inline_value(name) or f'client {session}'} is ended: {lock}, token {token}, passes "
         f"on {when}"
     )
     facts = {"path": path, "token": token, "session": session, "name": name or None, "within_ms": timeout_ms}
-    return print_result(options, text, facts)
+    return print_result(options, text, facts | ({"key": key_to_json(*key)} if key else {}))
 
 
 def _explain_no_matching_holder(path: str, holding: int, token: int | None) -> str:
@@ -284,6 +329,7 @@ def _parse_dead_item(text: str) -> int | str:
     settings=(*SETTINGS, STALE_READ_SETTING, LIMIT_SETTING),
     epilog=QUEUE_EPILOG,
     arguments=(
+        ADDRESSES_ARGUMENT,
         Argument("path", metavar="PATH", help="the path of a queue"),
         Argument("--revive", metavar="ID", type=_parse_dead_item, help='retry an item that was set aside, or "all"'),
         Argument("--discard", metavar="ID", type=_parse_dead_item, help='remove an item that was set aside, or "all"'),
