@@ -31,6 +31,7 @@ from types import GenericAlias, SimpleNamespace
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar, cast, get_type_hints, overload
 
 from copycat import blocking, handle
+from copycat.blocking.bridge import Bridge
 from copycat.collections import DistributedCache
 from copycat.coordination import DistributedLocks
 from copycat.coordination.claims import log_failed_release
@@ -51,7 +52,7 @@ from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, is_from_signal_handler
 from copycat.io.serializer import Serializer
 from copycat.io.values import encode_plain
 from copycat.opening import open as open_copycat
-from copycat.plugins import PATIENCE_SECONDS, Location, Loop
+from copycat.plugins import PATIENCE_SECONDS, Location
 from copycat.resource import PersistenceMode, encode_lifetime
 from copycat.resource.operations import check_path
 from copycat.util.clock import loop_or_monotonic_seconds, monotonic, running_loop
@@ -187,11 +188,11 @@ class FunctionCache:
         self._module_spec_by_name[name] = spec
         return name
 
-    def _find_open_copycat(self) -> tuple[handle.Copycat | None, Loop | None]:
+    def _find_open_copycat(self) -> tuple[handle.Copycat | None, Bridge | None]:
         """Return the Copycat, or None if the location is not open; and its bridge, if it has its own thread."""
         target = self._target
         if isinstance(target, Location):
-            return ((loop := target.loop).copycat, loop) if target.is_open else (None, None)
+            return ((loop := target.loop).copycat, cast(Bridge, loop)) if target.is_open else (None, None)
         return (target._awaited, target._bridge) if isinstance(target, blocking.Copycat) else (target, None)
 
     def _start_opening(self) -> tuple[Future[object], float]:
@@ -374,7 +375,7 @@ class _CachedCall:
         if not self._is_async and bridge is not None and handles is not None and handles[0] is copycat:
             # A hit needs no switch to the event loop's thread. The general path meets any error again, and handles it.
             with suppress(CopycatError):
-                if isinstance(entry := bridge.call(handles[1].get, self._key), list):
+                if isinstance(entry := blocking.DistributedCache(handles[1], bridge).get(self._key), list):
                     return entry
         try:
             return await self._run(self._get_or_lock)

@@ -506,8 +506,8 @@ def test_worker_that_lost_its_lock_finishes_but_cannot_store_a_stale_result() ->
 
         old.gate.set()
         assert await stale == 1
-        new.gate.set()
-        assert [await fresh, await function()] == [101, 101]
+        cluster.later(1, new.gate.set)
+        assert [await function(), await fresh] == [101, 101]
 
     simulate(scenario, members=1)
 
