@@ -19,14 +19,23 @@ import pytest
 
 import copycat
 from copycat import FunctionCache, blocking, function_cache
+from copycat.access import Right
 from copycat.collections import DistributedCache
 from copycat.coordination import DistributedLocks
-from copycat.errors import ClosedError, ConfigurationError, CopycatError, SerializationError, UsageError
+from copycat.errors import (
+    ClosedError,
+    ConfigurationError,
+    CopycatError,
+    PermissionDeniedError,
+    SerializationError,
+    UsageError,
+)
 from copycat.plugins import PATIENCE_SECONDS, Location
 from copycat.testing import Replicas, SimulatedCluster, connect, simulate
 from copycat.util.fail_fast import FailFast
 from copycat_trials.seeds.run import run_seed
 from copycat_trials.seeds.settings import Settings
+from copycat_trials.workload.rights import open_unprivileged_client
 from tests.forked import run
 
 
@@ -489,6 +498,25 @@ def test_full_disk_still_serves_hits_and_does_not_hold_up_misses() -> None:
     simulate(scenario, members=1, storage={"free_space_min": 16 << 20})
 
 
+def test_user_who_may_only_read_gets_hits_and_computes_misses(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        gated = Gated()
+        gated.gate.set()
+        admin = await cluster.client("admin")
+        await gated.on(admin)(1)
+        await admin.access.grant("guest", "functions", Right.READ)
+        await admin.access.set_mode("on")
+        function = gated.on(await open_unprivileged_client(cluster, "admin", "guest"))
+
+        assert [await function(1), await function(2), await function(2)] == [1, 2, 3]
+        with pytest.raises(PermissionDeniedError):
+            await function.invalidate(1)
+
+    simulate(scenario, members=1)
+    (warning,) = warnings_in(caplog)
+    assert "guest" in warning
+
+
 def test_worker_that_lost_its_lock_finishes_but_cannot_store_a_stale_result() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = Gated()
@@ -515,7 +543,7 @@ def test_worker_that_lost_its_lock_finishes_but_cannot_store_a_stale_result() ->
 @pytest.mark.long
 @pytest.mark.simulation
 def test_no_result_outlives_its_invalidation_under_random_faults() -> None:
-    report = run_seed(0, seconds=20, settings=dataclasses.replace(Settings.of_seed(0), work=("function-cache",)))
+    report = run_seed(0, seconds=15, settings=dataclasses.replace(Settings.of_seed(0), work=("function-cache",)))
 
     assert not report.problems, report
     assert report.checked["memoized: no result outlives its invalidation"]

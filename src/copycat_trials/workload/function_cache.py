@@ -1,6 +1,6 @@
 """A workload for cached functions.
 
-The function returns the value of a counter. Clients increment the counter and then invalidate the function's result. A
+The function returns a number from a map. Clients increment the number and then invalidate the function's result. A
 call that starts after such an invalidation must return at least the incremented value, however long an earlier
 computation was in flight.
 """
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from functools import partial
 from random import Random
 
-from copycat.atomic import DistributedCounter
+from copycat.collections import DistributedMap
 from copycat.handle import Copycat
 from copycat.testing.history import INVOKE, OK, History
 from copycat_trials.workload.work import (
@@ -34,21 +34,19 @@ class FunctionCacheWorkload(ResourceWorkload):
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         from copycat.function_cache import FunctionCache  # earlier releases run the other workloads, and lack this
 
-        counter = await self.create_when_supported(client, self.path, DistributedCounter)
-        if counter is None:
-            return
+        numbers = await self.create(client, self.path, DistributedMap[str, int])
 
         @FunctionCache(client).memoize(ttl=TTL_SECONDS, name=self.path, ignore=["runs"])
         async def read(runs: list[str]) -> int:
             runs.append(name)
             if len(runs) > 1:
                 self.report_violation(f"10: one call by {name} ran the cached function twice")
-            value = await counter.get(timeout=CALL_TIMEOUT_SECONDS)
+            value = await numbers.get("n", timeout=CALL_TIMEOUT_SECONDS) or 0
             await asyncio.sleep(rng.uniform(0, COMPUTATION_SECONDS_MAX))
             return value
 
         async def increment() -> int:
-            value = await counter.add(timeout=CALL_TIMEOUT_SECONDS)
+            value = await numbers.add("n", timeout=CALL_TIMEOUT_SECONDS)
             await rng.choice((partial(read.invalidate, []), read.invalidate_all))()
             return value
 
