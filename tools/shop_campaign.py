@@ -36,6 +36,8 @@ PERIOD_SECONDS: Final = 2.0  # as in the example
 CLIENT_PAUSE_SECONDS: Final = 0.2
 FAULT_PAUSE_SECONDS: Final = 6.0
 WAIT_SECONDS: Final = 120.0
+HEALTH_CHECK_SECONDS: Final = 30
+"""How long uvicorn waits for a new worker to start. It can take as long to notice that a worker was killed."""
 
 COMPUTING: Final = "counting sales"
 SHIPPING: Final = "shipping "
@@ -133,7 +135,7 @@ class ShopCampaign:
         self._log_path = directory / "log"
         command = [sys.executable, "-m", "uvicorn", "shop:app", "--app-dir", str(EXAMPLES), "--no-access-log"]
         command += ["--host", "127.0.0.1", "--port", str(self._port), "--workers", str(WORKERS)]
-        command += ["--timeout-worker-healthcheck", str(int(WAIT_SECONDS))]
+        command += ["--timeout-worker-healthcheck", str(HEALTH_CHECK_SECONDS)]
         with self._log_path.open("ab") as log:
             self._server = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log, start_new_session=True)
 
