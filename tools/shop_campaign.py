@@ -40,6 +40,7 @@ HEALTH_CHECK_SECONDS: Final = 30
 """How long uvicorn waits for a new worker to start. It can take as long to notice that a worker was killed."""
 
 COMPUTING: Final = "counting sales"
+OUTAGE: Final = "runs uncached"
 SHIPPING: Final = "shipping "
 RUN_FINISHED: Final = "stock taken for "
 WORKER_READY: Final = "Application startup complete"
@@ -60,11 +61,14 @@ class CampaignFigures:
 
     Attributes:
         computations: For each expiry of the cached result, the number of computations, and how many were by a worker
-            that was killed before the next expiry.
+            that was killed before the last of them.
+        computations_in_outages: The number of computations for each other expiry, at which a worker reported an outage.
+            All calls then run the function.
     """
 
     orders_lost: int
     computations: list[tuple[int, int]]
+    computations_in_outages: list[int]
     runs: int
     runs_skipped: int
     jobs_repeated_by_kill: int
@@ -92,10 +96,15 @@ def compute_figures(
         if not expiries or line.time - expiries[-1][-1].time >= CACHE_TTL_SECONDS:
             expiries.append([])
         expiries[-1].append(line)
-    computations = [
-        (len(group), sum(kill_times.get(each.process_id, float("inf")) <= group[-1].time for each in group))
-        for group in expiries
-    ]
+    outages = [each.time for each in lines if OUTAGE in each.message]
+    computations = []
+    computations_in_outages = []
+    for group in expiries:
+        if any(group[0].time - 1 <= at <= group[-1].time for at in outages):  # the warning precedes the computation
+            computations_in_outages.append(len(group))
+        else:
+            killed = sum(kill_times.get(each.process_id, float("inf")) <= group[-1].time for each in group)
+            computations.append((len(group), killed))
 
     runs = {
         round(datetime.fromisoformat(each.message.removeprefix(RUN_FINISHED)).timestamp() / PERIOD_SECONDS)
@@ -114,6 +123,7 @@ def compute_figures(
     return CampaignFigures(
         orders_lost=len(lost),
         computations=computations,
+        computations_in_outages=computations_in_outages,
         runs=len(runs),
         runs_skipped=len(set(due) - runs),
         jobs_repeated_by_kill=repeats.count(True),
@@ -260,6 +270,7 @@ def main() -> int:
     print(f"requests: {len(statuses)}; unanswered: {statuses.count(0)}; errors: {sum(s >= 400 for s in statuses)}")
     print(f"orders lost: {figures.orders_lost} of {len(campaign.accepted)}")
     print(f"computations per expiry: at most {max(calm, default=0)} in {len(calm)} expiries; after a kill {after_kill}")
+    print(f"computations during each outage that outlasted the calls' patience: {figures.computations_in_outages}")
     print(f"periodic runs skipped: {figures.runs_skipped}; finished: {figures.runs}")
     print(
         f"jobs repeated without a kill: {figures.jobs_repeated_otherwise}; by a kill: {figures.jobs_repeated_by_kill}"

@@ -47,6 +47,7 @@ def test_campaign_tells_the_effects_of_a_kill_from_faults() -> None:
     lines = [
         *(LogLine(1, 7, "counting sales"), LogLine(2, 8, "counting sales")),
         *(LogLine(8, 8, "counting sales"), LogLine(9, 9, "counting sales")),
+        *(LogLine(20, 9, "functions/shop.sales runs uncached"), *[LogLine(21, 9, "counting sales")] * 3),
         *(LogLine(1, 7, "shipping a"), LogLine(2, 8, "shipping a"), LogLine(3, 9, "shipping a")),
         *(LogLine(second, 8, f"stock taken for 1970-01-01T00:00:0{second}+00:00") for second in (2, 6, 6)),
     ]
@@ -56,6 +57,7 @@ def test_campaign_tells_the_effects_of_a_kill_from_faults() -> None:
     assert figures == CampaignFigures(
         orders_lost=1,
         computations=[(2, 1), (2, 0)],
+        computations_in_outages=[3],
         runs=2,
         runs_skipped=2,
         jobs_repeated_by_kill=1,
