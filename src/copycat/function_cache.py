@@ -562,7 +562,12 @@ def _canonical_bytes(value: Any, serializer: Serializer) -> bytes:
         members = [(name, getattr(value, name, None)) for name in names]
     else:
         return serializer.encode_state(value)
-    parts = [_canonical_bytes(each, serializer) for each in members]
+    try:
+        parts = [_canonical_bytes(each, serializer) for each in members]
+    except SerializationError:
+        if not hasattr(cls, "__pydantic_fields_set__"):
+            raise
+        parts = [serializer.encode_state(value)]  # only the model can encode a field such as a URL or a secret
     return encode_plain([_qualified_name(cls), sorted(parts) if cls in (set, frozenset, dict) else parts])
 
 
