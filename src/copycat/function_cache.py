@@ -375,7 +375,8 @@ class _CachedCall:
         if not self._is_async and bridge is not None and handles is not None and handles[0] is copycat:
             # A hit needs no switch to the event loop's thread. The general path meets any error again, and handles it.
             with suppress(CopycatError):
-                if isinstance(entry := blocking.DistributedCache(handles[1], bridge).get(self._key), list):
+                results: blocking.DistributedCache[str, Any] = blocking.DistributedCache(handles[1], bridge)
+                if isinstance(entry := results.get(self._key), list):
                     return entry
         try:
             return await self._run(self._get_or_lock)
