@@ -375,7 +375,8 @@ class _CachedCall:
         if not self._is_async and bridge is not None and handles is not None and handles[0] is copycat:
             # A hit needs no switch to the event loop's thread. The general path meets any error again, and handles it.
             with suppress(CopycatError):
-                if isinstance(entry := blocking.DistributedCache(handles[1], bridge).get(self._key), list):
+                results: blocking.DistributedCache[str, Any] = blocking.DistributedCache(handles[1], bridge)
+                if isinstance(entry := results.get(self._key), list):
                     return entry
         try:
             return await self._run(self._get_or_lock)
@@ -562,7 +563,12 @@ def _canonical_bytes(value: Any, serializer: Serializer) -> bytes:
         members = [(name, getattr(value, name, None)) for name in names]
     else:
         return serializer.encode_state(value)
-    parts = [_canonical_bytes(each, serializer) for each in members]
+    try:
+        parts = [_canonical_bytes(each, serializer) for each in members]
+    except SerializationError:
+        if not hasattr(cls, "__pydantic_fields_set__"):
+            raise
+        parts = [serializer.encode_state(value)]  # only the model can encode a field such as a URL or a secret
     return encode_plain([_qualified_name(cls), sorted(parts) if cls in (set, frozenset, dict) else parts])
 
 
