@@ -156,6 +156,22 @@ async def test_pydantic_and_attrs_arguments_are_keyed_by_their_fields(memoize: A
     assert calls == [model(), model(limit=5), model(page=2), record(10), record(5)]
 
 
+@pytest.mark.long
+async def test_pydantic_model_with_a_secret_is_an_argument_and_a_result(memoize: Any) -> None:
+    pydantic = pytest.importorskip("pydantic")
+    model = pydantic.create_model("Login", password=(pydantic.SecretStr, ...))
+    logins = [model(password=each) for each in "aba"]
+    calls = []
+
+    @memoize()
+    async def echo(login: Any) -> model | None:
+        calls.append(login)
+        return login
+
+    assert [await echo(each) for each in logins] == logins
+    assert calls == logins[:2]
+
+
 async def test_argument_without_stable_key_is_refused_even_before_opening() -> None:
     @FunctionCache(copycat.open("copycat://127.0.0.1:1")).memoize(ttl=1)
     async def load(db: Any) -> None:
@@ -620,6 +636,17 @@ def test_exception_of_a_def_reaches_its_caller_and_releases_the_lock() -> None:
                 function()
         assert cc.get(cc.paths()[0], blocking.DistributedCache).size() == 0
         assert [function(), function()] == ["done", "done"]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("patient")
+def test_pytest_fixture_replaces_the_directory(copycat_blocking: blocking.Copycat, tmp_path: Path) -> None:
+    numbers = iter(range(2))
+    function = FunctionCache(tmp_path / "data").memoize(ttl=None, name="next")(lambda: next(numbers))
+
+    assert [function(), function()] == [0, 0]
+    assert copycat_blocking.get("functions/next", blocking.DistributedCache).size() == 1
+    assert not (tmp_path / "data").exists()
 
 
 def test_location_that_does_not_open_delays_only_the_first_call(
