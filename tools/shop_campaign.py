@@ -23,9 +23,10 @@ from datetime import datetime
 from http.client import HTTPConnection, HTTPException
 from itertools import count, cycle
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from copycat import blocking
+from copycat.shared.copycat import SharedCopycat
 from copycat.testing.processes import free_ports
 
 EXAMPLES: Final = Path(__file__).parent.parent / "examples"
@@ -223,7 +224,7 @@ class ShopCampaign:
 
     def _kill_serving_process(self) -> None:
         with blocking.open(self.directory / "data", shared=True) as cc:
-            name = cc._awaited.serving_process
+            name = cast(SharedCopycat, cc._awaited).serving_process
         if (found := re.match(r"pid (\d+) ", name)) and int(found[1]) != os.getpid():
             self._kill(int(found[1]))
 
