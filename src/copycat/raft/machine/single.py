@@ -46,6 +46,8 @@ class SingleMachine:
         """Execute a batch of commands at consecutive indices, and return one result per command."""
         host = self._host
         context = self._context
+        if context.change_tracker is not None:
+            context.change_tracker.before_change(SINGLE_MACHINE_ID, is_whole=True)
         results: BatchResults = []
         if alike and operations[0][0] == SINGLE_MACHINE_ID:
             context.index = first_index

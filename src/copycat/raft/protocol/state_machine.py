@@ -574,6 +574,21 @@ class StateMachine:
         """
         return False
 
+    def _start_recording_keys(self) -> set[bytes] | None:
+        """Return a set that collects the keys of all entries that change, until `_stop_recording_keys` is called.
+
+        By default, return None: the whole resource then counts as changed. See `copycat.raft.machine.changes`.
+        """
+        return None
+
+    def _stop_recording_keys(self) -> bool:
+        """Stop collecting keys at the end of a block, and return whether all other keys are certainly unchanged."""
+        return False
+
+    def _get_query(self, _key: bytes) -> tuple[Any, ...] | None:
+        """Return the id and the arguments of the query that reads one key, or None if there is no such query."""
+        return None
+
     def delete(self) -> None:
         """Release everything that the state machine holds, because its resource was deleted."""
 

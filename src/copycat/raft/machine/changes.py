@@ -1,0 +1,138 @@
+"""Reports after each block which resources it has changed, so that copies of their values can be invalidated.
+
+A missed change would leave a copy stale forever. Correctness therefore does not depend on any operation reporting
+itself. A resource counts as wholly changed as soon as a command, a timer or a hook reaches it. A built-in state machine
+can narrow that down to keys, by letting `RecordingDict` record every write to its entries.
+
+An entry can also change without a write: it is hidden once its timer is due, even if the block had no room to fire that
+timer. A resource with overdue timers therefore counts as wholly changed, too.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from copycat.raft.machine.sessions import NO_SESSION
+from copycat.raft.protocol.state_machine import Commit
+
+if TYPE_CHECKING:
+    from copycat.raft.machine.host import MachineHost, ReplicaContext
+
+V = TypeVar("V")
+
+Changes = dict[int, set[bytes] | None]
+"""The keys whose entries a block may have changed, by resource id. None means that anything may have changed."""
+
+NO_ANSWER: Final = object()
+"""The result of `ChangeTracker.read` for a resource that has been deleted, or has no plain `get` query."""
+
+
+class ChangeTracker:
+    """Collects the changes of each block, and passes them to `on_block` before any result or event is sent.
+
+    Args:
+        on_block: Called after every block, even if nothing has changed. An exception from it halts the member.
+    """
+
+    def __init__(
+        self, context: "ReplicaContext", hosts: "Mapping[int, MachineHost]", on_block: Callable[[Changes], None]
+    ) -> None:
+        self._context = context
+        self._hosts = hosts
+        self._on_block = on_block
+        self._changes: Changes = {}
+        self._recording_hosts: list[MachineHost] = []
+
+    def before_change(self, target: int, is_whole: bool) -> None:
+        """Note that the resource `target` is about to run code that may change it.
+
+        Args:
+            is_whole: Whether to report the whole resource, even if its state machine records keys.
+        """
+        if target not in self._changes and (host := self._hosts.get(target)) is not None:
+            keys = None
+            if target not in self._context.user_defined_hosts:  # a subclass may keep state outside of its entries
+                keys = host.machine._start_recording_keys()
+                if keys is not None:
+                    self._recording_hosts.append(host)
+            self._changes[target] = keys
+        if is_whole:
+            self._changes[target] = None
+
+    def report(self) -> None:
+        """Pass the changes since the previous report to `on_block`."""
+        changes = self._changes
+        self._changes = {}
+        while self._recording_hosts:
+            host = self._recording_hosts.pop()
+            if host.target not in self._hosts or not host.machine._stop_recording_keys():
+                changes[host.target] = None
+        timers = self._context.timers
+        time = self._context.time
+        if timers.may_be_due(time) and (due := timers.next_due_time()) is not None and due <= time:
+            changes.update(dict.fromkeys(timers.machine_ids_with_due_timers(time)))
+        self._on_block(changes)
+
+    def read(self, target: int, key: bytes) -> Any:
+        """Return the current result of a resource's plain `get` query, or NO_ANSWER. Nothing is changed.
+
+        Args:
+            key: The encoded key. It is ignored for a resource that has a single value.
+        """
+        context = self._context
+        host = self._hosts.get(target)
+        query = None if host is None or target in context.user_defined_hosts else host.machine._get_query(key)
+        if host is None or query is None:
+            return NO_ANSWER
+        commit = Commit(context.index, context.wall_ms, NO_SESSION, 0)
+        return host.table.queries[query[0]](host.machine, commit, *query[1:])
+
+    def next_due_time(self, target: int) -> int | None:
+        """Return the log time at which the next timer of a resource is due, or None if the resource has no timers."""
+        return self._context.timers.next_due_time_of(target)
+
+
+class RecordingDict(MutableMapping[bytes, V]):
+    """Stands in for the dict `entries` during one block, and records each key that is written or removed.
+
+    The inherited methods, such as `update` and `clear`, use the methods below, so no change goes unrecorded.
+    """
+
+    __slots__ = ("changed_keys", "entries", "get", "items")
+
+    def __init__(self, entries: dict[bytes, V]) -> None:
+        self.entries = entries
+        self.changed_keys: set[bytes] = set()
+        self.get = entries.get  # type: ignore[method-assign]  # several times faster than the inherited method
+        self.items = entries.items  # type: ignore[method-assign]  # likewise
+
+    def __getitem__(self, key: bytes) -> V:
+        return self.entries[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self.entries
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self.entries)
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __setitem__(self, key: bytes, value: V) -> None:
+        self.entries[key] = value
+        self.changed_keys.add(key)
+
+    def __delitem__(self, key: bytes) -> None:
+        del self.entries[key]
+        self.changed_keys.add(key)
+
+    def pop(self, key: bytes, *default: Any) -> Any:  # type: ignore[override]  # `dict.pop` takes no keywords either
+        count = len(self.entries)
+        value = self.entries.pop(key, *default)
+        if len(self.entries) < count:
+            self.changed_keys.add(key)
+        return value
+
+    def popitem(self, **options: bool) -> tuple[bytes, V]:
+        item = self.entries.popitem(**options)
+        self.changed_keys.add(item[0])
+        return item
