@@ -69,7 +69,9 @@ class ChangeTracker:
         timers = self._context.timers
         time = self._context.time
         if timers.may_be_due(time) and (due := timers.next_due_time()) is not None and due <= time:
-            changes.update(dict.fromkeys(timers.machine_ids_with_due_timers(time)))
+            # The next block starts with the same hidden entries, so it reports these resources, too.
+            self._changes = dict.fromkeys(timers.machine_ids_with_due_timers(time))
+            changes.update(self._changes)
         self._on_block(changes)
 
     def read(self, target: int, key: bytes) -> Any:
@@ -125,7 +127,7 @@ class RecordingDict(MutableMapping[bytes, V]):
         del self.entries[key]
         self.changed_keys.add(key)
 
-    def pop(self, key: bytes, *default: Any) -> Any:  # type: ignore[override]  # `dict.pop` takes no keywords either
+    def pop(self, key: bytes, *default: Any) -> Any:
         count = len(self.entries)
         value = self.entries.pop(key, *default)
         if len(self.entries) < count:
