@@ -6,7 +6,7 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="A value is replaced whatever it was",
         module="copycat.collections.map_machine",
-        before="if record is None or record.value != old:",
+        before="if record is None or record[_VALUE] != old:",
         after="if record is None:",
         danger="of two who compare and set both believe that they were first",
         judges=("10",),
@@ -22,7 +22,7 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="An addition to a key forgets what was there",
         module="copycat.collections.map_machine",
-        before="current = 0 if record is None else decode_number(record.value)",
+        before="current = 0 if record is None else decode_number(record[_VALUE])",
         after="current = 0",
         danger="a rate limit lets everybody through",
         judges=("10",),
@@ -39,14 +39,12 @@ COLLECTIONS: tuple[Canary, ...] = (
         name="Live copies of a cache keep what has made room",
         module="copycat.collections.cache",
         before="""
-            if not self._entries:
-                self._key_order.clear(self._executor.let_go)
+            self._key_order.on_key_removed(key, self._executor)
             if self._history is not None:
                 self.record_change(self._history, key, value, None)
         """,
         after="""
-            if not self._entries:
-                self._key_order.clear(self._executor.let_go)
+            self._key_order.on_key_removed(key, self._executor)
         """,
         danger="a worker serves pages that no other has, and its memory grows",
         judges=("38",),

@@ -30,8 +30,8 @@ RESOURCES = (
     Canary(
         name="A transaction that read no value does not notice that there is one now",
         module="copycat.collections.map_machine",
-        before="if version != (0 if record is None else record.version):",
-        after="if version and version != (0 if record is None else record.version):",
+        before="if version != (0 if record is None else _version_of(record)):",
+        after="if version and version != (0 if record is None else _version_of(record)):",
         danger="two transactions create the same entry, and one of them is forgotten",
         judges=("40",),
     ),

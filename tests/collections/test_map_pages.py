@@ -13,6 +13,7 @@ from copycat.collections.map_machine import PAGE, MapMachine
 from copycat.collections.watched_machine import SortedKeyIndex
 from copycat.errors import ApplicationError, ClosedError, DecodeError, Outcome, UnknownResourceError
 from copycat.handle import Copycat
+from copycat.io.keys import key_sort_order
 from copycat.io.serializer import Serializer, encode_key, encode_value
 from copycat.resource import ConsistencyLevel
 from copycat.testing import LocalClient, StateMachineHarness, local_client
@@ -385,3 +386,73 @@ def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     assert list(keys_in_order.keys_after(b"a", b"")) == [b"b", b"c"]
     assert list(keys_in_order.keys_after(b"b", b"")) == [b"c"]
+
+
+def count_scanned_keys(index: SortedKeyIndex, keys: dict[bytes, Any], *, is_reversed: bool) -> int:
+    """Return how many keys the index yields, or drops, before it yields the first existing key."""
+    ranked = index._in_natural_order
+    before = sum(map(len, ranked._runs))
+    found = index.keys_between(b"", b"", b"", b"", is_reversed=is_reversed)
+    skipped = next(at for at, key in enumerate(found) if key in keys)
+    return skipped + before - sum(map(len, ranked._runs))
+
+
+def make_sorted_index(count: int) -> tuple[SortedKeyIndex, dict[bytes, Any]]:
+    keys: dict[bytes, Any] = dict.fromkeys(map(encode_key, range(count)))
+    index = SortedKeyIndex(keys)
+    index.added_key_count = count
+    assert list(index.keys_between(b"", b"", b"", b"", is_reversed=False)) == list(keys)
+    return index, keys
+
+
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_removing_keys_in_order_leaves_no_long_gap_before_the_first_key(
+    monkeypatch: pytest.MonkeyPatch, is_reversed: bool
+) -> None:
+    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 20)
+    index, keys = make_sorted_index(2000)
+    for key in list(reversed(keys) if is_reversed else keys)[:990]:
+        del keys[key]
+        index.on_key_removed(key, None)
+
+    assert count_scanned_keys(index, keys, is_reversed=is_reversed) < 20
+
+
+def test_removed_keys_are_skipped_by_only_one_query() -> None:
+    index, keys = make_sorted_index(2000)
+    for key in list(keys)[:990]:
+        del keys[key]
+
+    assert [count_scanned_keys(index, keys, is_reversed=False) for _ in range(2)] == [990, 0]
+
+
+def test_one_query_drops_a_limited_number_of_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(order, "PRUNED_PER_PAGE_MAX", 100)
+    index, keys = make_sorted_index(2000)
+    for key in list(keys)[:990]:
+        del keys[key]
+
+    assert count_scanned_keys(index, keys, is_reversed=False) == 990
+    assert 790 < count_scanned_keys(index, keys, is_reversed=False) <= 890
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pruning_never_loses_an_existing_key(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 3)
+    monkeypatch.setattr(order, "PRUNED_PER_PAGE_MAX", 20)
+    chooser = Random(seed)
+    index, keys = make_sorted_index(300)
+    for _ in range(60):
+        first = chooser.randrange(300)
+        is_added = chooser.random() < 0.6
+        for key in map(encode_key, range(first, first + chooser.choice([1, 5, 60]))):
+            if is_added and key not in keys:
+                keys[key] = None
+                index.added_key_count += 1
+            elif not is_added and key in keys:
+                del keys[key]
+                index.on_key_removed(key, None)
+        is_reversed = chooser.random() < 0.5
+        found = index.keys_between(b"", b"", b"", b"", is_reversed=is_reversed)
+        assert [key for key in found if key in keys] == sorted(keys, key=key_sort_order, reverse=is_reversed)
+        assert [key for key in index.keys_after(b"", b"") if key in keys] == sorted(keys)

@@ -38,6 +38,9 @@ NAMES_IN_0_9 = {
 }
 """The names that release 0.9 has for the bounds that have been renamed since."""
 
+BOUNDS_SINCE_0_9 = {"PACKED_VALUE_BYTES_MAX", "PRUNED_PER_PAGE_MAX", "PRUNE_INTERVAL_KEYS"}
+ENTRY_TYPES = ["copycat.map", "copycat.cache", "copycat.set", "copycat.value", "copycat.counter"]
+
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [4, 5, 6, *(pytest.param(each, marks=pytest.mark.long) for each in range(7, 16))])
@@ -45,13 +48,26 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL)
+    types = ["copycat.queue", "copycat.lock", "copycat.semaphore"]
+    assert_same_as_0_9(seed, types, {"EXPIRED_SKIPS_MAX": 1, "TIMERS_PER_BLOCK_MAX": 1})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
+def test_maps_and_caches_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
+    seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL)
+    assert_same_as_0_9(seed, [ENTRY_TYPES[seed % 2], *ENTRY_TYPES[2:]], {})
+
+
+def assert_same_as_0_9(seed: int, types: list[str], fixed_bounds: dict[str, int]) -> None:
     old, random = released("8ba5934e"), Random(seed)
     ours, theirs = Twin(HERE), Twin(old)
     executor = ResourceReplica(state_machine_classes(BUILTIN_RESOURCES), {}).executor
-    types = ["copycat.queue", "copycat.lock", "copycat.semaphore"]
     workload = Workload(random, executor, types, theirs.levels, theirs.levels)
-    bounds = {**draw_bounds(random), "EXPIRED_SKIPS_MAX": 1, "TIMERS_PER_BLOCK_MAX": 1}
-    old_bounds = {NAMES_IN_0_9.get(name, name): bound for name, bound in bounds.items()}
+    bounds = {**draw_bounds(random), **fixed_bounds}
+    old_bounds = {NAMES_IN_0_9.get(name, name): bound for name, bound in bounds.items() if name not in BOUNDS_SINCE_0_9}
     pairs = [(ours, theirs)]
 
     with bounded(bounds), bounded(old_bounds, old.package):

@@ -46,6 +46,22 @@ def test_memory_stays_bounded_when_most_timers_are_cancelled() -> None:
     assert drain(timers, 10) == [kept.method]
 
 
+def test_cancelling_the_earliest_timers_of_many_does_not_rebuild_the_heap() -> None:
+    timers = Timers()
+    added = [timers.add(1, "a", (), due=due, interval_ms=0) for due in range(5_000)]
+    heap = timers._schedules[1].heap
+    for timer in added[:200]:
+        timer.cancel()
+    assert timers.next_due_time() == 200
+    assert timers._schedules[1].heap is heap
+
+
+@pytest.mark.parametrize("arguments", [(b"key", 7), (b"key", -(1 << 70)), (b"key", True), ("key", 7), (b"key",), ()])
+def test_timer_keeps_the_values_and_types_of_its_arguments(arguments: tuple[object, ...]) -> None:
+    timer = Timers().add(1, "a", arguments, due=10, interval_ms=0)
+    assert repr(timer.arguments) == repr(arguments)
+
+
 def test_dropping_a_machine_removes_its_timers() -> None:
     timers = Timers()
     timers.add(1, "a", (), due=10, interval_ms=5)

@@ -8,9 +8,8 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace, merge
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
-from typing import Final, TypeVar
+from typing import ClassVar, Final, Self, TypeVar
 
-from copycat.errors import broken
 from copycat.raft.protocol.operations import CallArguments
 from copycat.raft.protocol.state_machine import FreeableContainer
 
@@ -20,29 +19,61 @@ V = TypeVar("V")
 _HeapKey = tuple[int, int, int]
 """A timer's key in the replica-wide heap: (due time, sequence number, state machine id)."""
 
+_Callee = tuple[int, str, int]
+
 
 class Timer:
-    """A scheduled call to `method` of the state machine with the id `target`. It repeats unless `interval_ms` is 0."""
+    """A scheduled call to `method` of the state machine with the id `target`. It repeats unless `interval_ms` is 0.
 
-    __slots__ = ("arguments", "due", "group", "interval_ms", "method", "sequence", "target")
+    Every entry with a time to live has a timer, so a timer has few fields, and shares their values with other timers. It
+    is no Struct, because a state machine that returns or stores a timer by mistake must get an error.
+
+    Attributes:
+        group: None once the timer is cancelled or has fired for the last time.
+        callee: The target, the method and the interval. Timers that do not repeat share the tuple of their group.
+        payload: The arguments. If they are a key and a log index, as for the expiry of an entry, only the key.
+        index_offset: That log index minus `sequence`. Consecutive writes have equal offsets, and share one int.
+    """
+
+    __slots__ = ("callee", "due", "group", "index_offset", "payload", "sequence")
 
     def __init__(
-        self,
-        calls: "_MethodTimers | None",
-        target: int,
-        method: str,
-        arguments: CallArguments,
-        due: int,
-        interval_ms: int,
-        sequence: int,
+        self, due: int, sequence: int, calls: "_MethodTimers | None", callee: _Callee, arguments: CallArguments
     ) -> None:
-        self.group = calls  # None once the timer is cancelled or has fired for the last time
-        self.target = target
-        self.method = method
-        self.arguments = arguments
         self.due = due
-        self.interval_ms = interval_ms
         self.sequence = sequence
+        self.group = calls
+        self.callee = callee
+        self.payload: CallArguments | bytes = arguments
+        self.index_offset = 0
+
+    # With these three attributes, the timer of an entry that is not ephemeral also serves as the entry's `Lifetime`.
+    session_id: ClassVar[int] = 0
+
+    @property
+    def index(self) -> int:
+        return self.sequence + self.index_offset
+
+    @property
+    def timer(self) -> Self:
+        return self
+
+    @property
+    def target(self) -> int:
+        return self.callee[0]
+
+    @property
+    def method(self) -> str:
+        return self.callee[1]
+
+    @property
+    def interval_ms(self) -> int:
+        return self.callee[2]
+
+    @property
+    def arguments(self) -> CallArguments:
+        payload = self.payload
+        return (payload, self.index) if isinstance(payload, bytes) else payload
 
     @property
     def id(self) -> int:
@@ -58,15 +89,15 @@ class Timer:
     @property
     def heap_key(self) -> _HeapKey:
         """The key that orders this timer among all timers of the replica."""
-        return self.due, self.sequence, self.target
+        return self.due, self.sequence, self.callee[0]
 
     def __lt__(self, other: "Timer") -> bool:
-        return (self.due, self.sequence) < (other.due, other.sequence)
+        return self.sequence < other.sequence if self.due == other.due else self.due < other.due
 
     def cancel(self) -> None:
         """Cancel the timer. This does nothing if it has already fired for the last time or been cancelled."""
         if self.group is not None and self.group.owner is not None:
-            self.group.owner.remove_timer(self)
+            self.group.owner.remove_timer(self, self.group)
 
 
 class _MethodTimers:
@@ -78,9 +109,10 @@ class _MethodTimers:
         count_by_due_time: The number of pending timers that are due at each log time.
     """
 
-    __slots__ = ("count_by_due_time", "has_repeating_timer", "owner", "pending")
+    __slots__ = ("callee", "count_by_due_time", "has_repeating_timer", "owner", "pending")
 
-    def __init__(self, timers: "Timers") -> None:
+    def __init__(self, timers: "Timers", target: int, method: str) -> None:
+        self.callee = target, method, 0
         self.owner: Timers | None = timers
         self.has_repeating_timer = False  # whether any timer in the group has had an interval
         self.pending: dict[int, Timer] = {}
@@ -96,6 +128,9 @@ class _MethodTimers:
 
 STALE_HEAP_ENTRIES_ALLOWED: Final = 64
 """The number of obsolete entries, such as cancelled timers, that a timer heap tolerates without being rebuilt."""
+
+TIMERS_SORTED_PER_POP: Final = 16
+"""About how many timers a rebuild of a large heap handles in the time that it takes to pop one."""
 
 
 class _MachineTimers:
@@ -117,11 +152,17 @@ class _MachineTimers:
     @property
     def next_timer(self) -> Timer:
         """The timer that fires next. The state machine must have at least one pending timer."""
-        for _ in range(STALE_HEAP_ENTRIES_ALLOWED):
-            if self.heap[0].is_pending:
-                return self.heap[0]
-            heappop(self.heap)
-        self.drop_cancelled()
+        popped = 0
+        while not self.heap[0].is_pending:
+            popped += 1
+            # Rebuilding visits every timer, so it pays only if it gets rid of many cancelled timers.
+            if (
+                popped > STALE_HEAP_ENTRIES_ALLOWED
+                and len(self.heap) - self.count > self.count // TIMERS_SORTED_PER_POP
+            ):
+                self.drop_cancelled()
+            else:
+                heappop(self.heap)
         return self.heap[0]
 
     def drop_cancelled(self) -> list[Timer]:
@@ -236,8 +277,9 @@ class Timers:
             while left and (schedule := self._earliest_schedule()) is not None and schedule.heap[0].due <= time:
                 left -= 1
                 timer = self._pop_next_timer(schedule)
-                fired[timer.target] += 1
-                if fired[timer.target] == in_turn:
+                target = timer.target
+                fired[target] += 1
+                if fired[target] == in_turn:
                     schedule.heap_key = None  # hide this schedule so that other state machines get their share
                 yield timer
             for target in fired:
@@ -264,14 +306,14 @@ class Timers:
 
     def _pop_next_timer(self, schedule: _MachineTimers) -> Timer:
         timer = heappop(schedule.heap)
+        calls = schedule.timers_by_method[timer.method]
         if timer.interval_ms:
-            calls = schedule.timers_by_method[timer.method]
             calls.adjust_due_count(timer.due, -1)
             timer.due += timer.interval_ms
             calls.adjust_due_count(timer.due, 1)
             heappush(schedule.heap, timer)
         else:
-            self.remove_timer(timer)
+            self.remove_timer(timer, calls)
         return timer
 
     def _update_heap_key(self, schedule: _MachineTimers) -> None:
@@ -285,19 +327,17 @@ class Timers:
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
-    def remove_timer(self, timer: Timer) -> None:
-        """Remove a timer that was cancelled or has fired for the last time."""
-        schedule = self._schedules[timer.target]
-        calls = timer.group
-        if calls is None:
-            raise broken("a timer must not be removed twice", timer.sequence)
+    def remove_timer(self, timer: Timer, calls: _MethodTimers) -> None:
+        """Remove a timer that was cancelled or has fired for the last time from its group, `calls`."""
+        target, method, _ = calls.callee
+        schedule = self._schedules[target]
         timer.group = None
         del calls.pending[timer.sequence]
         calls.adjust_due_count(timer.due, -1)
         schedule.count -= 1
         self._count -= 1
         if not calls.pending:
-            self._remove_method_timers(timer.target, timer.method)
+            self._remove_method_timers(target, method)
 
     def cancel_all(self, target: int, method: str = "") -> None:
         """Cancel all timers of the state machine `target`, or only those that call `method` if it is given."""
@@ -348,8 +388,19 @@ class Timers:
             schedule = self._schedules[target] = _MachineTimers()
         calls = schedule.timers_by_method.get(method)
         if calls is None:
-            calls = schedule.timers_by_method[method] = _MethodTimers(self)
-        timer = calls.pending[sequence] = Timer(calls, target, method, arguments, due, interval_ms, sequence)
+            calls = schedule.timers_by_method[method] = _MethodTimers(self, target, method)
+        callee = calls.callee if interval_ms.__class__ is int and not interval_ms else (target, method, interval_ms)
+        timer = Timer(due, sequence, calls, callee, arguments)
+        if len(arguments) == 2 and arguments[0].__class__ is bytes and arguments[1].__class__ is int:
+            timer.payload = arguments[0]
+            timer.index_offset = arguments[1] - sequence
+            if schedule.heap:  # share equal int objects with a recent timer, which saves 32 bytes each
+                recent = schedule.heap[-1]
+                if recent.index_offset == timer.index_offset:
+                    timer.index_offset = recent.index_offset
+                if recent.due == due and recent.due.__class__ is due.__class__:
+                    timer.due = recent.due
+        calls.pending[sequence] = timer
         calls.adjust_due_count(due, 1)
         calls.has_repeating_timer = calls.has_repeating_timer or interval_ms > 0
         schedule.count += 1
