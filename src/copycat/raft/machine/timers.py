@@ -25,8 +25,8 @@ _Callee = tuple[int, str, int]
 class Timer:
     """A scheduled call to `method` of the state machine with the id `target`. It repeats unless `interval_ms` is 0.
 
-    Every entry with a time to live has a timer, so a timer has few fields, and shares their values with other timers. It
-    is no Struct, because a state machine that returns or stores a timer by mistake must get an error.
+    Every entry with a time to live has a timer, so a timer has few fields, and shares their values with other timers.
+    It is no Struct, because a state machine that returns or stores a timer by mistake must get an error.
 
     Attributes:
         group: None once the timer is cancelled or has fired for the last time.
