@@ -17,6 +17,7 @@ def _resource_import_hint(name: str) -> str | None:
 if TYPE_CHECKING:
     from copycat.client import CopycatClient
     from copycat.errors import CopycatError
+    from copycat.function_cache import FunctionCache
     from copycat.handle import Copycat
     from copycat.io.storage.storage import Storage, StorageLevel
     from copycat.opening import open, open_all
@@ -46,6 +47,7 @@ else:
             "CopycatError": "copycat.errors",
             "CopycatReplica": "copycat.replica",
             "Executor": "copycat.raft.protocol.state_machine",
+            "FunctionCache": "copycat.function_cache",
             "Health": "copycat.raft.protocol.health",
             "Listener": "copycat.util.listeners",
             "Member": "copycat.raft.protocol.members",
@@ -83,6 +85,7 @@ __all__ = [
     "CopycatError",
     "CopycatReplica",
     "Executor",
+    "FunctionCache",
     "Health",
     "Listener",
     "Member",

@@ -23,6 +23,7 @@ import pytest
 from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.collections import cache, map_machine
 from copycat.collections import set as set_
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS
 from copycat.coordination.wait_queue import LIST_REQUESTS, WaitQueueMachine
 from copycat.raft.machine.executor import AdminCommandApplied, LogExecutor, Results, SessionRegistered
 from copycat.raft.machine.snapshot import capture, capture_in_steps, restore
@@ -310,7 +311,7 @@ def _whole_answer(executor: LogExecutor, session: int, caller: Caller, operation
     host = executor.machines.hosts[operation[0]]
     if (
         isinstance(host.machine, WaitQueueMachine)
-        and operation[2] == LIST_REQUESTS
+        and operation[2] in (LIST_REQUESTS, LIST_REQUESTS_WITH_KEYS)
         and host.version < host.machine._first_version_with_request_ages
     ):
         return [*answer[:2], [row[:2] + row[3:] for row in answer[2] + answer[3]]]  # without the ages

@@ -107,7 +107,7 @@ class Draw:
     def version(self) -> int:
         """Return the version of the map's entry at `last_key`."""
         record = self.machine._entries.get(self.last_key)
-        return 0 if record is None else int(record.version)
+        return 0 if record is None else map_machine._version_of(record)
 
     def index(self) -> int:
         return int(self.one(-1, max(0, self.executor.applied_index - self.random.randrange(40))))

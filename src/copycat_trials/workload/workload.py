@@ -24,6 +24,7 @@ from copycat_trials.workload.claims import (
 from copycat_trials.workload.counter import CounterWorkload
 from copycat_trials.workload.etcd import EtcdWorkload
 from copycat_trials.workload.expiry import ExpiryWorkload
+from copycat_trials.workload.function_cache import FunctionCacheWorkload
 from copycat_trials.workload.group import GroupWorkload
 from copycat_trials.workload.guards import GuardsWorkload
 from copycat_trials.workload.ledger import BurstWorkload, LedgerMachine, LedgerWorkload
@@ -71,6 +72,7 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
     "etcd": EtcdWorkload,
     "group": GroupWorkload,
     "cache": CacheWorkload,
+    "function-cache": FunctionCacheWorkload,
     "two-clusters": TwoClustersWorkload,
     "presence": PresenceWorkload,
     "quotas": QuotasWorkload,
