@@ -69,9 +69,10 @@ async def told(program: Program, directory: Path) -> Story:
         shutil.copy(file, directory)
     environment["PYTHONPATH"] = os.pathsep.join([str(directory), environment.get("PYTHONPATH", "")])
     environment["HOME"] = str(directory)  # gunicorn opens a socket there
+    command = [sys.executable, *program.command]
     processes = [
         await asyncio.create_subprocess_exec(
-            sys.executable, *program.command, cwd=directory, env=environment, stdout=output, stderr=output
+            *command, cwd=directory, env=environment, stdout=output, stderr=output, start_new_session=True
         )
         for _ in range(program.count)
     ]
@@ -101,7 +102,8 @@ async def told(program: Program, directory: Path) -> Story:
     finally:
         for process in processes:
             with suppress(ProcessLookupError):
-                process.terminate()
+                # uvicorn would handle SIGTERM only after its health check of the killed worker has timed out.
+                os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
         pipe.close()
     return story
