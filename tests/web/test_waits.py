@@ -127,8 +127,15 @@ async def test_console_lists_holders_without_keys_at_a_member_of_an_earlier_rele
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(locks, "LIST_REQUESTS_WITH_KEYS", 99)
+    monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
     async with CopycatReplica("a", "a=127.0.0.1:1", transport=LocalTransport(), thread=False) as cc:
-        token = await (await cc.create("orders", DistributedLocks[int])).lock(4711)
+        orders = await cc.create("orders", DistributedLocks[int])
+        token = await orders.lock(4711)
+        waiting = orders.lock(4711)
+        assert await orders.try_lock(4711) is None  # which comes after that
         (holder,) = (await ask(Console(cc), "/resource.json", query="path=orders")).json["holders"]
+        (notice,) = (await ask(Console(cc), "/waits.json")).json["waits"]
+        waiting.cancel()
 
     assert (holder["token"], "key" in holder) == (token, False)
+    assert (notice["path"], "key" in notice) == ("orders", False)
