@@ -366,6 +366,22 @@ async def test_new_leader_logs_only_denials_since_its_election(
     assert "once" in [each.path for each in (await admin.access.log()).refusals]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("size", [1, 3], ids=["closes", "steps down"])
+async def test_leader_logs_its_last_denials_when_it_stops_leading(size: int, caplog: pytest.LogCaptureFixture) -> None:
+    async with ClusterOfUsers(size) as cluster:
+        await (await cluster.user("admin")).access.set_mode("on")
+        name = await cluster.elected()
+        leader = cluster.server(name)
+        # The denial is recorded directly, so that no periodic task can log it before the leader stops.
+        access_of(cluster, name)._record_refusal("user/ann", Right.CREATE, "bank")
+        assert leader.driver is not None
+        leader.driver.leader_tasks.run = lambda _now: None
+        await (leader.close() if size == 1 else leader.transfer_leadership(timeout=30))
+
+        assert caplog.text.count("user/ann has no right to create at 'bank'") == 1
+
+
 async def test_watch_mode_records_denied_follower_read_on_the_leader() -> None:
     clock = StoppableClock()
     async with ClusterOfUsers(clock=clock) as cluster:

@@ -151,7 +151,7 @@ class Administration:
         self._callbacks_awaiting_apply: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
         self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._logged_denials: set[RefusalRecord] = set()
-        self._refusal_count_at_election = 0
+        self._refusal_count_at_election: int | None = None  # None unless this server is the leader
         self._last_audited_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
         self.unreported_operator_actions: list[str] = []
 
@@ -321,10 +321,14 @@ class Administration:
 
         Args:
             after_count: The `total_count` of the refusal history before the denials to log. None means its value when
-                this server became the leader.
+                this server became the leader; on any other server, nothing is then logged.
         """
+        if after_count is None:
+            after_count = self._refusal_count_at_election
+        if after_count is None:
+            return
         history = self._state.executor.access.refusals
-        refusals = history.recorded_after(self._refusal_count_at_election if after_count is None else after_count)
+        refusals = history.recorded_after(after_count)
         # Forget the denials that the history has dropped, which bounds the size of this set.
         self._logged_denials &= history.recorded_after(0)
         verb = "has" if self._state.executor.access.mode == Mode.ON else "would have"
@@ -348,7 +352,9 @@ class Administration:
         self._refusal_count_at_election = self._state.executor.access.refusals.total_count
 
     def stop_leading(self) -> None:
-        """Forget the pending admin commands and the logged denials, after this server has stepped down."""
+        """Log the remaining denials, which the next leader will not log, and forget the pending admin commands."""
+        self.log_new_denials()
+        self._refusal_count_at_election = None
         self._callbacks_awaiting_apply.clear()
         self._pending_revocations.clear()
         self._logged_denials.clear()
