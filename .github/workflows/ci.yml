@@ -31,6 +31,8 @@ jobs:
         python: ["3.11", "3.14"]  # the oldest and the newest supported version
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
+    env:
+      TMPDIR: /tmp  # the default on macOS is too long for the path of a Unix socket, which some tests bind directly
     steps:
       - uses: actions/checkout@v4
         with:

@@ -49,7 +49,9 @@ class Browser:
         assert self._driver.stdout is not None
         while "started successfully" not in (line := self._driver.stdout.readline()):
             assert line, "chromedriver ended at its start"
-        flags = [*FLAGS, f"--user-data-dir={self._directory}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
+        # The sandbox does not start as root, or on GitHub's Ubuntu runners, which restrict user namespaces.
+        has_sandbox = os.geteuid() != 0 and "GITHUB_ACTIONS" not in os.environ
+        flags = [*FLAGS, f"--user-data-dir={self._directory}", *([] if has_sandbox else ["--no-sandbox"])]
         wanted = {
             "browserName": "chrome",
             "goog:chromeOptions": {"binary": CHROMIUM, "args": flags},

@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -173,6 +174,7 @@ async def test_unresolvable_host_name_is_reported_as_name_not_found(
         await TcpTransport(insecure=True).listen(Address("nowhere.invalid", 1), Peer().accept, Peer().handle)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux routes 127.0.0.2 to the loopback interface")
 async def test_connect_tries_every_resolved_address_of_a_host(
     transport: TcpTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
