@@ -18,7 +18,7 @@ large writes remove the old parts too.
 import pickle
 import re
 import time
-from asyncio import gather
+from asyncio import gather, sleep
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -28,7 +28,7 @@ from os import PathLike
 from typing import Any, Final, SupportsFloat, TypeGuard, TypeVar, TypeVarTuple
 
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, get_key_func
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache, get_key_func
 
 from copycat.django.apps import cache_location
 from copycat.django.live_copy import CacheEntries, CacheHandle, LiveCopy, StoredValue
@@ -54,6 +54,8 @@ from copycat.plugins import (
     stored_key,
     stored_ttl,
 )
+from copycat.resource.local_reads import MISS, YIELD_INTERVAL_SECONDS
+from copycat.util.clock import monotonic
 from copycat.util.loop_thread import to_thread
 
 D = TypeVar("D")
@@ -77,6 +79,13 @@ SET_MANY_BATCH_BYTES: Final = 2 << 20
 """The approximate limit on the bytes that `set_many` has in flight, so that no command queues for long."""
 LARGE_VALUE_READ_ATTEMPTS: Final = 5
 """The number of attempts to read a large value that other processes keep replacing, before it counts as a miss."""
+
+_handles_for_local_reads: Final[dict[Hashable, Any]] = {}
+"""The handle that this process has last read through, by location and path.
+
+Django creates a backend for each thread or asynchronous request, and looking up a handle through its `Location` may
+block. A handle that is closed, deleted or inherited through a fork finds nothing locally, and is then replaced.
+"""
 
 
 class Cache(BaseCache):
@@ -105,6 +114,8 @@ class Cache(BaseCache):
         self._size_limit_bytes: int | None = options.get("LIMIT")
         self._uses_live_copy = bool(options.get("LIVE_COPY"))
         self._stale_keys = StaleKeys.for_cache(self._location, self._path)
+        self._handle_key: Hashable = self._location.identity, self._path, self._size_limit_bytes, self._uses_live_copy
+        self._next_yield_at = 0.0
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key_function: Callable[[str], str] | None = reverse and get_key_func(reverse)
 
@@ -127,11 +138,30 @@ class Cache(BaseCache):
                 return found
         return None
 
+    def _read_many_locally(self, keys: list[str]) -> dict[str, StoredValue] | None:
+        """Return the values of `keys` from this process's memory, or None if they must be read from the cluster."""
+        entries = _handles_for_local_reads.get(self._handle_key)
+        found = MISS if entries is None else entries._get_many_locally(keys)
+        return self._read_live_copy(keys) if found is MISS else found
+
+    def _remember_handle(self, entries: CacheHandle) -> None:
+        if not self._uses_live_copy:
+            _handles_for_local_reads[self._handle_key] = entries
+
+    async def _yield_if_due(self) -> None:
+        """Let the caller's event loop run now and then, so that a task that polls a key does not starve it."""
+        if monotonic() >= self._next_yield_at:
+            await sleep(0)
+            self._next_yield_at = monotonic() + YIELD_INTERVAL_SECONDS
+
     def _read_stored(self, key: str) -> StoredValue | None:
         if key in self._stale_keys:
             return None
-        found = self._read_live_copy([key])
-        value = self._call_or_default(None, self._get, key, allow_direct=True) if found is None else found.get(key)
+        entries = _handles_for_local_reads.get(self._handle_key)
+        value: StoredValue | None = MISS if entries is None else entries._get_locally(key, None)
+        if value is MISS:
+            found = self._read_live_copy([key])
+            value = self._call_or_default(None, self._get, key, allow_direct=True) if found is None else found.get(key)
         return (
             self._call_or_default(None, self._resolve_reference, key, value) if _referenced_parts_name(value) else value
         )
@@ -139,8 +169,13 @@ class Cache(BaseCache):
     async def _aread_stored(self, key: str) -> StoredValue | None:
         if key in self._stale_keys:
             return None
-        found = self._read_live_copy([key])
-        value = await self._acall_or_default(None, self._get, key) if found is None else found.get(key)
+        entries = _handles_for_local_reads.get(self._handle_key)
+        value: StoredValue | None = MISS if entries is None else entries._get_locally(key, None)
+        if value is MISS:
+            found = self._read_live_copy([key])
+            value = await self._acall_or_default(None, self._get, key) if found is None else found.get(key)
+        else:
+            await self._yield_if_due()
         return (
             await self._acall_or_default(None, self._resolve_reference, key, value)
             if _referenced_parts_name(value)
@@ -335,7 +370,12 @@ class Cache(BaseCache):
             return None if await entries.get(key) is None else await entries.add(key, delta)
 
     def _get(self, entries: CacheHandle, key: str) -> Awaitable[StoredValue | None]:
+        self._remember_handle(entries)
         return entries.get(key)
+
+    def _get_many(self, entries: CacheHandle, keys: list[str]) -> Awaitable[dict[str, StoredValue]]:
+        self._remember_handle(entries)
+        return get_all(entries, keys)
 
     def _delete(self, entries: CacheHandle, key: str) -> Awaitable[object]:
         remove: Callable[[], Awaitable[object]] = partial(entries.remove, key)
@@ -425,6 +465,11 @@ class Cache(BaseCache):
         return b"".join(parts.values()) if len(parts) == len(keys) else None
 
     # -- Django's cache API, synchronous and asynchronous --------------------------------------------------------------
+
+    def validate_key(self, key: Any) -> None:
+        """Warn about a key that memcached would refuse. Django's own check costs a third of a local read."""
+        if not (type(key) is str and len(key) <= MEMCACHE_MAX_KEY_LENGTH and key.isprintable() and " " not in key):
+            super().validate_key(key)
 
     def add(
         self, key: Hashable, value: Any, timeout: CacheTimeout = DEFAULT_TIMEOUT, version: int | None = None
@@ -566,9 +611,9 @@ class Cache(BaseCache):
 
     def get_many(self, keys: Iterable[K], version: int | None = None) -> dict[K, Any]:
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
-        found = self._read_live_copy(list(names))
+        found = self._read_many_locally(list(names))
         if found is None:
-            found = self._call_or_default(None, get_all, list(names), allow_direct=True) or {}
+            found = self._call_or_default(None, self._get_many, list(names), allow_direct=True) or {}
         return _decode_by_original_key(
             names,
             self._call_or_default({}, self._resolve_references, found)
@@ -578,9 +623,11 @@ class Cache(BaseCache):
 
     async def aget_many(self, keys: Iterable[K], version: int | None = None) -> dict[K, Any]:
         names = {name: key for key in keys if (name := self._to_stored_key(key, version)) not in self._stale_keys}
-        found = self._read_live_copy(list(names))
+        found = self._read_many_locally(list(names))
         if found is None:
-            found = await self._acall_or_default(None, get_all, list(names)) or {}
+            found = await self._acall_or_default(None, self._get_many, list(names)) or {}
+        else:
+            await self._yield_if_due()
         return _decode_by_original_key(
             names,
             await self._acall_or_default({}, self._resolve_references, found)

@@ -78,6 +78,7 @@ class SessionCache(Cache):
     def __init__(self) -> None:
         super().__init__("/", {"TIMEOUT": None})
         self._location = sessions_and_locks_location(is_for_requests=True)
+        self._handle_key = self._location.identity, SESSIONS_PATH
 
     def make_key(self, key: str, version: int | None = None) -> str:
         """Return the session key unchanged, without a prefix or version."""

@@ -29,6 +29,7 @@ import stat
 import sys
 import threading
 import time
+from _queue import SimpleQueue
 from _thread import allocate_lock, start_new_thread
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -254,32 +255,44 @@ class ThreadPrivateFile:
     def __init__(self, descriptor: int) -> None:
         close = _load_close_range()
         self._process_id = os.getpid()  # 0 once it is closed
-        self._close_requested = allocate_lock()
-        self._close_finished = allocate_lock()
-        ready = allocate_lock()
-        for lock in (self._close_requested, self._close_finished, ready):
-            lock.acquire()
-        outcomes = deque[object]()
-        steps: list[Callable[[], object]] = [
-            partial(close, descriptor + 1, UINT32_MAX, CLOSE_RANGE_UNSHARE),
-            *([partial(close, 0, descriptor - 1, CLOSE_RANGE_UNSHARE)] if descriptor else []),
-            ready.release,
-            self._close_requested.acquire,  # blocks until `close` is called
-            partial(close, 0, UINT32_MAX, CLOSE_RANGE_UNSHARE),
-            self._close_finished.release,
-        ]
+        self._steps: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        self._outcomes = deque[object]()
+        self._closing_steps: list[Callable[[], object]] = [partial(close, 0, UINT32_MAX, CLOSE_RANGE_UNSHARE)]
         with paused_collector():
             unblocked = pthread_sigmask(SIG_BLOCK, valid_signals())  # the new thread inherits this mask
             try:
-                start_new_thread(outcomes.extend, (map(call, steps),))
+                start_new_thread(self._outcomes.extend, (map(call, iter(self._steps.get, None)),))
             except RuntimeError as error:  # no more threads can be started
                 raise OSError(str(error)) from error
             finally:
                 pthread_sigmask(SIG_SETMASK, unblocked)
-            has_begun = ready.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
-        if not has_begun or any(outcomes[number] for number in range(steps.index(ready.release))):
+            has_begun = self._run(
+                partial(close, descriptor + 1, UINT32_MAX, CLOSE_RANGE_UNSHARE),
+                *([partial(close, 0, descriptor - 1, CLOSE_RANGE_UNSHARE)] if descriptor else []),
+            )
+        if not has_begun:
             self.close()
             raise OSError("this system cannot give a thread a private descriptor table")
+
+    def _run(self, *steps: Callable[[], object]) -> bool:
+        """Call C functions on the helper thread, and return whether they all returned zero in time."""
+        finished = allocate_lock()
+        finished.acquire()
+        self._outcomes.clear()
+        for step in (*steps, finished.release):
+            self._steps.put(step)
+        return finished.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS) and not any(self._outcomes.copy())
+
+    def hold(self, acquire: Callable[[], object], release: Callable[[], object]) -> None:
+        """Make the helper thread call the C function `acquire` now, and `release` just before it closes the file.
+
+        Raises:
+            OSError: If the file is closed, or `acquire` does not return zero.
+        """
+        self._closing_steps.insert(0, release)
+        with paused_collector():
+            if not (self._process_id and self._run(acquire)):
+                raise OSError("the thread that holds the file lock cannot acquire a mutex")
 
     def close(self) -> None:
         """Close the file, and wait until its lock is released. This does nothing if repeated or called in a child."""
@@ -287,8 +300,9 @@ class ThreadPrivateFile:
             return
         self._process_id = 0
         with paused_collector():
-            self._close_requested.release()
-            self._close_finished.acquire(timeout=HELPER_THREAD_TIMEOUT_SECONDS)
+            self._run(*self._closing_steps)
+            self._closing_steps.clear()
+            self._steps.put(None)
 
 
 def _load_close_range() -> Callable[[int, int, int], int]:

@@ -714,6 +714,14 @@ class OsDirectoryLock:
         self._check_count_at_last_conflict = self._passed_check_count
         self._write_lock_file(file)
 
+    def lock_threads(self) -> list[ThreadPrivateFile]:
+        """Return the threads that hold the locks of the directory and of its lock file, or [] if either has none.
+
+        The list is also empty on a file system that may grant the same lock to another process.
+        """
+        threads = [lock and lock._thread_private_file for lock in (self._directory_lock, self._file_lock)]
+        return [*filter(None, threads)] if all(threads) and self._unreliable_file_system is None else []
+
     def close(self) -> None:
         """Release the lock. It is safe to call this twice."""
         self._closed.open()

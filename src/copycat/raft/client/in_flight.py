@@ -398,7 +398,7 @@ def resolve_futures(outcome: ResultsReady) -> None:
         # The decoder is user code, so it may raise anything, and may even have cancelled the future.
         except Exception as error:
             if not future.done():
-                future.set_exception(_decode_failure_to_error(future.what, error, outcome.are_commands))
+                future.set_exception(decode_failure_to_error(future.what, error, outcome.are_commands))
 
 
 def _failure_to_error(failure: OperationFailure, what: str, is_command: bool) -> CopycatError:
@@ -431,7 +431,7 @@ def _failure_to_error(failure: OperationFailure, what: str, is_command: bool) ->
     return refusal(message, outcome=outcome)
 
 
-def _decode_failure_to_error(what: str, error: Exception, is_command: bool) -> Exception:
+def decode_failure_to_error(what: str, error: Exception, is_command: bool) -> Exception:
     outcome = Outcome.APPLIED if is_command else Outcome.NOT_APPLIED
     if isinstance(error, RefusedError):
         return error.reason

@@ -1,0 +1,122 @@
+"""The serving process's side of local reads: it keeps the change table up to date, and hands it to readers.
+
+The invariant is that all changes of a block are counted before anything reveals that block: a result, an event, the
+response to a query, or a record in the table. See `copycat.shared.local_reads` for the readers' side.
+"""
+
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from copycat.io.storage.storage import Storage
+from copycat.io.transport.transport import Connection
+from copycat.raft.machine.changes import NO_ANSWER, Changes
+from copycat.raft.protocol.operations import WireOperation
+from copycat.raft.server.driver import Driver
+from copycat.shared.change_table import (
+    DEADLINE,
+    MUTEXES,
+    NEVER,
+    OFFER,
+    SESSION_COUNT,
+    SESSIONS,
+    ChangeTable,
+    SharedMemory,
+)
+
+RECORDS_PER_BLOCK_MAX: Final = 16
+"""The most keys whose values are published for one block or one batch of queries.
+
+A larger block is probably a bulk write, which publishing would slow down by half.
+"""
+EXPIRY_MARGIN_MS: Final = 20
+"""The time allowed for committing the block that fires a timer. The leader proposes it up to a heartbeat late."""
+
+
+class ChangePublisher:
+    """Writes the changes that `driver` applies into a new change table. Use it on the server's event loop.
+
+    The server must be the only member of its cluster, and must have applied all entries of earlier serving processes.
+
+    Raises:
+        OSError: If this system cannot provide a table.
+    """
+
+    def __init__(self, driver: Driver, storage: Storage, memory: SharedMemory) -> None:
+        self._driver = driver
+        self._context = driver.executor.context
+        self._memory = memory
+        self._table = ChangeTable(memory.create(storage))
+        self._mutex_sum = self._read_mutex_sum()
+        self._word_by_session: dict[int, int] = {}
+        # The oldest free word is reused first, long after its previous reader has learned that its session has ended.
+        self._free_session_words = deque(range(SESSIONS, SESSIONS + SESSION_COUNT))
+        self._tracker = driver.executor.track_changes(self._on_block)
+        self._tracker.on_queries = self._on_queries
+        self._on_block({})
+
+    def _read_mutex_sum(self) -> int:
+        return sum(self._table.words[position] for position in MUTEXES)
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether readers still accept the table. They do not if the lock file has been recreated."""
+        return self._read_mutex_sum() == self._mutex_sum
+
+    def send_table(self, session_id: int, connection: Connection) -> None:
+        """Send the table to the client of a session, if the session is open and the table has room for it."""
+        session = self._context.sessions.get(session_id)
+        if session_id not in self._word_by_session and session is not None and self._free_session_words:
+            self._word_by_session[session_id] = self._free_session_words.popleft()
+        if session is not None and (word := self._word_by_session.get(session_id)) is not None:
+            self._table.words[word] = session.event_index
+            with suppress(OSError):  # the reader has gone, or will ask again
+                self._memory.send(connection, OFFER.pack(self._mutex_sum, word, self._memory.clock_ns()))
+
+    def _on_block(self, changes: Changes) -> None:
+        context = self._context
+        table = self._table
+        key_count = 0
+        for target, keys in changes.items():
+            table.count_changes(target, keys)
+            key_count += 1 if keys is None else len(keys)
+        if context.sessions_with_new_events or not all(map(context.sessions.get, self._word_by_session)):
+            self._update_session_words()
+        due = context.timers.next_due_time()
+        table.words[DEADLINE] = NEVER if due is None else self._deadline_for(due)
+        if key_count <= RECORDS_PER_BLOCK_MAX:
+            for target, keys in changes.items():
+                for key in (b"",) if keys is None else keys:
+                    self._publish(target, key)
+
+    def _update_session_words(self) -> None:
+        """Make each reader wait for its new events. The reader of an ended session stops reading locally."""
+        for session_id, word in list(self._word_by_session.items()):
+            session = self._context.sessions.get(session_id)
+            self._table.words[word] = NEVER if session is None else session.event_index
+            if session is None:
+                self._free_session_words.append(self._word_by_session.pop(session_id))
+
+    def _deadline_for(self, due: int) -> int:
+        """Return the time on the shared clock by which a running server has fired a timer with the log time `due`."""
+        raft = self._driver.raft
+        left_ms = due - raft.log_time_at(self._driver.now_ms()) + raft.config.heartbeat_ms + EXPIRY_MARGIN_MS
+        return min(max(0, self._memory.clock_ns() + left_ms * 1_000_000), NEVER)
+
+    def _on_queries(self, operations: list[WireOperation]) -> None:
+        """Publish the keys that a client has asked for, so that other processes need not ask for them too."""
+        if len(operations) <= RECORDS_PER_BLOCK_MAX:
+            for target, _, _, *arguments in operations:
+                first = arguments[0] if arguments else b""
+                for key in first[:RECORDS_PER_BLOCK_MAX] if isinstance(first, list) else (first,):
+                    if isinstance(key, bytes):
+                        self._publish(target, key)
+
+    def _publish(self, target: int, key: bytes) -> None:
+        if (value := self._tracker.read(target, key)) is not NO_ANSWER:
+            self._table.write_record(target, key, value)
+
+    def close(self) -> None:
+        """Make readers stop using the table, and stop updating it."""
+        self._table.words[DEADLINE] = 0
+        self._context.change_tracker = None
