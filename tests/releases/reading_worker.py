@@ -1,0 +1,127 @@
+"""A process that reads and writes a shared directory until it is killed, and records its history. Any release runs it.
+
+Usage: python reading_worker.py DIRECTORY HISTORY_FILE (blocking | threads | asyncio | django)
+"""
+
+import asyncio
+import json
+import os
+import random
+import sys
+import threading
+import time
+from collections.abc import Generator
+from functools import partial
+from itertools import count
+from typing import Any
+
+import copycat
+from copycat import blocking
+from copycat.collections import DistributedCache, DistributedMap
+
+KEYS = (":1:a", ":1:b")  # as Django stores the keys "a" and "b"
+MAP, CACHE = "map", "django/cache"
+OPTIONS: dict[str, Any] = {"timeout": 600, "session_timeout": 3600}  # nothing fails, however busy the machine is
+READS_PER_WRITE = 40
+
+Call = tuple[str, str, tuple[Any, ...]]
+"""The path of a resource, the name of a method, and its arguments."""
+
+numbers = count(os.getpid() * 10**8)
+
+
+def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None, Any, None]:
+    """Yield calls, receive their results, and append the operations to `history`. None asks for a short sleep."""
+
+    def record(**facts: Any) -> None:
+        os.write(history, json.dumps(facts).encode() + b"\n")
+
+    # Of consecutive reads with the same result, only the first and the last can contradict the history.
+    last_reads: dict[tuple[str, str], dict[str, Any]] = {}
+
+    def read(path: str, key: str) -> Generator[Call, Any, None]:
+        began = time.monotonic_ns()
+        result = yield path, "get", (key,)
+        facts = {"f": "get", "resource": path, "key": key, "began": began, "ended": time.monotonic_ns()}
+        previous = last_reads.get((path, key))
+        if previous is None or previous["result"] != result:
+            if previous is not None:
+                record(process=next(numbers), **previous)
+            record(process=next(numbers), **facts, result=result)
+        last_reads[path, key] = {**facts, "result": result}
+
+    while True:
+        path = random.choice(paths)
+        key = random.choice(KEYS)
+        number = next(numbers)
+        f, arguments = ("put", (key, number)) if random.random() < 0.9 else ("remove", (key,))
+        # The process may be killed during the write, so the start is recorded separately.
+        record(process=number, f=f, resource=path, key=key, value=number, began=time.monotonic_ns())
+        yield path, f, arguments
+        ended = time.monotonic_ns()
+        yield from read(path, key)
+        record(process=number, ended=ended, counts=getattr(cc, "local_read_counts", {}))
+        for _ in range(READS_PER_WRITE):
+            yield from read(random.choice(paths), random.choice(KEYS))
+        yield None
+
+
+def pause_seconds() -> float:
+    return random.uniform(0.001, 0.02)
+
+
+def run_blocking(history: int, cc: Any, handles: dict[str, Any]) -> None:
+    plan = plan_calls(history, list(handles), cc)
+    result = None
+    while True:
+        call = plan.send(result)
+        result = time.sleep(pause_seconds()) if call is None else getattr(handles[call[0]], call[1])(*call[2])
+
+
+async def run_asyncio(directory: str, history: int) -> None:
+    async with copycat.open(directory, shared=True, **OPTIONS) as cc:
+        handles = {MAP: await cc.create(MAP, DistributedMap), CACHE: await cc.create(CACHE, DistributedCache)}
+        plan = plan_calls(history, list(handles), cc)
+        result = None
+        while True:
+            call = plan.send(result)
+            work = asyncio.sleep(pause_seconds()) if call is None else getattr(handles[call[0]], call[1])(*call[2])
+            result = await work
+
+
+class DjangoCache:
+    """Django's cache backend, under the method names of a map."""
+
+    def __init__(self, directory: str) -> None:
+        from copycat.django.cache import Cache
+
+        options = {"SOCKET_TIMEOUT": 600, "OPEN": OPTIONS}
+        self.cache = Cache(directory, {"TIMEOUT": None, "KEY_FUNCTION": lambda key, *_: key, "OPTIONS": options})
+        self.get = self.cache.get
+        self.put = self.cache.set
+        self.remove = self.cache.delete
+
+
+def exit_after_failure(failure: threading.ExceptHookArgs) -> None:
+    threading.__excepthook__(failure)
+    os._exit(1)
+
+
+def main(directory: str, history_path: str, kind: str) -> None:
+    history = os.open(history_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    if kind == "asyncio":
+        asyncio.run(run_asyncio(directory, history))
+    elif kind == "django":
+        django = DjangoCache(directory)
+        run_blocking(history, django.cache._location.copycat, {CACHE: django})
+    else:
+        cc = blocking.open(directory, shared=True, **OPTIONS)
+        handles = {MAP: cc.create(MAP, blocking.DistributedMap), CACHE: cc.create(CACHE, blocking.DistributedCache)}
+        threading.excepthook = exit_after_failure
+        for _ in range(2 if kind == "threads" else 0):
+            threading.Thread(target=partial(run_blocking, history, cc, handles), daemon=True).start()
+        run_blocking(history, cc, handles)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

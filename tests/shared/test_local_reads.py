@@ -1,0 +1,491 @@
+"""Tests of reads that a process of a shared directory answers by itself. Mostly in virtual time."""
+
+import asyncio
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import suppress
+from mmap import mmap
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tools.host_simulator.local_reads import LocalReadChecker, run_reading_seed
+from tools.host_simulator.machine import SharedMachine, simulate_machine
+
+from copycat import ConsistencyLevel, blocking
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedTopic
+from copycat.errors import (
+    ClosedError,
+    CommandTimeoutError,
+    ConfigurationError,
+    DecodeError,
+    ForkedError,
+    UnknownResourceError,
+    UsageError,
+)
+from copycat.raft.machine.changes import Changes
+from copycat.resource.local_reads import MISS
+from copycat.shared import local_reads
+from copycat.shared.change_table import POSITIONS, RING_START, SECRET, TABLE_BYTES, ChangeTable
+from copycat.shared.local_reads import LocalReads
+from copycat.shared.publisher import ChangePublisher
+from copycat.testing.simulator.cluster import SimulationError
+
+Entries = DistributedMap[str, int]
+Scenario = Callable[[SharedMachine, Entries, Entries], Coroutine[Any, Any, None]]
+
+needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="local reads need Linux")
+
+
+def simulate(scenario: Scenario) -> None:
+    """Run `scenario(machine, writer, reader)` in the process "reader", which has just read {"k": 1} locally."""
+
+    async def main(machine: SharedMachine) -> None:
+        await machine.client("server")
+        writer = await machine.run_on("writer", (await machine.client("writer")).create("map", Entries))
+        reader = await machine.run_on("reader", (await machine.client("reader")).create("map", Entries))
+        await on(machine, "writer", writer.put, "k", 1)
+        for _ in range(2):
+            await on(machine, "reader", reader.get, "k")
+            await asyncio.sleep(0.01)
+        assert reader._get_locally("k", None) == 1
+        await machine.run_on("reader", scenario(machine, writer, reader))
+
+    simulate_machine(main)
+
+
+def on(machine: SharedMachine, name: str, function: Any, *arguments: Any, **options: Any) -> "asyncio.Task[Any]":
+    async def call() -> Any:
+        return await function(*arguments, **options)
+
+    return machine.run_on(name, call())
+
+
+def misses(machine: SharedMachine) -> int:
+    return machine.clients["reader"].local_read_counts["misses"]
+
+
+# -- in virtual time ---------------------------------------------------------------------------------------------------
+
+
+def test_written_and_removed_keys_are_read_without_a_query() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        before = misses(machine)
+        await on(machine, "writer", writer.put, "new", 2)
+        await on(machine, "writer", writer.remove, "k")
+        assert await reader.get("new", consistency=ConsistencyLevel.SERIALIZABLE, timeout=1) == 2
+        assert await reader.get("k", 7) == 7
+        assert await reader.get_many(["k", "new"]) == {"new": 2}
+        assert [await reader.contains_key("k"), await reader.contains_key("new")] == [False, True]
+        assert misses(machine) == before
+
+    simulate(scenario)
+
+
+def test_bulk_write_publishes_nothing_and_a_query_of_one_process_serves_the_others() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        await on(machine, "writer", lambda: asyncio.gather(*(writer.put(f"{n}", n) for n in range(100))))
+        assert reader._get_locally("50", None) is MISS
+        await on(machine, "writer", writer.contains_key, "50")
+        assert reader._get_locally("50", None) == 50
+
+    simulate(scenario)
+
+
+def test_read_takes_effect_after_earlier_calls_of_its_process_even_on_other_keys() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        reader.put("k", 2).cancel()
+        assert await reader.get("k") == 2
+        for earlier in (lambda: reader.put("other", 3), reader.size):
+            call = earlier()
+            await reader.get("k")
+            assert call.done()
+        assert reader._get_locally("k", None) == 2
+
+    simulate(scenario)
+
+
+def test_read_waits_for_a_write_that_has_timed_out() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        machine.pause("server")
+        write: Any = reader.put("k", 2, timeout=0.1)
+        write.has_blocked_caller = True
+        machine.clients["reader"]._session._submitter.update_unawaited_calls()
+        assert reader._get_locally("k", None) == 1
+        with pytest.raises(CommandTimeoutError):
+            await write
+        reading = reader.get("k")
+        machine.resume("server")
+        assert await reading == 2
+
+    simulate(scenario)
+
+
+def test_result_of_a_read_follows_the_events_of_other_resources() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        heard: list[int] = []
+        await (await machine.clients["reader"].create("news", DistributedTopic[int])).on_message(heard.append)
+        topic = await on(machine, "writer", machine.clients["writer"].create, "news", DistributedTopic[int])
+        machine.pause("reader")
+
+        async def publish_and_read() -> None:
+            await topic.publish(5)
+            assert reader._get_locally("k", None) is MISS
+            machine.resume("reader")
+
+        await machine.run_on("writer", publish_and_read())
+        await asyncio.sleep(0.01)
+        assert (heard, reader._get_locally("k", None)) == ([5], 1)
+
+    simulate(scenario)
+
+
+def test_process_whose_session_has_ended_stops_reading_locally_before_it_is_told() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        async def wait_for_expiry() -> None:
+            await asyncio.sleep(10)
+            assert reader._get_locally("k", None) is MISS
+            machine.resume("reader")
+
+        machine.pause("reader")
+        await machine.run_on("writer", wait_for_expiry())
+
+    simulate(scenario)
+
+
+def test_entry_does_not_outlive_its_ttl_while_the_serving_process_is_paused() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        await on(machine, "writer", writer.touch, "k", ttl=0.3)
+        machine.pause("server")
+        await asyncio.sleep(0.25)
+        assert await reader.get("k") == 1
+        await asyncio.sleep(0.2)
+        assert reader._get_locally("k", None) is MISS
+        machine.resume("server")
+        await asyncio.sleep(0.2)
+        assert reader._get_locally("k", None) is None
+
+    simulate(scenario)
+
+
+def test_table_is_dropped_with_the_connection_even_if_its_mutex_is_never_marked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        machine.kill("server")
+        await on(machine, "writer", writer.put, "k", 2)
+        assert await reader.get("k") == 2
+        await asyncio.sleep(0.1)
+        await reader.get("k")
+        await asyncio.sleep(0.1)
+        await reader.get("k")
+        assert reader._get_locally("k", None) == 2
+
+    monkeypatch.setattr(LocalReadChecker, "on_exit", lambda *_: None)
+    simulate(scenario)
+
+
+def test_reads_yield_to_the_event_loop_after_a_while_and_still_complete_in_order() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        await reader.get("k")
+        assert reader.get("k").done()
+        await asyncio.sleep(0.002)
+        reads = [reader.get("k") for _ in range(3)]
+        assert not any(each.done() for each in reads)
+        reads[0].cancel()
+        assert await reads[2] == 1
+        assert reads[1].done()
+
+    simulate(scenario)
+
+
+def test_recently_used_answers_outlast_the_others_in_bounded_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        view: Any = reader._local_reader._view  # type: ignore[union-attr]
+        table = machine.local_reads.tables["server"][0]
+        for number in range(40):
+            await reader.get(f"{number}")
+            table[8 * POSITIONS : RING_START] = bytes(RING_START - 8 * POSITIONS)  # as if the records were overwritten
+            assert reader._get_locally("k", None) == 1
+        assert len(view.recent) + len(view._older) <= 20
+
+    monkeypatch.setattr(local_reads, "GENERATION_BYTES_MAX", 4100)
+    simulate(scenario)
+
+
+def test_get_many_is_not_local_if_a_key_changes_while_the_others_are_read() -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        await reader.get_many(["k", "other"])
+        reads: Any = reader._local_reader
+        find = reads.find
+
+        def find_then_change(target: int, key: bytes) -> Any:
+            found = find(target, key)
+            reads._view.count_changes(target, {key})
+            return found
+
+        assert reader._get_many_locally(["k", "other"]) == {"k": 1}
+        reads.find = find_then_change
+        assert reader._get_many_locally(["k", "other"]) is MISS
+        reads.find = find
+
+    simulate(scenario)
+
+
+# -- inserted bugs -----------------------------------------------------------------------------------------------------
+
+
+async def write_while_a_response_waits(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+    async def write() -> None:
+        await asyncio.sleep(0.001)
+        await writer.put("late", 2)
+        machine.resume("reader")
+
+    reading = reader.get("late")
+    await asyncio.sleep(0)  # the query is sent
+    machine.pause("reader")
+    await machine.run_on("writer", write())
+    assert await reading is None
+    await reader.get("late")
+
+
+async def write_after_a_takeover(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+    async def write() -> None:
+        machine.kill("server")
+        await writer.put("k", 2)
+        machine.resume("reader")
+
+    machine.pause("reader")
+    await machine.run_on("writer", write())
+
+
+async def write_once(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+    await on(machine, "writer", writer.put, "k", 2)
+
+
+def count_after_the_acknowledgement(monkeypatch: pytest.MonkeyPatch) -> None:
+    def on_block(self: ChangePublisher, changes: Changes, original: Any = ChangePublisher._on_block) -> None:
+        asyncio.get_running_loop().call_soon(original, self, changes)
+
+    monkeypatch.setattr(ChangePublisher, "_on_block", on_block)
+
+
+def trust_a_dead_serving_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LocalReadChecker, "on_exit", lambda *_: None)
+
+
+def note_versions_after_the_response(monkeypatch: pytest.MonkeyPatch) -> None:
+    def prepare_query(
+        self: LocalReads, target: int, keys: Sequence[bytes], original: Any = LocalReads.prepare_query
+    ) -> Any:
+        return original(self, target, keys) and (lambda results: original(self, target, keys)(results))
+
+    monkeypatch.setattr(LocalReads, "prepare_query", prepare_query)
+
+
+@pytest.mark.parametrize(
+    ("insert_bug", "scenario"),
+    [
+        (count_after_the_acknowledgement, write_once),
+        (trust_a_dead_serving_process, write_after_a_takeover),
+        (note_versions_after_the_response, write_while_a_response_waits),
+    ],
+)
+def test_simulator_finds_a_stale_read_only_with_the_inserted_bug(
+    insert_bug: Callable[[pytest.MonkeyPatch], None], scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    simulate(scenario)
+    insert_bug(monkeypatch)
+    with pytest.raises(SimulationError, match="a local read"):
+        simulate(scenario)
+
+
+@pytest.mark.long
+@pytest.mark.simulation
+@pytest.mark.parametrize("seed", range(3))
+def test_every_local_answer_matches_the_state_under_random_process_faults(seed: int) -> None:
+    assert run_reading_seed(seed, seconds=4) > 100
+
+
+# -- the table ---------------------------------------------------------------------------------------------------------
+
+
+def test_record_is_refused_if_it_is_outdated_damaged_overwritten_or_forged() -> None:
+    with mmap(-1, TABLE_BYTES) as memory:
+        table = ChangeTable(memory)
+
+        def read() -> Any:
+            return MISS if (answer := table.read_record(7, b"k")) is None else answer[0]
+
+        def damage() -> None:
+            memory[table._ring_end - 5] ^= 1
+
+        def overwrite() -> None:
+            for _ in range(80):
+                table.write_record(7, b"other", bytes(60_000))
+
+        def change_secret() -> None:
+            table.words[SECRET] += 1
+
+        changes = (lambda: table.count_changes(7, {b"k"}), lambda: table.count_changes(7, None))
+        for spoil in (*changes, damage, overwrite, change_secret):
+            table.write_record(7, b"k", b"value")
+            assert read() == b"value"
+            spoil()
+            assert read() is MISS
+        table.words.release()
+
+
+# -- with real shared memory -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[blocking.Copycat]:
+    monkeypatch.setenv("COPYCAT_KEEPER", "0")
+    with blocking.open(tmp_path, shared=True) as cc:
+        yield cc
+
+
+@pytest.fixture
+def cc(server: blocking.Copycat, tmp_path: Path) -> Iterator[blocking.Copycat]:
+    with blocking.open(tmp_path, shared=True) as cc:
+        yield cc
+
+
+def read_until_local(cc: blocking.Copycat, read: Callable[[], Any]) -> Any:
+    """Repeat `read` until it needs no query, and return its result."""
+    deadline = time.monotonic() + 60
+    while True:
+        before = cc.local_read_counts
+        result = read()
+        if cc.local_read_counts == {**before, "hits": before["hits"] + 1}:
+            return result
+        assert time.monotonic() < deadline, "the read is never local"
+        time.sleep(0.001)
+
+
+@needs_linux
+def test_all_five_resource_types_are_read_locally_and_values_are_fresh_objects(cc: blocking.Copycat) -> None:
+    entries = cc.create("map", blocking.DistributedMap[str, list[int]])
+    cache = cc.create("cache", blocking.DistributedCache[str, int])
+    members = cc.create("set", blocking.DistributedSet[str])
+    value = cc.create("value", blocking.DistributedAtomicValue[int])
+    counter = cc.create("counter", blocking.DistributedCounter)
+    for number in (1, 2):
+        entries.put("k", [number])
+        cache.put("k", number)
+        (members.add if number == 1 else members.remove)("k")
+        value.set(number)
+        counter.add()
+        read_until_local(cc, lambda: entries.get("k")).append(0)
+        assert read_until_local(cc, lambda: entries.get("k")) == [number]
+        assert read_until_local(cc, lambda: entries.contains_key("k")) is True
+        assert read_until_local(cc, lambda: cache.get_many(["k", "absent"])) == {"k": number}
+        assert cache.get_many(iter(["k"])) == {"k": number}
+        assert read_until_local(cc, lambda: members.contains("k")) is (number == 1)
+        assert read_until_local(cc, value.get) == read_until_local(cc, counter.get) == number
+
+
+@needs_linux
+def test_started_write_holds_back_local_reads_but_a_write_of_a_blocked_thread_does_not(
+    server: blocking.Copycat, cc: blocking.Copycat
+) -> None:
+    entries = cc.create("map", blocking.DistributedMap[str, int])
+    read_until_local(cc, lambda: entries.get("k"))
+    for number in range(5):
+        entries.start.put("k", number)
+        assert entries.get("k") == number
+    is_paused = threading.Event()
+    may_continue = threading.Event()
+
+    def pause() -> None:
+        is_paused.set()
+        may_continue.wait(60)
+
+    server._awaited._replica_host._thread.loop.call_soon_threadsafe(pause)
+    is_paused.wait(60)
+    writer = threading.Thread(target=cc._bridge.wait, args=(entries._awaited.put, "other", 1))
+    writer.start()
+    try:
+        engine: Any = cc._bridge._engine
+        while not (engine.session.has_pending_commands and not cc._bridge.unawaited_calls):
+            assert writer.is_alive()
+            time.sleep(0.001)
+    finally:
+        may_continue.set()
+        writer.join()
+
+
+@needs_linux
+def test_local_read_raises_the_same_errors_as_a_query(server: blocking.Copycat, cc: blocking.Copycat) -> None:
+    entries = cc.create("map", blocking.DistributedMap[str, int])
+    entries.put("k", 1)
+    read_until_local(cc, lambda: entries.get("k"))
+
+    async def read_on_an_event_loop() -> None:
+        entries.get("k")
+
+    with pytest.raises(UsageError, match="would block the event loop"):
+        asyncio.run(read_on_an_event_loop())
+    with pytest.raises(ConfigurationError):
+        entries.get("k", timeout=-1)
+    with pytest.raises(DecodeError, match="key 'k'"):
+        cc.get("map", blocking.DistributedMap[str, str]).get("k")
+    closed = entries.with_timeout(60)
+    closed.close()
+    with pytest.raises(ClosedError):
+        closed.get("k")
+    server.delete("map")
+    with pytest.raises(UnknownResourceError):
+        entries.get("k")
+    entries = cc.create("map", blocking.DistributedMap[str, int])
+    assert read_until_local(cc, lambda: entries.get("k")) is None
+    cc.close()
+    with pytest.raises(ClosedError):
+        entries.get("k")
+
+
+@needs_linux
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_child_is_refused_and_its_parent_keeps_reading_locally(cc: blocking.Copycat) -> None:
+    counter = cc.create("counter", blocking.DistributedCounter)
+    read_until_local(cc, counter.get)
+    if not (child := os.fork()):
+        status = 1
+        try:
+            with suppress(ForkedError):
+                counter.get()
+                os._exit(status)
+            status = 0
+        finally:
+            os._exit(status)
+    assert os.waitpid(child, 0)[1] == 0
+    assert read_until_local(cc, counter.get) == 0
+
+
+@needs_linux
+@pytest.mark.long
+def test_local_reads_resume_after_the_lock_file_is_recreated_and_after_a_takeover(
+    server: blocking.Copycat, cc: blocking.Copycat, tmp_path: Path
+) -> None:
+    counter = cc.create("counter", blocking.DistributedCounter)
+    read_until_local(cc, counter.get)
+    (tmp_path / "lock").unlink()
+    server._awaited._replica_host._storage.check_place()
+    assert counter._awaited._get_locally() is MISS
+    assert counter.add() == read_until_local(cc, counter.get) == 1
+    server.close()
+    assert counter.add() == read_until_local(cc, counter.get) == 2
+
+
+@pytest.mark.parametrize("by_argument", [True, False])
+def test_setting_turns_local_reads_off(by_argument: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COPYCAT_LOCAL_READS", "1" if by_argument else "0")
+    with blocking.open(tmp_path, shared=True, local_reads=not by_argument) as cc:
+        assert cc.create("counter", blocking.DistributedCounter).get() == 0
+        assert cc.local_read_counts == {"hits": 0, "misses": 0}
+        assert "local reads" not in (tmp_path / "lock").read_text()
