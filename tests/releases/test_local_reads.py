@@ -1,7 +1,7 @@
 """Histories of processes that read locally stay linearizable while the serving process is killed or paused.
 
 One of the processes runs release 0.9, which has no change table, and takes over now and then. For a longer run, in
-which keepers serve too, set COPYCAT_TEST_FAULTS to the number of faults, and run pytest with -s.
+which keepers serve too, set LOCAL_READ_FAULTS to the number of faults, and run pytest with -s --timeout=0.
 """
 
 import json
@@ -32,7 +32,7 @@ pytestmark = [
 
 WORKER = str(Path(__file__).with_name("reading_worker.py"))
 OLD = "release 0.9"
-FAULT_COUNT = int(os.environ.get("COPYCAT_TEST_FAULTS", 0))
+FAULT_COUNT = int(os.environ.get("LOCAL_READ_FAULTS", 0))
 PROGRESS_BYTES = 4000  # about five writes
 
 

@@ -50,8 +50,9 @@ PAGE_HEADER: Final = """\
 # Settings
 
 A command takes a setting from its flag, else from the environment, else from a [file](command-line.md). Programs take
-arguments only, and two variables: `COPYCAT_TLS`, the file of `tls=`, and `COPYCAT_KEEPER`, which with `0` turns off the
-[keeper](../how-to/share-a-directory.md#the-keeper) of a shared directory.
+arguments only, and three variables. `COPYCAT_TLS` is the file of `tls=`. In a shared directory, `COPYCAT_KEEPER=0`
+turns off the [keeper](../how-to/share-a-directory.md#the-keeper), and `COPYCAT_LOCAL_READS=0` turns off [local
+reads](../how-to/share-a-directory.md#local-reads).
 
 <!-- make fix writes this page -->
 """

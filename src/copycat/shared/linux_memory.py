@@ -26,6 +26,7 @@ from copycat.io.storage.storage import Storage
 from copycat.io.transport.frame import PREAMBLE, encode_frame
 from copycat.io.transport.unix import short_socket_path
 from copycat.shared.change_table import MUTEXES, OFFER, SECRET, TABLE_BYTES
+from copycat.util.loop_thread import is_gevent_patched
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 
 LOCAL_READS_ENV_VAR: Final = "COPYCAT_LOCAL_READS"
@@ -94,10 +95,14 @@ class LinuxMemory:
 
 
 def create_shared_memory(socket_name: str) -> LinuxMemory | None:
-    """Return a `LinuxMemory`, or None if this is another system, or the environment turns local reads off."""
+    """Return a `LinuxMemory`, or None if this is another system, or local reads are turned off.
+
+    They are also off under gevent, where a greenlet that polls a key must let other greenlets run.
+    """
     # Only a 64-bit process reads and writes a word in one step.
     is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32 and hasattr(os, "memfd_create")
-    return LinuxMemory(socket_name) if is_supported and os.environ.get(LOCAL_READS_ENV_VAR) != "0" else None
+    is_wanted = os.environ.get(LOCAL_READS_ENV_VAR) != "0" and not is_gevent_patched()
+    return LinuxMemory(socket_name) if is_supported and is_wanted else None
 
 
 def _create_robust_mutex(memory: mmap, offset: int) -> tuple["partial[object]", "partial[object]"]:

@@ -29,8 +29,6 @@ RECORDS_PER_BLOCK_MAX: Final = 16
 
 A larger block is probably a bulk write, which publishing would slow down by half.
 """
-EXPIRY_MARGIN_MS: Final = 20
-"""The time allowed for committing the block that fires a timer. The leader proposes it up to a heartbeat late."""
 
 
 class ChangePublisher:
@@ -98,9 +96,9 @@ class ChangePublisher:
                 self._free_session_words.append(self._word_by_session.pop(session_id))
 
     def _deadline_for(self, due: int) -> int:
-        """Return the time on the shared clock by which a running server has fired a timer with the log time `due`."""
+        """Return the time on the shared clock that is a heartbeat after the log time `due`. Timers may be that late."""
         raft = self._driver.raft
-        left_ms = due - raft.log_time_at(self._driver.now_ms()) + raft.config.heartbeat_ms + EXPIRY_MARGIN_MS
+        left_ms = due - raft.log_time_at(self._driver.now_ms()) + raft.config.heartbeat_ms
         return min(max(0, self._memory.clock_ns() + left_ms * 1_000_000), NEVER)
 
     def _on_queries(self, operations: list[WireOperation]) -> None:

@@ -719,8 +719,9 @@ class OsDirectoryLock:
 
         The list is also empty on a file system that may grant the same lock to another process.
         """
-        threads = [lock and lock._thread_private_file for lock in (self._directory_lock, self._file_lock)]
-        return [*filter(None, threads)] if all(threads) and self._unreliable_file_system is None else []
+        locks = (self._directory_lock, self._file_lock)
+        threads = [lock._thread_private_file for lock in locks if lock and lock._thread_private_file]
+        return threads if len(threads) == len(locks) and self._unreliable_file_system is None else []
 
     def close(self) -> None:
         """Release the lock. It is safe to call this twice."""
