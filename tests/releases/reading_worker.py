@@ -23,6 +23,8 @@ KEYS = (":1:a", ":1:b")  # as Django stores the keys "a" and "b"
 MAP, CACHE = "map", "django/cache"
 OPTIONS: dict[str, Any] = {"timeout": 600, "session_timeout": 3600}  # nothing fails, however busy the machine is
 READS_PER_WRITE = 40
+START_A_CALL = "size"
+"""A call that is not awaited. The next read must then be a query, whose response may race with a write."""
 
 Call = tuple[str, str, tuple[Any, ...]]
 """The path of a resource, the name of a method, and its arguments."""
@@ -51,6 +53,12 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
         last_reads[path, key] = {**facts, "result": result}
 
     while True:
+        # Reads come first, so that they run before a process that was paused notices a takeover.
+        for _ in range(READS_PER_WRITE):
+            path = random.choice(paths)
+            if random.random() < 0.1:
+                yield path, START_A_CALL, ()
+            yield from read(path, random.choice(KEYS))
         path = random.choice(paths)
         key = random.choice(KEYS)
         number = next(numbers)
@@ -61,8 +69,6 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
         ended = time.monotonic_ns()
         yield from read(path, key)
         record(process=number, ended=ended, counts=getattr(cc, "local_read_counts", {}))
-        for _ in range(READS_PER_WRITE):
-            yield from read(random.choice(paths), random.choice(KEYS))
         yield None
 
 
@@ -75,7 +81,12 @@ def run_blocking(history: int, cc: Any, handles: dict[str, Any]) -> None:
     result = None
     while True:
         call = plan.send(result)
-        result = time.sleep(pause_seconds()) if call is None else getattr(handles[call[0]], call[1])(*call[2])
+        if call is None:
+            time.sleep(pause_seconds())
+        elif call[1] != START_A_CALL:
+            result = getattr(handles[call[0]], call[1])(*call[2])
+        elif not isinstance(handles[call[0]], DjangoCache):
+            handles[call[0]].start.size()
 
 
 async def run_asyncio(directory: str, history: int) -> None:
@@ -86,7 +97,7 @@ async def run_asyncio(directory: str, history: int) -> None:
         while True:
             call = plan.send(result)
             work = asyncio.sleep(pause_seconds()) if call is None else getattr(handles[call[0]], call[1])(*call[2])
-            result = await work
+            result = None if call is not None and call[1] == START_A_CALL else await work
 
 
 class DjangoCache:
