@@ -54,6 +54,7 @@ from copycat.io.values import encode_plain
 from copycat.opening import open as open_copycat
 from copycat.plugins import PATIENCE_SECONDS, Location
 from copycat.resource import PersistenceMode, encode_lifetime
+from copycat.resource.local_reads import MISS
 from copycat.resource.operations import check_path
 from copycat.util.clock import loop_or_monotonic_seconds, monotonic, running_loop
 from copycat.util.fail_fast import FailFast
@@ -372,11 +373,13 @@ class _CachedCall:
         """Return a list that contains the result, or None if the caller must call the function."""
         copycat, bridge = self._memoizer.owner._find_open_copycat()
         handles = self._memoizer.handles
-        if not self._is_async and bridge is not None and handles is not None and handles[0] is copycat:
+        if bridge is not None and handles is not None and handles[0] is copycat:
             # A hit needs no switch to the event loop's thread. The general path meets any error again, and handles it.
             with suppress(CopycatError):
-                results: blocking.DistributedCache[str, Any] = blocking.DistributedCache(handles[1], bridge)
-                if isinstance(entry := results.get(self._key), list):
+                entry = handles[1]._get_locally(self._key, None)
+                if entry is MISS and not self._is_async:
+                    entry = bridge.call(handles[1].get, self._key)
+                if isinstance(entry, list):
                     return entry
         try:
             return await self._run(self._get_or_lock)

@@ -299,7 +299,11 @@ def generate_blocking_method(method: Function, text: str, wrapper_override: str 
     elif wrapper == "mirror":
         call.insert(0, kind)
     body = f"self._{wrapper_override or wrapper}({', '.join(call)})"
-    if wrapper_override == "unwrapped":
+    if wrapper_override == "read":
+        arguments = "".join(f"{each}, " for each in call[1:] if "=" not in each).removesuffix(" ")
+        arguments = arguments.removesuffix(",") if arguments.count(",") > 1 else arguments
+        body = f"self._read(self._awaited._{method.name}_locally, {call[0]}, ({arguments}), consistency, timeout)"
+    elif wrapper_override == "unwrapped":
         body = f"{call[0]}({', '.join(call[1:])})"
     elif "property" in decorators(method):
         body = call[0]
@@ -310,9 +314,12 @@ def direct_mode_wrapper(method: Function, owner: ast.ClassDef) -> str | None:
     """Return "call" if `method` can run on the caller's thread in direct mode, or else None.
 
     Such a method returns one command or query, and does not modify its handle. The commands of locks and elections do
-    not qualify, because they change the handle's record of its grants.
+    not qualify, because they change the handle's record of its grants. Return "read" for a query that may also be
+    answered locally.
     """
     nodes = list(ast.walk(method))
+    if any(isinstance(each, ast.Call) and ast.unparse(each.func) == "self._submit_read" for each in nodes):
+        return "read"
     if not starts_when_called(method) or any(
         isinstance(getattr(each, "ctx", None), ast.Store | ast.Del)
         and not isinstance(each, ast.Name | ast.Tuple | ast.Starred)

@@ -31,6 +31,7 @@ from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE, SmallSegmentStorage
 from copycat.util.address import Address
 from tools.host_simulator.disk import DIRECTORY, Locks, ProcessDisk, SharedPath
+from tools.host_simulator.local_reads import LocalReadChecker, SimulatedMemory
 
 T = TypeVar("T")
 
@@ -49,10 +50,12 @@ LOCK_RELEASE_DELAY_SECONDS = (0.0, 0.02)
 class UnregisterObserver(Observer):
     """A server observer that calls `on_unregistered(session)` for each session that was closed cleanly."""
 
-    def __init__(self, on_unregistered: Callable[[int], object]) -> None:
+    def __init__(self, on_unregistered: Callable[[int], object], local_reads: LocalReadChecker) -> None:
+        self._local_reads = local_reads
         self._on_unregistered = on_unregistered
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
+        self._local_reads.on_applied(driver.executor)
         for outcome in outcomes:
             if isinstance(outcome, SessionTerminated) and outcome.why is SessionEndReason.UNREGISTERED:
                 self._on_unregistered(outcome.session)
@@ -111,6 +114,7 @@ class SharedMachine:
         self.lock_release_delay_seconds = LOCK_RELEASE_DELAY_SECONDS
         self.rush = asyncio.Event()  # workloads expect this attribute, as on SimulatedCluster
         self.locks: Locks = {}
+        self.local_reads = LocalReadChecker(self)
         self.shared_path = SharedPath()
         self._disks: dict[str, ProcessDisk] = {}
         self._resources = tuple(resources)
@@ -146,6 +150,7 @@ class SharedMachine:
             )
         )
         self.clients[name] = cc
+        self.local_reads.watch(name, cc)
         return cc
 
     def _create_host(self, name: str, allowed: tuple[Any, ...]) -> tuple[Host, HostEnvironment, Storage, ServerFactory]:
@@ -177,15 +182,18 @@ class SharedMachine:
                 clock=host.clock,
                 random=disk_rng,
                 worker=create_worker,
-                observer=UnregisterObserver(self._check_session_close),
+                observer=UnregisterObserver(self._check_session_close, self.local_reads),
             )
 
-        surroundings = HostEnvironment(
+        surroundings: HostEnvironment = HostEnvironment(
             reap_keepers=bool,  # simulated processes have no children
             disk=disk,
             kernel_boot_id=f"boot-{self._boot_count}",
             make_socket_transport=lambda _path: PathTransport(self.network.transport(host), self.shared_path),
             make_loop_runner=SameLoopRunner,
+            make_shared_memory=lambda: SimulatedMemory(
+                self.local_reads, name, lambda: surroundings.socket_transport(DIRECTORY)
+            ),
             random=rng,
             clock=host.clock,
             nonces=rng.randbytes,
@@ -286,12 +294,14 @@ class SharedMachine:
                     worker.interrupt_job(self.streams["crash"])
                     self.disk.stop_after = None
                 ends = self.loop.now + self.streams["ends"].uniform(*self.lock_release_delay_seconds)
+                self.loop.call_at_true(ends, self.local_reads.on_exit, name)
                 self.loop.call_at_true(ends, self._disks[name].release_on_exit)
 
     def lose_power(self) -> None:
         """Simulate a power failure: all processes die, and the disk loses a random part of the unsynced data."""
         self.kill(*self.hosts)
         self.faults["power lost"] += 1
+        self.local_reads.on_power_loss()
         for disk in self._disks.values():
             disk.release_on_exit()
         self.disk.crash(self.streams["crash"])

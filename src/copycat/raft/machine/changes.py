@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from copycat.raft.machine.sessions import NO_SESSION
+from copycat.raft.protocol.operations import WireOperation
 from copycat.raft.protocol.state_machine import Commit
 
 if TYPE_CHECKING:
@@ -31,6 +32,9 @@ class ChangeTracker:
 
     Args:
         on_block: Called after every block, even if nothing has changed. An exception from it halts the member.
+
+    Attributes:
+        on_queries: If set, it is called with each batch of queries before they are evaluated.
     """
 
     def __init__(
@@ -39,6 +43,7 @@ class ChangeTracker:
         self._context = context
         self._hosts = hosts
         self._on_block = on_block
+        self.on_queries: Callable[[list[WireOperation]], None] | None = None
         self._changes: Changes = {}
         self._recording_hosts: list[MachineHost] = []
 
