@@ -134,16 +134,9 @@ class Line:
     price: float = 0
 
 
-@pydantic.dataclasses.dataclass(config=ConfigDict(extra="allow"))
+@pydantic.dataclasses.dataclass
 class Login:
     password: SecretStr = Field(alias="pw")
-
-
-@pydantic.dataclasses.dataclass
-class File:
-    path: Path
-    color: Color | None = None
-    size: int = Field(default=3)
 
 
 class Aliased(BaseModel):
@@ -241,8 +234,7 @@ ROUND_TRIPS: dict[str, Any] = {
     "attrs without annotations": lambda: attrs.make_class("Old", {"x": attrs.field(type=Order)})(ORDER),
     "model in attrs": lambda: Cart([ORDER, 1]),
     "pydantic dataclass": lambda: Line(1, 2.5),
-    "pydantic dataclass with a path": lambda: File(Path("/a"), Color.RED),
-    "pydantic dataclass with a secret": lambda: Login(pw="a", more=1),
+    "pydantic dataclass in a model": lambda: holding(Login, Login(pw="a")),
 }
 
 
@@ -269,7 +261,6 @@ def test_value_comes_back_equal_and_with_the_same_bytes(name: str, caplog: pytes
         (tuple[Order | int, Account], (ORDER, Account("ann"))),
         (Box[Order], Box(ORDER, ORDER)),
         (Page[Order], Page(items=[ORDER])),
-        (File, File(Path("/a"))),
         (Row, {"order": ORDER}),
         (NewType("Paid", Order) | int, ORDER),
         (list[Account], [Account("ann", 5)] * 20),
@@ -299,7 +290,6 @@ def test_equal_models_have_equal_bytes() -> None:
         (Account, {"name": "a", "_balance": -1}, "'_balance' must be >= 0"),
         (Account, {"name": 1}, r"Expected `str`, got `int` - at `\$.name`"),
         (Account, {}, "missing required field `name`"),
-        (Line, {"count": 0, "price": 1.0}, "greater than 0"),
         (Parcel, {"type": "Other", "firstOrder": "a"}, "Expected the tag 'Parcel'"),
         (Rich, decode_value(encode_value(make_rich())) | {"hidden": "7"}, r"valid integer - at `\$.hidden`$"),
     ],
@@ -313,7 +303,6 @@ def test_reading_validates(hint: Any, stored: Any, message: str) -> None:
 def test_older_data_gets_defaults_and_is_read_by_alias() -> None:
     account = decode_value(encode_value({"name": "@a"}), Account)
 
-    assert decode_value(encode_value({"path": "/a"}), File).size == 3
     assert {account} == {Account("a")}
     assert decode_value(encode_value({"old": 2}), Aliased).chosen == 2
 
@@ -372,9 +361,14 @@ def test_registered_classes_need_no_type_and_can_be_keys_and_elements() -> None:
     assert serializer.decode_value(serializer.encode_value(value)) == value
 
 
-def test_pydantic_dataclass_keeps_the_bytes_and_snapshots_of_earlier_releases() -> None:
-    assert encode_value(Line(1)) == encode_value({"count": 1, "price": 0})
-    assert Serializer().decode_state(encode_value({"count": 0, "price": 0}), Line).count == 0
+def test_pydantic_dataclass_is_written_and_read_without_validation_as_in_earlier_releases() -> None:
+    line = Line(1)
+    line.count = 0
+
+    data = Serializer().stored_encoder(Line)(line)
+
+    assert data == encode_value({"count": 0, "price": 0})
+    assert decode_value(data, Line) == line
 
 
 @pytest.mark.parametrize(

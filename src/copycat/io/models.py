@@ -22,7 +22,6 @@ import msgspec
 from copycat.errors import DecodeError, SerializationError
 from copycat.io.msgpack import NATIVELY_ENCODED_TYPES, array_header, is_from_signal_handler
 from copycat.io.records import (
-    extra_fields,
     field_default,
     field_names,
     field_types,
@@ -32,7 +31,6 @@ from copycat.io.records import (
     is_pydantic_class,
     is_record,
     is_root_model,
-    is_struct_or_dataclass,
     pydantic_fields,
     record_classes_in,
     unwrap_alias,
@@ -84,7 +82,7 @@ class ModelEncoding(ValueEncoding):
         for options in (None, *_DUMP_OPTIONS):
             try:
                 data = self._encode_form(model, options, depth)
-                read = _validate(model.__class__, self.decode_without_depth_check(data), "$", False)
+                read = _validate(model.__class__, self.decode_without_depth_check(data), "$")
                 changes = [*self._find_changes(model, read, "$")]
                 for path, before, after in changes:
                     if before != after and not _is_read_as_base_or_dict(before, after):
@@ -172,7 +170,8 @@ class ModelEncoding(ValueEncoding):
 
 def _members(record: Any) -> dict[str, Any]:
     """Return the values of a record's fields by name, including the extra fields of a model."""
-    return {name: getattr(record, name) for name in field_names(record.__class__)} | extra_fields(record)
+    extra = getattr(record, "__pydantic_extra__", None) or {}
+    return {name: getattr(record, name) for name in field_names(record.__class__)} | extra
 
 
 def _is_read_as_base_or_dict(before: object, after: object) -> bool:
@@ -190,7 +189,7 @@ def _warn_private_attributes_lost(cls: type) -> None:
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def convert(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
+def convert(value: Any, hint: TypeHint, path: str) -> Any:
     """Convert a decoded value like `ValueEncoding.convert`, leaving the parts without models to msgspec.
 
     Args:
@@ -203,26 +202,26 @@ def convert(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
     arguments = get_args(hint)
     if has_models(hint):
         if unwrap_alias(hint) is not hint and (cls is Annotated or not arguments):
-            return convert(value, unwrap_alias(hint), path, validates)
+            return convert(value, unwrap_alias(hint), path)
         if cls in (Union, UnionType):
-            return _convert_union(value, arguments, path, validates)
+            return _convert_union(value, arguments, path)
         if isinstance(cls, type) and is_record(cls):
             if isinstance(value, cls):  # its class is registered
                 return value
             if is_pydantic_class(cls):
-                return _convert_model(value, hint, path, validates)
+                return _validate(cls, value, path)
             if value.__class__ is dict:
-                return _build_record(value, hint, path, validates)
+                return _build_record(value, hint, path)
         if cls in (dict, abc.Mapping, abc.MutableMapping) and value.__class__ is dict:
             return {
-                convert(key, arguments[0], path, validates): convert(each, arguments[1], f"{path}[...]", validates)
+                convert(key, arguments[0], path): convert(each, arguments[1], f"{path}[...]")
                 for key, each in value.items()
             }
         if cls in _COLLECTION_CLASSES and value.__class__ in _COLLECTION_CLASSES:
             hints = arguments if cls is tuple and arguments[-1] is not ... else arguments[:1] * len(value)
             if len(hints) == len(value):
                 items = enumerate(zip(value, hints, strict=True))
-                return _COLLECTION_CLASSES[cls](convert(*each, f"{path}[{index}]", validates) for index, each in items)
+                return _COLLECTION_CLASSES[cls](convert(*each, f"{path}[{index}]") for index, each in items)
     try:
         return convert_with_msgspec(value, hint, _convert_custom_type)
     except msgspec.ValidationError as error:
@@ -234,12 +233,10 @@ def _convert_custom_type(cls: Any, value: Any) -> Any:
     """Convert a model in a type that only msgspec knows, such as a TypedDict, or a Path in any class."""
     if cls is Path and value.__class__ is PurePosixPath:
         return Path(value)
-    return (
-        convert(value, cls, "$", False) if is_pydantic_class(get_origin(cls) or cls) else require_instance(cls, value)
-    )
+    return convert(value, cls, "$") if is_pydantic_class(cls) else require_instance(cls, value)
 
 
-def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates: bool) -> Any:
+def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str) -> Any:
     """Convert a value to the only member of a union that accepts it without dropping a field."""
     plain = tuple(each for each in hints if not has_models(each))
     if value is None and type(None) in plain:
@@ -249,7 +246,7 @@ def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates
     choices: list[Any] = [Union[plain]] if plain else []  # noqa: UP007  # built at run time
     for hint in [*filter(has_models, hints), *choices]:
         try:
-            found.append(convert(value, hint, path, validates))
+            found.append(convert(value, hint, path))
         except DecodeError as error:
             reasons.append(error)
     if len(found) > 1 and value.__class__ is dict:
@@ -261,29 +258,15 @@ def _convert_union(value: Any, hints: tuple[TypeHint, ...], path: str, validates
     return found[0]
 
 
-def _convert_model(value: Any, hint: TypeHint, path: str, validates: bool) -> Any:
-    cls: Any = get_origin(hint) or hint
-    # Earlier releases stored pydantic dataclasses as dataclasses. Validators must not change what those releases read.
-    if is_struct_or_dataclass(cls) and value.__class__ is dict and cls.__pydantic_config__.get("extra") != "allow":
-        try:
-            record = _build_record(value, hint, path, False)
-        except DecodeError:  # it has a field or a default that only pydantic understands
-            return _validate(cls, value, path, validates)
-        if validates:
-            _validate(cls, _members(record), path, validates)
-        return record
-    return _validate(cls, value, path, validates)
-
-
-def _validate(cls: Any, value: Any, path: str, validates: bool) -> Any:
-    """Create a pydantic model or dataclass. Errors leave out the stored values, which may be secrets."""
+def _validate(cls: Any, value: Any, path: str) -> Any:
+    """Create a pydantic model. Errors leave out the stored values, which may be secrets."""
     from pydantic import ValidationError
 
     options, foreign_fields = _validation_plan(cls)
     if is_root_model(cls) and foreign_fields:
-        value = convert(value, foreign_fields["root"], path, validates)
+        value = convert(value, foreign_fields["root"], path)
     elif foreign_fields and value.__class__ is dict:
-        value = value | _convert_fields(value, foreign_fields, path, validates)
+        value = value | _convert_fields(value, foreign_fields, path)
     try:
         try:
             return cls.__pydantic_validator__.validate_python(value, **options)
@@ -319,11 +302,11 @@ def _validation_plan(cls: Any) -> tuple[dict[str, bool], dict[str, TypeHint]]:
     return {"by_name": True, "by_alias": by_alias} if has_options else {}, foreign_fields
 
 
-def _convert_fields(value: dict[Any, Any], hints: dict[str, TypeHint], path: str, validates: bool) -> dict[str, Any]:
-    return {name: convert(value[name], hints[name], f"{path}.{name}", validates) for name in hints if name in value}
+def _convert_fields(value: dict[Any, Any], hints: dict[str, TypeHint], path: str) -> dict[str, Any]:
+    return {name: convert(value[name], hints[name], f"{path}.{name}") for name in hints if name in value}
 
 
-def _build_record(value: dict[Any, Any], hint: Any, path: str, validates: bool) -> Any:
+def _build_record(value: dict[Any, Any], hint: Any, path: str) -> Any:
     """Create a Struct, dataclass or attrs object. As in msgspec, validators run, but converters do not."""
     cls: Any = get_origin(hint) or hint
     hints = field_types(hint)
@@ -336,8 +319,8 @@ def _build_record(value: dict[Any, Any], hint: Any, path: str, validates: bool) 
                 raise ValueError("Object contains an unknown field")
             names = zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True)
             value = {name: value[stored] for name, stored in names if stored in value}
-            return cls(**_convert_fields(value, hints, path, validates))
-        members = _convert_fields(value, hints, path, validates)
+            return cls(**_convert_fields(value, hints, path))
+        members = _convert_fields(value, hints, path)
         record = cls.__new__(cls)
         getattr(record, "__attrs_pre_init__", bool)()
         for name in hints:

@@ -29,8 +29,8 @@ def is_attrs_class(cls: type) -> bool:
 
 
 def is_pydantic_class(cls: type) -> bool:
-    """Return whether a class is a model or a dataclass of pydantic 2."""
-    return "__pydantic_validator__" in vars(cls)
+    """Return whether a class is a model of pydantic 2. Its dataclasses are stored and read like any others."""
+    return hasattr(cls, "__pydantic_root_model__")
 
 
 def is_root_model(cls: type) -> bool:
@@ -44,10 +44,10 @@ def generic_origin(cls: type) -> type:
 
 
 def pydantic_fields(cls: Any) -> dict[str, Any]:
-    """Return the FieldInfo of each field of a pydantic model or dataclass."""
+    """Return the FieldInfo of each field of a pydantic model."""
     if not cls.__pydantic_complete__:  # it refers to a class that was defined later
         getattr(cls.__pydantic_validator__, "title", None)  # any use of the placeholder completes the class
-    return dict(cls.model_fields if hasattr(cls, "__pydantic_root_model__") else cls.__pydantic_fields__)
+    return dict(cls.model_fields)
 
 
 def _fields(cls: Any) -> dict[str, Any]:
@@ -63,14 +63,6 @@ def _fields(cls: Any) -> dict[str, Any]:
 def field_names(cls: Any) -> tuple[str, ...]:
     """Return the attribute names of a record's declared fields, in order."""
     return tuple(_fields(cls))
-
-
-def extra_fields(record: Any) -> dict[str, Any]:
-    """Return the undeclared fields of a pydantic model or dataclass that has `extra="allow"`."""
-    cls = record.__class__
-    if getattr(cls, "__pydantic_config__", {}).get("extra") == "allow":  # only a dataclass has this attribute
-        return {name: each for name, each in getattr(record, "__dict__", {}).items() if name not in field_names(cls)}
-    return getattr(record, "__pydantic_extra__", None) or {}
 
 
 @lru_cache(maxsize=1024)

@@ -474,7 +474,7 @@ class Serializer:
         value = self._value_encoding.decode(data)
         if value is None:
             raise DecodeError("None cannot be a value: it means absent")
-        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type, True)
+        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
     @cached_per_type
     def value_decoder(self, type: TypeHint) -> Decoder:
@@ -611,9 +611,7 @@ class Serializer:
             self._check_size_without_encoding(self._encoding_without_defaults, value)
         data = self._enforce_max_size(self._encoding_without_defaults.encode(value))
         try:
-            read = self.decode_value(data)
-            if type is not Any and read.__class__ is not type:
-                self._value_encoding.convert(read, type)
+            self.decode_value(data, type)
         except DecodeError as error:
             raise SerializationError(str(error)) from error
         return data

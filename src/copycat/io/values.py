@@ -7,13 +7,11 @@ different value. All NaNs have the same encoding, but 0.0 and -0.0 have differen
 Source: protocol §7.1.
 """
 
-import dataclasses
 import enum
 import logging
 import sys
 import threading
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import chain, islice
 from operator import attrgetter
@@ -61,7 +59,6 @@ from copycat.io.msgpack import (
     unwrap_freezegun_class,
 )
 from copycat.io.records import (
-    extra_fields,
     field_default,
     field_names,
     has_models,
@@ -355,11 +352,6 @@ class ValueEncoding:
         return ModelEncoding(self)
 
     def _model_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
-        # A pydantic dataclass keeps the bytes that earlier releases wrote, if they could write all its fields.
-        shape = self._record_layout(value.__class__)
-        if dataclasses.is_dataclass(value) and not extra_fields(value):
-            with suppress(SerializationError):
-                return self._fields_to_encodable(value, shape, depth, use_fast_path)
         return msgspec.Raw(self._model_encoding.encode_model(value, depth))
 
     def _record_to_encodable(self, value: object, depth: int, use_fast_path: bool) -> _Encodable:
@@ -368,9 +360,6 @@ class ValueEncoding:
             raise self._too_deep_error()
         if shape.is_model:
             return cast(_Encodable, self._model_to_encodable(value, depth, use_fast_path))
-        return self._fields_to_encodable(value, shape, depth, use_fast_path)
-
-    def _fields_to_encodable(self, value: object, shape: _RecordLayout, depth: int, use_fast_path: bool) -> _Encodable:
         plain: dict[str, Any] = dict(shape.tag)
         for attribute, name in shape.fields:
             member = getattr(value, attribute)
@@ -626,12 +615,8 @@ class ValueEncoding:
             self.decode_without_depth_check(array_header(len(members)) + b"".join(members)), target_type
         )
 
-    def convert(self, value: Any, target_type: TypeHint, validates: bool = False) -> Any:
+    def convert(self, value: Any, target_type: TypeHint) -> Any:
         """Convert a decoded value to `target_type`.
-
-        Args:
-            validates: Whether to validate pydantic dataclasses, too. Earlier releases did not, so state machines must
-                not: logs and snapshots must keep their meaning. Pydantic models are always validated.
 
         Raises:
             DecodeError: If the value does not match the type.
@@ -646,7 +631,7 @@ class ValueEncoding:
                 return convert_with_msgspec(value, target_type, require_instance)
             from copycat.io import models
 
-            return models.convert(value, target_type, "$", validates)
+            return models.convert(value, target_type, "$")
         except Exception as error:
             if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
                 raise

@@ -606,9 +606,8 @@ class Method:
             count = len(arguments) if arguments.__class__ is tuple else "no"
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
-            # The type is built at run time. `decode_value` would also validate pydantic's dataclasses, and so change
-            # the meaning of existing log entries.
-            return codec.decode_state(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
+            # The type is built at run time.
+            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
         except DecodeError as error:
             place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
