@@ -107,13 +107,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the `copycat` marker and the fixture for pytest-asyncio, and validate `--copycat-seeds`."""
-    plugins = config.pluginmanager
     runner = sys.modules.get("pytest_asyncio.plugin")
-    if runner is not None and plugins.is_registered(runner) and not plugins.has_plugin("copycat_asyncio"):
-        # In strict mode, pytest-asyncio runs only the async fixtures that its own decorator has made.
-        plugin: Any = ModuleType("copycat_asyncio")
-        plugin._copycat_on_asyncio = runner.fixture(_make_async_fixture())
-        plugins.register(plugin)
+    if runner is not None and config.pluginmanager.is_registered(runner):
+        # In strict mode, pytest-asyncio runs only the async fixtures that its own decorator (from 0.17) has made.
+        _register_async_fixture(config, "_copycat_on_asyncio", getattr(runner, "fixture", pytest.fixture))
     config.addinivalue_line("markers", MARKER)
     count = config.getoption("--copycat-seeds")
     if count is not None and count < 1:
@@ -196,15 +193,18 @@ def copycat_url(copycat_blocking: blocking.Copycat, _copycat_directory: str) -> 
 @pytest.fixture
 def copycat_async(request: pytest.FixtureRequest, copycat_url: str) -> Copycat:
     """Provide an open Copycat with the data of `copycat_blocking` to an async test of pytest-asyncio or AnyIO."""
-    is_anyio = "anyio_backend" in request.fixturenames
-    if not is_anyio and not request.config.pluginmanager.has_plugin("copycat_asyncio"):
+    name = "_copycat_on_anyio" if "anyio_backend" in request.fixturenames else "_copycat_on_asyncio"
+    if name == "_copycat_on_anyio":
+        # Registered this late because some versions of pytest-asyncio warn of such a fixture, even if it is unused.
+        _register_async_fixture(request.config, name, pytest.fixture)
+    elif not request.config.pluginmanager.has_plugin(name):
         pytest.fail("copycat_async needs pytest-asyncio, or a test with the marker anyio", pytrace=False)
-    cc: Copycat = request.getfixturevalue("_copycat_on_anyio" if is_anyio else "_copycat_on_asyncio")
+    cc: Copycat = request.getfixturevalue(name)
     return cc
 
 
-def _make_async_fixture() -> Callable[..., AsyncIterator[Copycat]]:
-    """Return a new fixture function for each runner of async tests, because pytest-asyncio modifies the function."""
+def _register_async_fixture(config: pytest.Config, name: str, decorate: Callable[..., object]) -> None:
+    """Register, once, a plugin whose only fixture is called `name` and opens Copycat on the loop of the test."""
 
     async def open_copycat(request: pytest.FixtureRequest, copycat_url: str) -> AsyncIterator[Copycat]:
         import copycat
@@ -212,10 +212,10 @@ def _make_async_fixture() -> Callable[..., AsyncIterator[Copycat]]:
         async with copycat.open(copycat_url, serializer=_open_options(request).get("serializer")) as cc:
             yield cc
 
-    return open_copycat
-
-
-_copycat_on_anyio = pytest.fixture(name="_copycat_on_anyio")(_make_async_fixture())
+    if not config.pluginmanager.has_plugin(name):
+        plugin = ModuleType(name)
+        setattr(plugin, name, decorate(open_copycat))
+        config.pluginmanager.register(plugin)
 
 
 @pytest.fixture

@@ -115,5 +115,18 @@ def test_each_test_gets_an_empty_copycat_that_is_closed_afterwards(runner: str, 
 
 
 @pytest.mark.long
+def test_other_suites_run_with_an_old_pytest_asyncio_and_see_no_foreign_async_fixture(tmp_path: Path) -> None:
+    (tmp_path / "pytest_asyncio").mkdir()
+    for name in ("__init__.py", "plugin.py"):  # before 0.17, the plugin had no decorator for fixtures
+        (tmp_path / "pytest_asyncio" / name).touch()
+    text = """
+def test_it(request):
+    assert "_copycat_on_anyio" not in request._fixturemanager._arg2fixturedefs
+"""
+
+    assert "1 passed" in run_pytest(tmp_path, text, "-p", "pytest_asyncio.plugin", "-W", "error")
+
+
+@pytest.mark.long
 def test_plugins_use_the_copycat_of_the_test_and_then_their_own_again(tmp_path: Path) -> None:
     assert "4 passed" in run_pytest(tmp_path, PLUGIN_TESTS, "-p", "pytest_asyncio.plugin", "-o", "asyncio_mode=auto")
