@@ -138,12 +138,25 @@ class Serializer:
         self.max_size = max_size
         self.max_depth = max_depth
         self._registry = TypeRegistry()
+        self._allows_models: Callable[[], bool] = lambda: True
+        self._create_encodings()
+        self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
+
+    def _create_encodings(self) -> None:
         self._value_encoding = ValueEncoding(self, self._registry)
         self._enums_by_value_encoding = ValueEncoding(self, self._registry, enums_by_value=True)
         self._comparison_encoding = ValueEncoding(self, self._registry, with_defaults=False, enums_by_value=True)
         self._encoding_without_defaults = EncodingWithoutDefaults(self, self._registry)
         self._type_cache: dict[tuple[Hashable, TypeHint], Any] = {}  # used by `cached_per_type`
-        self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
+
+    def _with_models_if(self, is_allowed: Callable[[], bool]) -> "Serializer":
+        """Return a view that treats attrs classes and pydantic models as release 0.9 did, unless `is_allowed()`."""
+        view = copy(self)
+        view._allows_models = is_allowed
+        view._create_encodings()
+        # A snapshot is captured in steps, so it may hold models although it began before they were allowed.
+        view.decode_state = self.decode_state  # type: ignore[method-assign]  # only this view is changed
+        return view
 
     # --- registration -------------------------------------------------------------------------------------------------
 

@@ -91,7 +91,11 @@ _NAN: Final = float("nan")
 _convert: Final = partial(msgspec.convert, builtin_types=(bytes, bytearray, *EXTENSION_ENCODERS))
 _ALLOWED_VALUE_TYPES_TEXT: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
-    "dataclasses, msgspec Structs, attrs classes, pydantic models and registered types"
+    "dataclasses, msgspec Structs{} and registered types"
+)
+_MODELS_NOT_YET_TEXT: Final = (
+    "a state machine can use attrs classes and pydantic models only after the cluster has raised its feature level: "
+    "`copycat status` says what the level is waiting for"
 )
 
 BASE_CLASS_ADVICE: Final = "it is stored as its base class: declare it as"
@@ -312,7 +316,7 @@ class ValueEncoding:
         cls = value.__class__
         registration = self._registry.find_for_encoding(cls)
         if registration is None:
-            if is_record(cls):
+            if is_struct_or_dataclass(cls) or (is_record(cls) and self._serializer._allows_models()):
                 return self._record_to_encodable(value, depth, use_fast_path)
             if self._encodes_enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
                 enum_member_name(value)  # refuses a combination of flags, which could not be read
@@ -343,7 +347,7 @@ class ValueEncoding:
         return msgspec.msgpack.Ext(REGISTERED_TYPE, encode_plain([registration.wire_id, body]))
 
     def _unsupported_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
-        raise SerializationError(_unsupported_type_message(value))
+        raise SerializationError(_unsupported_type_message(value, self._serializer._allows_models()))
 
     @cached_property
     def _model_encoding(self) -> "ModelEncoding":
@@ -627,7 +631,7 @@ class ValueEncoding:
                     return value
             except TypeError:  # a TypedDict, which allows no instance checks
                 value = _enums_to_values(value)
-            if not has_models(target_type):
+            if not (has_models(target_type) and self._serializer._allows_models()):
                 return convert_with_msgspec(value, target_type, require_instance)
             from copycat.io import models
 
@@ -635,7 +639,10 @@ class ValueEncoding:
         except Exception as error:
             if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
                 raise
-            raise DecodeError(f"the value is not {type_name(target_type)}: {error}") from error
+            reason = f"the value is not {type_name(target_type)}: {error}"
+            if not self._serializer._allows_models() and has_models(target_type):
+                raise DecodeError(f"{reason}; {_MODELS_NOT_YET_TEXT}") from None
+            raise DecodeError(reason) from error
 
     def _decode_extension(self, code: int, data: memoryview) -> Any:
         if code == TUPLE:
@@ -798,17 +805,20 @@ class EncodingWithoutDefaults(ValueEncoding):
         return [*dict(shape.tag).values(), *fields]
 
 
-def _unsupported_type_message(value: object) -> str:
+def _unsupported_type_message(value: object, allows_models: bool) -> str:
     cls = value.__class__
     if isinstance(value, enum.Enum):
         return f"{value!r}: register {type_name(cls)} to use its members as values"
     if is_copycat_serializable(cls):
         return f"{type_name(cls)} writes itself, but must be registered to be read again"
+    if is_record(cls):
+        return f"a {type_name(cls)} cannot be a value yet: {_MODELS_NOT_YET_TEXT}"
     base = next((each for each in cls.__mro__[1:] if each in NATIVELY_ENCODED_TYPES), None)
     advice = f"convert it, or {custom_serializer_advice(cls)}"
     if base is not None and base is not object:
         return f"a {type_name(cls)} would come back as {base.__name__}: {advice}"
-    allowed = f"a {type_name(cls)} cannot be a value; allowed are {_ALLOWED_VALUE_TYPES_TEXT}"
+    types = _ALLOWED_VALUE_TYPES_TEXT.format(", attrs classes, pydantic models" if allows_models else "")
+    allowed = f"a {type_name(cls)} cannot be a value; allowed are {types}"
     return allowed if base is None else f"{allowed}: {advice}"  # `object` itself cannot be registered
 
 

@@ -316,6 +316,9 @@ class ValueCodec(Protocol):
     The codec is injected because the `raft` package must not import the serializer.
     """
 
+    def _with_models_if(self, is_allowed: Callable[[], bool], /) -> "ValueCodec":
+        """Return a codec that encodes and decodes attrs classes and pydantic models only while `is_allowed()`."""
+
     def encode_value(self, value: Any) -> bytes: ...
 
     def decode_value(self, data: bytes, kind: TypeHint, /) -> Any: ...
