@@ -164,7 +164,7 @@ class ModelEncoding(ValueEncoding):
         elif isinstance(value, Iterator):
             raise SerializationError("storing an iterator would consume it")
         else:
-            plain = to_jsonable_python(value)  # such as a Path or a URL
+            plain = to_jsonable_python(value, fallback=str)  # such as a Path or a URL; `encode_model` checks the text
         return self._to_encodable(plain, depth - 1, use_fast_path)
 
 
