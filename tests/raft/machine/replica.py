@@ -29,6 +29,9 @@ class LoggedBlock:
 class ReprCodec:
     """Encodes what `repr` and `eval` of literals carry: enough for tests of operation classes."""
 
+    def _with_models_if(self, is_allowed: object, /) -> "ReprCodec":
+        return self
+
     def encode_value(self, value: Any) -> bytes:
         return repr(value).encode()
 

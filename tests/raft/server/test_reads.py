@@ -63,6 +63,9 @@ from tests.raft.server.users import ClusterOfUsers
 class Codec:
     """Not used: these operations carry plain values."""
 
+    def _with_models_if(self, is_allowed: object, /) -> "Codec":
+        return self
+
     def encode_value(self, value: Any) -> bytes:
         raise NotImplementedError
 
