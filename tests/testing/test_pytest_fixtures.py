@@ -120,8 +120,11 @@ def test_other_suites_run_with_an_old_pytest_asyncio_and_see_no_foreign_async_fi
     for name in ("__init__.py", "plugin.py"):  # before 0.17, the plugin had no decorator for fixtures
         (tmp_path / "pytest_asyncio" / name).touch()
     text = """
+import pytest
+
 def test_it(request):
-    assert "_copycat_on_anyio" not in request._fixturemanager._arg2fixturedefs
+    with pytest.raises(pytest.FixtureLookupError):
+        request.getfixturevalue("_copycat_on_anyio")
 """
 
     assert "1 passed" in run_pytest(tmp_path, text, "-p", "pytest_asyncio.plugin", "-W", "error")
