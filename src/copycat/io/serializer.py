@@ -138,12 +138,25 @@ class Serializer:
         self.max_size = max_size
         self.max_depth = max_depth
         self._registry = TypeRegistry()
+        self._allows_models: Callable[[], bool] = lambda: True
+        self._create_encodings()
+        self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
+
+    def _create_encodings(self) -> None:
         self._value_encoding = ValueEncoding(self, self._registry)
         self._enums_by_value_encoding = ValueEncoding(self, self._registry, enums_by_value=True)
         self._comparison_encoding = ValueEncoding(self, self._registry, with_defaults=False, enums_by_value=True)
         self._encoding_without_defaults = EncodingWithoutDefaults(self, self._registry)
         self._type_cache: dict[tuple[Hashable, TypeHint], Any] = {}  # used by `cached_per_type`
-        self.resolve(PrimitiveTypeResolver(), StdlibTypeResolver(), *resolvers)
+
+    def _with_models_if(self, is_allowed: Callable[[], bool]) -> "Serializer":
+        """Return a view that treats attrs classes and pydantic models as release 0.9 did, unless `is_allowed()`."""
+        view = copy(self)
+        view._allows_models = is_allowed
+        view._create_encodings()
+        # A snapshot is captured in steps, so it may hold models although it began before they were allowed.
+        view.decode_state = self.decode_state  # type: ignore[method-assign]  # only this view is changed
+        return view
 
     # --- registration -------------------------------------------------------------------------------------------------
 
@@ -474,7 +487,7 @@ class Serializer:
         value = self._value_encoding.decode(data)
         if value is None:
             raise DecodeError("None cannot be a value: it means absent")
-        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type, True)
+        return value if type is Any or value.__class__ is type else self._value_encoding.convert(value, type)
 
     @cached_per_type
     def value_decoder(self, type: TypeHint) -> Decoder:
@@ -611,9 +624,7 @@ class Serializer:
             self._check_size_without_encoding(self._encoding_without_defaults, value)
         data = self._enforce_max_size(self._encoding_without_defaults.encode(value))
         try:
-            read = self.decode_value(data)
-            if type is not Any and read.__class__ is not type:
-                self._value_encoding.convert(read, type)
+            self.decode_value(data, type)
         except DecodeError as error:
             raise SerializationError(str(error)) from error
         return data

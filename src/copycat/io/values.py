@@ -7,13 +7,11 @@ different value. All NaNs have the same encoding, but 0.0 and -0.0 have differen
 Source: protocol §7.1.
 """
 
-import dataclasses
 import enum
 import logging
 import sys
 import threading
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import cached_property, lru_cache, partial
 from itertools import chain, islice
 from operator import attrgetter
@@ -61,7 +59,6 @@ from copycat.io.msgpack import (
     unwrap_freezegun_class,
 )
 from copycat.io.records import (
-    extra_fields,
     field_default,
     field_names,
     has_models,
@@ -94,7 +91,11 @@ _NAN: Final = float("nan")
 _convert: Final = partial(msgspec.convert, builtin_types=(bytes, bytearray, *EXTENSION_ENCODERS))
 _ALLOWED_VALUE_TYPES_TEXT: Final = (
     "str, bytes, int, float, bool, list, tuple, dict, set, frozenset, Decimal, UUID, datetime, date, time, timedelta, "
-    "dataclasses, msgspec Structs, attrs classes, pydantic models and registered types"
+    "dataclasses, msgspec Structs{} and registered types"
+)
+_MODELS_NOT_YET_TEXT: Final = (
+    "a state machine can use attrs classes and pydantic models only after the cluster has raised its feature level: "
+    "`copycat status` says what the level is waiting for"
 )
 
 BASE_CLASS_ADVICE: Final = "it is stored as its base class: declare it as"
@@ -315,7 +316,7 @@ class ValueEncoding:
         cls = value.__class__
         registration = self._registry.find_for_encoding(cls)
         if registration is None:
-            if is_record(cls):
+            if is_struct_or_dataclass(cls) or (is_record(cls) and self._serializer._allows_models()):
                 return self._record_to_encodable(value, depth, use_fast_path)
             if self._encodes_enums_by_value and isinstance(value, enum.Enum) and _enum_has_str_or_int_values(cls):
                 enum_member_name(value)  # refuses a combination of flags, which could not be read
@@ -346,7 +347,7 @@ class ValueEncoding:
         return msgspec.msgpack.Ext(REGISTERED_TYPE, encode_plain([registration.wire_id, body]))
 
     def _unsupported_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
-        raise SerializationError(_unsupported_type_message(value))
+        raise SerializationError(_unsupported_type_message(value, self._serializer._allows_models()))
 
     @cached_property
     def _model_encoding(self) -> "ModelEncoding":
@@ -355,11 +356,6 @@ class ValueEncoding:
         return ModelEncoding(self)
 
     def _model_to_encodable(self, value: Any, depth: int, use_fast_path: bool) -> Any:
-        # A pydantic dataclass keeps the bytes that earlier releases wrote, if they could write all its fields.
-        shape = self._record_layout(value.__class__)
-        if dataclasses.is_dataclass(value) and not extra_fields(value):
-            with suppress(SerializationError):
-                return self._fields_to_encodable(value, shape, depth, use_fast_path)
         return msgspec.Raw(self._model_encoding.encode_model(value, depth))
 
     def _record_to_encodable(self, value: object, depth: int, use_fast_path: bool) -> _Encodable:
@@ -368,9 +364,6 @@ class ValueEncoding:
             raise self._too_deep_error()
         if shape.is_model:
             return cast(_Encodable, self._model_to_encodable(value, depth, use_fast_path))
-        return self._fields_to_encodable(value, shape, depth, use_fast_path)
-
-    def _fields_to_encodable(self, value: object, shape: _RecordLayout, depth: int, use_fast_path: bool) -> _Encodable:
         plain: dict[str, Any] = dict(shape.tag)
         for attribute, name in shape.fields:
             member = getattr(value, attribute)
@@ -626,12 +619,8 @@ class ValueEncoding:
             self.decode_without_depth_check(array_header(len(members)) + b"".join(members)), target_type
         )
 
-    def convert(self, value: Any, target_type: TypeHint, validates: bool = False) -> Any:
+    def convert(self, value: Any, target_type: TypeHint) -> Any:
         """Convert a decoded value to `target_type`.
-
-        Args:
-            validates: Whether to validate pydantic dataclasses, too. Earlier releases did not, so state machines must
-                not: logs and snapshots must keep their meaning. Pydantic models are always validated.
 
         Raises:
             DecodeError: If the value does not match the type.
@@ -642,15 +631,18 @@ class ValueEncoding:
                     return value
             except TypeError:  # a TypedDict, which allows no instance checks
                 value = _enums_to_values(value)
-            if not has_models(target_type):
+            if not (has_models(target_type) and self._serializer._allows_models()):
                 return convert_with_msgspec(value, target_type, require_instance)
             from copycat.io import models
 
-            return models.convert(value, target_type, "$", validates)
+            return models.convert(value, target_type, "$")
         except Exception as error:
             if not isinstance(error, msgspec.ValidationError) and is_from_signal_handler(error):  # this check is slow
                 raise
-            raise DecodeError(f"the value is not {type_name(target_type)}: {error}") from error
+            reason = f"the value is not {type_name(target_type)}: {error}"
+            if not self._serializer._allows_models() and has_models(target_type):
+                raise DecodeError(f"{reason}; {_MODELS_NOT_YET_TEXT}") from None
+            raise DecodeError(reason) from error
 
     def _decode_extension(self, code: int, data: memoryview) -> Any:
         if code == TUPLE:
@@ -813,17 +805,20 @@ class EncodingWithoutDefaults(ValueEncoding):
         return [*dict(shape.tag).values(), *fields]
 
 
-def _unsupported_type_message(value: object) -> str:
+def _unsupported_type_message(value: object, allows_models: bool) -> str:
     cls = value.__class__
     if isinstance(value, enum.Enum):
         return f"{value!r}: register {type_name(cls)} to use its members as values"
     if is_copycat_serializable(cls):
         return f"{type_name(cls)} writes itself, but must be registered to be read again"
+    if is_record(cls):
+        return f"a {type_name(cls)} cannot be a value yet: {_MODELS_NOT_YET_TEXT}"
     base = next((each for each in cls.__mro__[1:] if each in NATIVELY_ENCODED_TYPES), None)
     advice = f"convert it, or {custom_serializer_advice(cls)}"
     if base is not None and base is not object:
         return f"a {type_name(cls)} would come back as {base.__name__}: {advice}"
-    allowed = f"a {type_name(cls)} cannot be a value; allowed are {_ALLOWED_VALUE_TYPES_TEXT}"
+    types = _ALLOWED_VALUE_TYPES_TEXT.format(", attrs classes, pydantic models" if allows_models else "")
+    allowed = f"a {type_name(cls)} cannot be a value; allowed are {types}"
     return allowed if base is None else f"{allowed}: {advice}"  # `object` itself cannot be registered
 
 

@@ -316,6 +316,9 @@ class ValueCodec(Protocol):
     The codec is injected because the `raft` package must not import the serializer.
     """
 
+    def _with_models_if(self, is_allowed: Callable[[], bool], /) -> "ValueCodec":
+        """Return a codec that encodes and decodes attrs classes and pydantic models only while `is_allowed()`."""
+
     def encode_value(self, value: Any) -> bytes: ...
 
     def decode_value(self, data: bytes, kind: TypeHint, /) -> Any: ...
@@ -606,9 +609,8 @@ class Method:
             count = len(arguments) if arguments.__class__ is tuple else "no"
             raise DecodeError(f"{self} takes {', '.join(self.parameters) or 'nothing'}; there are {count} arguments")
         try:
-            # The type is built at run time. `decode_value` would also validate pydantic's dataclasses, and so change
-            # the meaning of existing log entries.
-            return codec.decode_state(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
+            # The type is built at run time.
+            return codec.decode_value(data, tuple[self.kinds[: len(arguments)]])  # type: ignore[misc, arg-type]
         except DecodeError as error:
             place = str(error).partition("$[")[2].partition("]")[0]  # the position of the invalid argument
             name = self.parameters[int(place)] if place.isdigit() else "an argument"
