@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar
+from datetime import datetime
 from enum import Enum
 from functools import cached_property, partial, wraps
 from hashlib import sha256
@@ -529,7 +530,8 @@ def _round_trip(entry: list[Any], kind: Any, serializer: Serializer) -> Any:
     if (
         decoded == entry
         or serializer.decode_value(data) == entry  # plain data, which the annotation has converted
-        or _canonical_bytes(decoded, serializer) == _canonical_bytes(entry, serializer)  # NaN, or a class without `==`
+        # NaN, or a class without `==`
+        or _canonical_bytes(decoded, serializer, is_key=False) == _canonical_bytes(entry, serializer, is_key=False)
     ):
         return decoded
     raise SerializationError("it would come back changed: annotate its exact type, defined or imported at module level")
@@ -545,13 +547,18 @@ def _qualified_name(definition: Any) -> str:
     return f"{module}.{definition.__qualname__}"
 
 
-def _canonical_bytes(value: Any, serializer: Serializer) -> bytes:
-    """Encode an argument for a key. Unlike the encoding of values, this names each class and sorts each dict.
+def _canonical_bytes(value: Any, serializer: Serializer, is_key: bool = True) -> bytes:
+    """Encode a value so that it can be compared. Unlike the stored encoding, this names each class and sorts each dict.
+
+    Args:
+        is_key: Whether to include what a function can observe, but no stored value keeps: the name of a time zone, and
+            which fields of a pydantic model were set.
 
     Raises:
         SerializationError: If the value has no stable encoding.
     """
     cls = type(value)
+    is_model = hasattr(cls, "__pydantic_fields_set__")
     members: Any
     if cls in SCALAR_OR_NONE_TYPES or serializer.is_registered(cls):
         return serializer.encode_state(value)
@@ -559,16 +566,23 @@ def _canonical_bytes(value: Any, serializer: Serializer) -> bytes:
         members = value.items() if cls is dict else value
     elif isinstance(value, Enum):
         members = [value.name or value.value]  # a Flag may have no name
+    elif cls is datetime and is_key:
+        members = [value.isoformat(), getattr(value.tzinfo, "key", None)]
     elif (names := _field_names(cls)) is not None:
-        members = [(name, getattr(value, name, None)) for name in names]
+        # `__post_init__` or a subclass may add attributes. The value of a cached property follows from the others.
+        added = {name for name in getattr(value, "__dict__", ()) if not hasattr(getattr(cls, name, None), "__get__")}
+        members = [(name, getattr(value, name, None)) for name in sorted({*names, *added} - {"__orig_class__"})]
+        members += [("set", value.model_fields_set)] if is_model and is_key else []
     else:
         return serializer.encode_state(value)
-    try:
-        parts = [_canonical_bytes(each, serializer) for each in members]
-    except SerializationError:
-        if not hasattr(cls, "__pydantic_fields_set__"):
-            raise
-        parts = [serializer.encode_state(value)]  # only the model can encode a field such as a URL or a secret
+    parts = []
+    for member in members:
+        try:
+            parts.append(_canonical_bytes(member, serializer, is_key))
+        except SerializationError:
+            if not is_model or member[0] == "__pydantic_private__":
+                raise
+            parts.append(serializer.encode_state(value))  # only the model can encode a field such as a URL or a secret
     return encode_plain([_qualified_name(cls), sorted(parts) if cls in (set, frozenset, dict) else parts])
 
 

@@ -1,6 +1,7 @@
 """Tests of FunctionCache: keys, result types, one computation for all callers, invalidation, and outages."""
 
 import asyncio
+import copy
 import dataclasses
 import enum
 import importlib
@@ -11,9 +12,11 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from datetime import UTC, datetime
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -37,6 +40,8 @@ from copycat_trials.seeds.run import run_seed
 from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.rights import open_unprivileged_client
 from tests.forked import run
+
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 @dataclasses.dataclass
@@ -130,6 +135,9 @@ async def test_equivalent_calls_share_a_result(memoize: Any) -> None:
 async def test_arguments_of_different_types_have_different_results(memoize: Any) -> None:
     arguments = [1, 1.0, True, "1", b"1", None, [1], (1,), {1}, frozenset({1}), Point(1), Colour.RED, 1 << 70, {1: 1}]
     arguments += [[(1, 1)], [Cat("a")], [Dog("a")], [Cat("b")], [{"name": "a", "weight": 4.0}]]
+    arguments += [
+        NOON.replace(tzinfo=zone) for zone in (None, UTC, ZoneInfo("Europe/London"), ZoneInfo("Africa/Accra"))
+    ]
 
     @memoize()
     async def describe(value: Any) -> str:
@@ -150,10 +158,58 @@ async def test_pydantic_and_attrs_arguments_are_keyed_by_their_fields(memoize: A
     async def search(query: Any) -> None:
         calls.append(query)
 
-    for query in (model(), model(limit=10), model(limit=5), model(page=2), record(10), record(10), record(5)):
+    # `model_dump(exclude_unset=True)` tells the first two apart.
+    queries = [model(), model(limit=10), model(limit=5), model(page=2), record(10), record(5)]
+    for query in queries + copy.deepcopy(queries):
         await search(query)
 
-    assert calls == [model(), model(limit=5), model(page=2), record(10), record(5)]
+    assert calls == queries
+
+
+@pytest.mark.long
+async def test_field_that_only_its_model_can_encode_does_not_hide_the_other_fields(memoize: Any) -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    class Link(pydantic.BaseModel):
+        url: pydantic.HttpUrl = pydantic.HttpUrl("http://localhost/")
+        at: datetime = NOON
+        _user: Any = None
+
+    @memoize()
+    async def describe(link: Any) -> str:
+        return f"{link!r} {link._user}"
+
+    links = [Link(), Link(), *(Link(at=NOON.replace(tzinfo=zone)) for zone in (UTC, ZoneInfo("Europe/London")))]
+    links[1]._user = "ann"
+    assert [await describe(each) for each in links] == [f"{each!r} {each._user}" for each in links]
+    links[1]._user = object()
+    with pytest.raises(SerializationError, match="no stable key"):
+        await describe(links[1])
+
+
+async def test_attributes_that_are_not_fields_are_part_of_the_key(memoize: Any) -> None:
+    class Pet(Cat):
+        def __init__(self, owner: Any) -> None:
+            super().__init__("a")
+            self.owner = owner
+
+        @cached_property
+        def title(self) -> str:
+            return self.name.title()
+
+    calls = []
+
+    @memoize()
+    async def feed(pet: Any) -> None:
+        calls.append((pet.owner, pet.title))
+
+    anns = Pet("ann")
+    for pet in (anns, Pet("bob"), anns):
+        await feed(pet)
+
+    assert calls == [("ann", "A"), ("bob", "A")]
+    with pytest.raises(SerializationError, match="no stable key"):
+        await feed(Pet(object()))
 
 
 @pytest.mark.long
@@ -328,6 +384,27 @@ async def test_result_that_cannot_be_stored_is_returned_unchanged_with_one_warni
     assert len(calls) == 2
     (warning,) = warnings_in(caplog)
     assert "cannot be stored" in warning
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("user", "computations"), [(None, 1), ("ann", 2)])
+async def test_model_is_cached_unless_it_would_lose_a_private_attribute(
+    memoize: Any, user: str | None, computations: int
+) -> None:
+    pydantic = pytest.importorskip("pydantic")
+
+    class Link(pydantic.BaseModel):
+        url: pydantic.HttpUrl = pydantic.HttpUrl("http://localhost/")
+        rating: float = math.nan
+        _user: str | None = None
+
+    link = Link()
+    link._user = user
+    calls: list[Any] = []
+    function = returning(memoize, Link, link, calls)
+
+    assert [(await function())._user, (await function())._user] == [user, user]
+    assert len(calls) == computations
 
 
 async def test_calls_with_an_unstorable_result_do_not_wait_for_each_other(memoize: Any) -> None:
