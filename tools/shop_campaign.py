@@ -61,10 +61,10 @@ class CampaignFigures:
     """The outcome of a campaign.
 
     Attributes:
-        computations: For each expiry of the cached result, the number of computations, and how many were by a worker
-            that was killed before the last of them.
-        computations_in_outages: The number of computations for each other expiry, at which a worker reported an outage.
-            All calls then run the function.
+        computations: For each expiry of the cached result, the number of computations, and the number of kills between
+            the first and the last of them.
+        computations_in_outages: The number of computations for those expiries at which a worker ran uncached. This
+            explains a failure, but does not excuse it.
     """
 
     orders_lost: int
@@ -101,11 +101,9 @@ def compute_figures(
     computations = []
     computations_in_outages = []
     for group in expiries:
+        computations.append((len(group), sum(group[0].time <= at <= group[-1].time for at in kill_times.values())))
         if any(group[0].time - 1 <= at <= group[-1].time for at in outages):  # the warning precedes the computation
             computations_in_outages.append(len(group))
-        else:
-            killed = sum(kill_times.get(each.process_id, float("inf")) <= group[-1].time for each in group)
-            computations.append((len(group), killed))
 
     runs = {
         round(datetime.fromisoformat(each.message.removeprefix(RUN_FINISHED)).timestamp() / PERIOD_SECONDS)
@@ -271,7 +269,7 @@ def main() -> int:
     print(f"requests: {len(statuses)}; unanswered: {statuses.count(0)}; errors: {sum(s >= 400 for s in statuses)}")
     print(f"orders lost: {figures.orders_lost} of {len(campaign.accepted)}")
     print(f"computations per expiry: at most {max(calm, default=0)} in {len(calm)} expiries; after a kill {after_kill}")
-    print(f"computations during each outage that outlasted the calls' patience: {figures.computations_in_outages}")
+    print(f"of these, during an outage, in which every call computes: {figures.computations_in_outages}")
     print(f"periodic runs skipped: {figures.runs_skipped}; finished: {figures.runs}")
     print(
         f"jobs repeated without a kill: {figures.jobs_repeated_otherwise}; by a kill: {figures.jobs_repeated_by_kill}"

@@ -56,7 +56,7 @@ def test_campaign_tells_the_effects_of_a_kill_from_faults() -> None:
 
     assert figures == CampaignFigures(
         orders_lost=1,
-        computations=[(2, 1), (2, 0)],
+        computations=[(2, 1), (2, 0), (3, 0)],
         computations_in_outages=[3],
         runs=2,
         runs_skipped=2,
@@ -64,3 +64,16 @@ def test_campaign_tells_the_effects_of_a_kill_from_faults() -> None:
         jobs_repeated_otherwise=1,
     )
     assert not figures.has_passed
+
+
+@pytest.mark.parametrize(("computations", "has_passed"), [(2, True), (3, False)])
+def test_campaign_allows_one_more_computation_per_kill_even_in_an_outage(computations: int, has_passed: bool) -> None:
+    lines = [
+        LogLine(1, 7, "counting sales"),
+        LogLine(2, 8, "stock taken for 1970-01-01T00:00:02+00:00"),
+        LogLine(20, 7, "counting sales"),
+        LogLine(23, 8, "functions/shop.sales runs uncached"),
+        *[LogLine(23, 8, "counting sales")] * (computations - 1),
+    ]
+
+    assert compute_figures(lines, {7: 20.1}, lost=[], ended_at=2).has_passed == has_passed
