@@ -166,7 +166,7 @@ class FunctionCache:
 
         def decorate(function: Any) -> Any:
             inner = inspect.unwrap(function)
-            if not inspect.isroutine(inner) or isinstance(function, staticmethod | classmethod):
+            if not inspect.isroutine(inner) or isinstance(function, staticmethod | classmethod | partial):
                 raise ConfigurationError(f"memoize cannot decorate {function!r}: put it directly above a def")
             if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
                 raise ConfigurationError(f"{inner.__qualname__} is a generator, which cannot be cached: return a list")

@@ -407,6 +407,16 @@ async def test_model_is_cached_unless_it_would_lose_a_private_attribute(
     assert len(calls) == computations
 
 
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated on demand from Python 3.14")
+async def test_deferred_annotation_may_name_a_class_that_is_not_defined(memoize: Any) -> None:
+    @memoize()
+    async def function(db: OnlyForTypeCheckers = None) -> Cat | None:  # noqa: F821
+        return next(cats)
+
+    cats = map(Cat, "ab")
+    assert [await function(), await function()] == [Cat("a")] * 2
+
+
 async def test_calls_with_an_unstorable_result_do_not_wait_for_each_other(memoize: Any) -> None:
     barrier = asyncio.Barrier(1)
 
