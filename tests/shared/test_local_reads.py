@@ -1,6 +1,7 @@
 """Tests of reads that a process of a shared directory answers by itself. Mostly in virtual time."""
 
 import asyncio
+import fcntl
 import os
 import sys
 import threading
@@ -480,6 +481,16 @@ def test_local_reads_resume_after_the_lock_file_is_recreated_and_after_a_takeove
     assert counter.add() == read_until_local(cc, counter.get) == 1
     server.close()
     assert counter.add() == read_until_local(cc, counter.get) == 2
+
+
+@needs_linux
+def test_reads_are_local_on_a_python_without_memfd_create(
+    cc: blocking.Copycat, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (os, fcntl):
+        for name in [name for name in vars(module) if "MFD_" in name or "memfd" in name or "_SEAL" in name]:
+            monkeypatch.delattr(module, name)
+    assert read_until_local(cc, cc.create("counter", blocking.DistributedCounter).get) == 0
 
 
 @pytest.mark.parametrize("by_argument", [True, False])
