@@ -28,6 +28,7 @@ from copycat.errors import (
     UnknownResourceError,
     UsageError,
 )
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.machine.changes import Changes
 from copycat.resource.local_reads import MISS
 from copycat.shared import local_reads
@@ -187,6 +188,18 @@ def test_table_is_dropped_with_the_connection_even_if_its_mutex_is_never_marked(
         assert reader._get_locally("k", None) == 2
 
     monkeypatch.setattr(LocalReadChecker, "on_exit", lambda *_: None)
+    simulate(scenario)
+
+
+def test_local_reads_end_when_the_cluster_gets_a_second_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(Membership, "members", ("node-1", "node-2"))
+            await on(machine, "writer", writer.put, "other", 2)
+        assert reader._get_locally("k", None) is MISS
+        await on(machine, "writer", writer.put, "k", 2)
+        assert await reader.get("k") == 2
+
     simulate(scenario)
 
 

@@ -34,7 +34,8 @@ A larger block is probably a bulk write, which publishing would slow down by hal
 class ChangePublisher:
     """Writes the changes that `driver` applies into a new change table. Use it on the server's event loop.
 
-    The server must be the only member of its cluster, and must have applied all entries of earlier serving processes.
+    The server must have applied all entries that another server may have acknowledged. Once the cluster has a second
+    member, which could later commit without this one, readers stop using the table.
 
     Raises:
         OSError: If this system cannot provide a table.
@@ -72,6 +73,9 @@ class ChangePublisher:
                 self._memory.send(connection, OFFER.pack(self._mutex_sum, word, self._memory.clock_ns()))
 
     def _on_block(self, changes: Changes) -> None:
+        if len(self._driver.raft.membership.members) > 1:
+            self.close()
+            return
         context = self._context
         table = self._table
         key_count = 0
