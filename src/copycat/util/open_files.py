@@ -36,6 +36,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from importlib import _bootstrap
+from itertools import chain
 from math import inf
 from operator import call
 from signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals
@@ -258,10 +259,12 @@ class ThreadPrivateFile:
         self._steps: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
         self._outcomes = deque[object]()
         self._closing_steps: list[Callable[[], object]] = [partial(close, 0, UINT32_MAX, CLOSE_RANGE_UNSHARE)]
+        # The thread refers to the closing steps, and so keeps each held mutex mapped until the kernel has marked it.
+        steps = chain(iter(self._steps.get, None), self._closing_steps)
         with paused_collector():
             unblocked = pthread_sigmask(SIG_BLOCK, valid_signals())  # the new thread inherits this mask
             try:
-                start_new_thread(self._outcomes.extend, (map(call, iter(self._steps.get, None)),))
+                start_new_thread(self._outcomes.extend, (map(call, steps),))
             except RuntimeError as error:  # no more threads can be started
                 raise OSError(str(error)) from error
             finally:
