@@ -15,6 +15,7 @@ import asyncio
 import fcntl
 import os
 import socket
+import struct
 import sys
 import time
 from contextlib import ExitStack
@@ -38,6 +39,7 @@ F_ADD_SEALS: Final = 1033
 F_SEAL_SHRINK_GROW_AND_FUTURE_WRITE: Final = 0x2 | 0x4 | 0x10
 PTHREAD_PROCESS_SHARED: Final = 1
 PTHREAD_MUTEX_ROBUST: Final = 1
+DESCRIPTOR: Final = struct.Struct("i")
 
 
 class LinuxMemory:
@@ -66,7 +68,9 @@ class LinuxMemory:
         """Send the table and `offer` to the reader on a `FramedConnection`, or raise OSError."""
         with socket.fromfd(connection.descriptor, socket.AF_UNIX, socket.SOCK_STREAM) as duplicate:
             duplicate.setblocking(False)  # a default timeout of the program must not apply
-            socket.send_fds(duplicate, [offer], [self._descriptor])
+            # `socket.send_fds` and `socket.recv_fds` ignore their flags.
+            rights = socket.SOL_SOCKET, socket.SCM_RIGHTS, DESCRIPTOR.pack(self._descriptor)
+            duplicate.sendmsg([offer], [rights], socket.MSG_NOSIGNAL)
 
     def close(self) -> None:
         """Close the descriptor of the table that `create` returned, if any."""
@@ -88,12 +92,12 @@ class LinuxMemory:
             loop.add_reader(dialled.fileno(), readable.set)
             cleanup.callback(loop.remove_reader, dialled.fileno())
             await readable.wait()
-            offer, descriptors, _, _ = socket.recv_fds(dialled, OFFER.size, 1)
-            for descriptor in descriptors:
-                cleanup.callback(os.close, descriptor)
-            if not descriptors:
+            offer, rights, _, _ = dialled.recvmsg(OFFER.size, socket.CMSG_LEN(DESCRIPTOR.size), socket.MSG_CMSG_CLOEXEC)
+            if not (rights and rights[0][2]):
                 raise OSError("the serving process has sent no table")
-            return mmap(descriptors[0], TABLE_BYTES, prot=PROT_READ), offer
+            (descriptor,) = DESCRIPTOR.unpack(rights[0][2])
+            cleanup.callback(os.close, descriptor)
+            return mmap(descriptor, TABLE_BYTES, prot=PROT_READ), offer
 
 
 def create_shared_memory(socket_name: str) -> LinuxMemory | None:
