@@ -48,6 +48,16 @@ def directly(cc: blocking.Copycat) -> None:
         counter.get()
 
 
+def polling(cc: blocking.Copycat) -> None:
+    """A greenlet that polls a key lets the writer run, because its reads are never local."""
+    flag = cc.create("flag", blocking.DistributedCounter)
+    writer = gevent.spawn(flag.add)
+    while not flag.get():
+        pass
+    writer.get()
+    assert cc.local_read_counts == {"hits": 0, "misses": 0}
+
+
 def waiting(cc: blocking.Copycat) -> None:
     """Others run while one waits for a lock, and one of them releases it."""
     inside: list[int] = []

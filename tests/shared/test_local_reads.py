@@ -3,13 +3,17 @@
 import asyncio
 import fcntl
 import os
+import signal
+import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -33,9 +37,12 @@ from copycat.raft.machine.changes import Changes
 from copycat.resource.local_reads import MISS
 from copycat.shared import local_reads
 from copycat.shared.change_table import POSITIONS, RING_START, SECRET, TABLE_BYTES, ChangeTable
+from copycat.shared.linux_memory import LinuxMemory, _create_robust_mutex
 from copycat.shared.local_reads import LocalReads
 from copycat.shared.publisher import ChangePublisher
 from copycat.testing.simulator.cluster import SimulationError
+from copycat.util.lazy_import import paused_collector
+from copycat.util.open_files import ThreadPrivateFile
 
 Entries = DistributedMap[str, int]
 Scenario = Callable[[SharedMachine, Entries, Entries], Coroutine[Any, Any, None]]
@@ -199,6 +206,20 @@ def test_local_reads_end_when_the_cluster_gets_a_second_member(monkeypatch: pyte
         assert reader._get_locally("k", None) is MISS
         await on(machine, "writer", writer.put, "k", 2)
         assert await reader.get("k") == 2
+
+    simulate(scenario)
+
+
+def test_table_is_requested_again_after_the_lock_file_was_found_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(local_reads, "read_notes", lambda *_: [""])
+            await on(machine, "writer", writer.get, "k")
+            await asyncio.sleep(local_reads.REQUEST_RETRY_SECONDS)
+        assert writer._get_locally("k", None) is MISS
+        await on(machine, "writer", writer.get, "k")
+        await asyncio.sleep(0.01)
+        assert writer._get_locally("k", None) == 1
 
     simulate(scenario)
 
@@ -504,6 +525,49 @@ def test_reads_are_local_on_a_python_without_memfd_create(
         for name in [name for name in vars(module) if "MFD_" in name or "memfd" in name or "_SEAL" in name]:
             monkeypatch.delattr(module, name)
     assert read_until_local(cc, cc.create("counter", blocking.DistributedCounter).get) == 0
+
+
+@needs_linux
+def test_closing_frees_the_table_without_a_garbage_collection(server: blocking.Copycat) -> None:
+    read_until_local(server, server.create("counter", blocking.DistributedCounter).get)
+    written = weakref.ref(server._awaited._replica_host.running_replica._publisher._table._memory)
+    read = weakref.ref(server._awaited._session.local_reads._view._memory)
+    with paused_collector():
+        server.close()
+        assert (written(), read()) == (None, None)
+
+
+@needs_linux
+def test_sending_the_table_to_a_reader_that_has_gone_raises_no_sigpipe() -> None:
+    memory = LinuxMemory("socket")
+    own, peer = socket.socketpair()
+    peer.close()
+    memory._descriptor = own.fileno()
+    unblocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
+    try:
+        with own, pytest.raises(BrokenPipeError):
+            memory.send(SimpleNamespace(descriptor=own.fileno()), b"offer")
+        assert signal.SIGPIPE not in signal.sigpending()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, unblocked)
+
+
+@needs_linux
+def test_lock_thread_keeps_a_mutex_mapped_after_all_other_references_are_gone(tmp_path: Path) -> None:
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    thread = ThreadPrivateFile(descriptor)
+    os.close(descriptor)
+    memory = mmap(-1, 4096)
+    thread.hold(*_create_robust_mutex(memory, 0))
+    mapping = weakref.ref(memory)
+    steps = thread._steps
+    del thread, memory
+    is_mapped = mapping() is not None
+    with paused_collector():  # the thread must not run finalizers
+        steps.put(None)
+        while mapping() is not None:
+            time.sleep(0.001)
+    assert is_mapped
 
 
 @pytest.mark.parametrize("by_argument", [True, False])

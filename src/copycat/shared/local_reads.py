@@ -19,7 +19,6 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
-from math import inf
 from mmap import mmap
 from typing import Any, Final
 from weakref import WeakSet
@@ -174,7 +173,6 @@ class LocalReads:
     async def _request_table(self) -> None:
         try:
             if LOCAL_READS_LINE not in read_notes(self._disk, f"{self._directory}/{LOCK_FILE}"):
-                self._next_request_ns = inf
                 raise OSError("the serving process does not offer them")
             started_ns = self._clock_ns()
             hello = REQUEST_PREFIX + self._client.session_id.to_bytes(8)

@@ -50,8 +50,8 @@ class ChangePublisher:
         self._word_by_session: dict[int, int] = {}
         # The oldest free word is reused first, long after its previous reader has learned that its session has ended.
         self._free_session_words = deque(range(SESSIONS, SESSIONS + SESSION_COUNT))
-        self._tracker = driver.executor.track_changes(self._on_block)
-        self._tracker.on_queries = self._on_queries
+        # Only the context refers to the tracker. A reference cycle would keep the table's memory after `close`.
+        driver.executor.track_changes(self._on_block).on_queries = self._on_queries
         self._on_block({})
 
     def _read_mutex_sum(self) -> int:
@@ -115,7 +115,8 @@ class ChangePublisher:
                         self._publish(target, key)
 
     def _publish(self, target: int, key: bytes) -> None:
-        if (value := self._tracker.read(target, key)) is not NO_ANSWER:
+        tracker = self._context.change_tracker
+        if tracker is not None and (value := tracker.read(target, key)) is not NO_ANSWER:
             self._table.write_record(target, key, value)
 
     def close(self) -> None:
