@@ -420,6 +420,7 @@ def test_all_five_resource_types_are_read_locally_and_values_are_fresh_objects(c
         assert read_until_local(cc, lambda: entries.get("k")) == [number]
         assert read_until_local(cc, lambda: entries.contains_key("k")) is True
         assert read_until_local(cc, lambda: cache.get_many(["k", "absent"])) == {"k": number}
+        assert read_until_local(cc, lambda: cache.get_many({"k": 0}.keys())) == {"k": number}
         assert cache.get_many(iter(["k"])) == {"k": number}
         assert read_until_local(cc, lambda: members.contains("k")) is (number == 1)
         assert read_until_local(cc, value.get) == read_until_local(cc, counter.get) == number

@@ -1,6 +1,6 @@
 """The local reads that maps and caches have in common. See `copycat.resource.local_reads`."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, TypeVar
 
 from copycat.collections.watching import MirroredResource, decode_many_values, encode_many_keys
@@ -21,7 +21,7 @@ class KeyValueResource(MirroredResource[K, V], LocallyReadResource):
 
     def _get_many_locally(self, keys: Iterable[K]) -> Any:
         # An iterator must stay unconsumed for the query.
-        if self._local_reader is None or self._closed or not isinstance(keys, list | tuple | set | frozenset):
+        if self._local_reader is None or self._closed or not isinstance(keys, Collection):
             return MISS
         encoded = encode_many_keys(self._encode_key, keys)
         found = self._local_reader.find_many(self._target, list(encoded))
