@@ -1,14 +1,19 @@
 """Tests of reads that a process of a shared directory answers by itself. Mostly in virtual time."""
 
 import asyncio
+import fcntl
 import os
+import signal
+import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from mmap import mmap
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -27,13 +32,17 @@ from copycat.errors import (
     UnknownResourceError,
     UsageError,
 )
+from copycat.raft.core.membership_log import Membership
 from copycat.raft.machine.changes import Changes
 from copycat.resource.local_reads import MISS
 from copycat.shared import local_reads
 from copycat.shared.change_table import POSITIONS, RING_START, SECRET, TABLE_BYTES, ChangeTable
+from copycat.shared.linux_memory import LinuxMemory, _create_robust_mutex
 from copycat.shared.local_reads import LocalReads
 from copycat.shared.publisher import ChangePublisher
 from copycat.testing.simulator.cluster import SimulationError
+from copycat.util.lazy_import import paused_collector
+from copycat.util.open_files import ThreadPrivateFile
 
 Entries = DistributedMap[str, int]
 Scenario = Callable[[SharedMachine, Entries, Entries], Coroutine[Any, Any, None]]
@@ -186,6 +195,32 @@ def test_table_is_dropped_with_the_connection_even_if_its_mutex_is_never_marked(
         assert reader._get_locally("k", None) == 2
 
     monkeypatch.setattr(LocalReadChecker, "on_exit", lambda *_: None)
+    simulate(scenario)
+
+
+def test_local_reads_end_when_the_cluster_gets_a_second_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(Membership, "members", ("node-1", "node-2"))
+            await on(machine, "writer", writer.put, "other", 2)
+        assert reader._get_locally("k", None) is MISS
+        await on(machine, "writer", writer.put, "k", 2)
+        assert await reader.get("k") == 2
+
+    simulate(scenario)
+
+
+def test_table_is_requested_again_after_the_lock_file_was_found_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine, writer: Entries, reader: Entries) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(local_reads, "read_notes", lambda *_: [""])
+            await on(machine, "writer", writer.get, "k")
+            await asyncio.sleep(local_reads.REQUEST_RETRY_SECONDS)
+        assert writer._get_locally("k", None) is MISS
+        await on(machine, "writer", writer.get, "k")
+        await asyncio.sleep(0.01)
+        assert writer._get_locally("k", None) == 1
+
     simulate(scenario)
 
 
@@ -385,6 +420,7 @@ def test_all_five_resource_types_are_read_locally_and_values_are_fresh_objects(c
         assert read_until_local(cc, lambda: entries.get("k")) == [number]
         assert read_until_local(cc, lambda: entries.contains_key("k")) is True
         assert read_until_local(cc, lambda: cache.get_many(["k", "absent"])) == {"k": number}
+        assert read_until_local(cc, lambda: cache.get_many({"k": 0}.keys())) == {"k": number}
         assert cache.get_many(iter(["k"])) == {"k": number}
         assert read_until_local(cc, lambda: members.contains("k")) is (number == 1)
         assert read_until_local(cc, value.get) == read_until_local(cc, counter.get) == number
@@ -480,6 +516,59 @@ def test_local_reads_resume_after_the_lock_file_is_recreated_and_after_a_takeove
     assert counter.add() == read_until_local(cc, counter.get) == 1
     server.close()
     assert counter.add() == read_until_local(cc, counter.get) == 2
+
+
+@needs_linux
+def test_reads_are_local_on_a_python_without_memfd_create(
+    cc: blocking.Copycat, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (os, fcntl):
+        for name in [name for name in vars(module) if "MFD_" in name or "memfd" in name or "_SEAL" in name]:
+            monkeypatch.delattr(module, name)
+    assert read_until_local(cc, cc.create("counter", blocking.DistributedCounter).get) == 0
+
+
+@needs_linux
+def test_closing_frees_the_table_without_a_garbage_collection(server: blocking.Copycat) -> None:
+    read_until_local(server, server.create("counter", blocking.DistributedCounter).get)
+    written = weakref.ref(server._awaited._replica_host.running_replica._publisher._table._memory)
+    read = weakref.ref(server._awaited._session.local_reads._view._memory)
+    with paused_collector():
+        server.close()
+        assert (written(), read()) == (None, None)
+
+
+@needs_linux
+def test_sending_the_table_to_a_reader_that_has_gone_raises_no_sigpipe() -> None:
+    memory = LinuxMemory("socket")
+    own, peer = socket.socketpair()
+    peer.close()
+    memory._descriptor = own.fileno()
+    unblocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
+    try:
+        with own, pytest.raises(BrokenPipeError):
+            memory.send(SimpleNamespace(descriptor=own.fileno()), b"offer")
+        assert signal.SIGPIPE not in signal.sigpending()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, unblocked)
+
+
+@needs_linux
+def test_lock_thread_keeps_a_mutex_mapped_after_all_other_references_are_gone(tmp_path: Path) -> None:
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    thread = ThreadPrivateFile(descriptor)
+    os.close(descriptor)
+    memory = mmap(-1, 4096)
+    thread.hold(*_create_robust_mutex(memory, 0))
+    mapping = weakref.ref(memory)
+    steps = thread._steps
+    del thread, memory
+    is_mapped = mapping() is not None
+    with paused_collector():  # the thread must not run finalizers
+        steps.put(None)
+        while mapping() is not None:
+            time.sleep(0.001)
+    assert is_mapped
 
 
 @pytest.mark.parametrize("by_argument", [True, False])

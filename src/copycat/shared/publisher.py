@@ -34,7 +34,8 @@ A larger block is probably a bulk write, which publishing would slow down by hal
 class ChangePublisher:
     """Writes the changes that `driver` applies into a new change table. Use it on the server's event loop.
 
-    The server must be the only member of its cluster, and must have applied all entries of earlier serving processes.
+    The server must have applied all entries that another server may have acknowledged. Once the cluster has a second
+    member, which could later commit without this one, readers stop using the table.
 
     Raises:
         OSError: If this system cannot provide a table.
@@ -49,8 +50,8 @@ class ChangePublisher:
         self._word_by_session: dict[int, int] = {}
         # The oldest free word is reused first, long after its previous reader has learned that its session has ended.
         self._free_session_words = deque(range(SESSIONS, SESSIONS + SESSION_COUNT))
-        self._tracker = driver.executor.track_changes(self._on_block)
-        self._tracker.on_queries = self._on_queries
+        # Only the context refers to the tracker. A reference cycle would keep the table's memory after `close`.
+        driver.executor.track_changes(self._on_block).on_queries = self._on_queries
         self._on_block({})
 
     def _read_mutex_sum(self) -> int:
@@ -72,6 +73,9 @@ class ChangePublisher:
                 self._memory.send(connection, OFFER.pack(self._mutex_sum, word, self._memory.clock_ns()))
 
     def _on_block(self, changes: Changes) -> None:
+        if len(self._driver.raft.membership.members) > 1:
+            self.close()
+            return
         context = self._context
         table = self._table
         key_count = 0
@@ -111,7 +115,8 @@ class ChangePublisher:
                         self._publish(target, key)
 
     def _publish(self, target: int, key: bytes) -> None:
-        if (value := self._tracker.read(target, key)) is not NO_ANSWER:
+        tracker = self._context.change_tracker
+        if tracker is not None and (value := tracker.read(target, key)) is not NO_ANSWER:
             self._table.write_record(target, key, value)
 
     def close(self) -> None:
