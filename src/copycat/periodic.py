@@ -29,7 +29,7 @@ from copycat.util.tasks import (
     CallbackGuard,
     HolderTracker,
     NotAsyncError,
-    call_user_function,
+    call_in_copied_context,
     check_not_cancelled,
     describe_error,
 )
@@ -255,7 +255,7 @@ class PeriodicWorker:
         """Call the job's function, and return its exception, or None. Raise instead if the run was interrupted."""
         try:
             with CallbackGuard():
-                await call_user_function(self._function, run)
+                await call_in_copied_context(self._function, run)
         except NotAsyncError:
             raise
         except Exception as error:

@@ -1,7 +1,7 @@
-"""Tests that each call of a user's function starts from a fresh copy of the context variables."""
+"""Tests that each job gets a copy of the context variables, and that other functions of a user do not."""
 
 import asyncio
-from contextvars import ContextVar, copy_context
+from contextvars import ContextVar
 from queue import SimpleQueue
 from threading import Thread
 
@@ -10,13 +10,12 @@ import pytest
 import copycat
 from copycat import blocking
 from copycat.coordination import DistributedLeaderElection, DistributedQueue
-from copycat.util.listeners import Listeners
-from copycat.util.tasks import call_user_function
+from copycat.util.tasks import call_in_copied_context
 
 user: ContextVar[str] = ContextVar("user", default="nobody")
 
 
-@pytest.mark.parametrize("kind", ["queue", "election", "periodic"])
+@pytest.mark.parametrize("kind", ["queue", "periodic"])
 async def test_job_sees_the_variables_of_the_caller_but_not_of_earlier_jobs(kind: str) -> None:
     seen: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
 
@@ -32,10 +31,6 @@ async def test_job_sees_the_variables_of_the_caller_but_not_of_earlier_jobs(kind
             queue = await cc.create("jobs", DistributedQueue[int])
             await queue.put_all([1, 2])
             await queue.run(job)
-        elif kind == "election":
-            election = await cc.create("job", DistributedLeaderElection)
-            await election.run(job)
-            await election.keep(job)
         else:
             await cc.run_periodic("job", job, every=0.01)
 
@@ -55,7 +50,7 @@ async def test_cancelled_function_cleans_up_in_its_own_context() -> None:
         return user.get()
 
     async def call() -> str:
-        return await call_user_function(job, None)
+        return await call_in_copied_context(job, None)
 
     task = asyncio.create_task(call())
     await asyncio.sleep(0)
@@ -63,15 +58,31 @@ async def test_cancelled_function_cleans_up_in_its_own_context() -> None:
     assert await task == "nobody"
 
 
-def test_plain_listener_leaves_no_variable_set() -> None:
-    listeners: Listeners[str] = Listeners()
-    listeners.add(user.set)
-    context = copy_context()
-    context.run(listeners.notify, "listener")
-    assert user not in context
+async def test_function_of_an_election_runs_in_the_context_of_its_caller() -> None:
+    async def lead(_: object) -> None:
+        user.set("leader")
+
+    async with copycat.open() as cc:
+        await (await cc.create("job", DistributedLeaderElection)).run(lead)
+    assert user.get() == "leader"
 
 
-@pytest.mark.parametrize("kind", ["queue", "election", "periodic", "listener"])
+def test_blocking_listener_keeps_its_variables_between_events() -> None:
+    seen: SimpleQueue[str] = SimpleQueue()
+
+    def listener(name: str) -> None:
+        seen.put(user.get())
+        user.set(name)
+
+    with blocking.open() as cc:
+        topic = cc.create("news", blocking.DistributedTopic[str])
+        topic.on_message(listener)
+        topic.publish("ann")
+        topic.publish("bob")
+        assert [seen.get(timeout=30), seen.get(timeout=30)] == ["nobody", "ann"]
+
+
+@pytest.mark.parametrize("kind", ["queue", "periodic"])
 def test_blocking_job_does_not_see_the_variables_of_earlier_jobs(kind: str) -> None:
     seen: SimpleQueue[str] = SimpleQueue()
 
@@ -85,23 +96,12 @@ def test_blocking_job_does_not_see_the_variables_of_earlier_jobs(kind: str) -> N
             queue = cc.create("jobs", blocking.DistributedQueue[int])
             queue.put_all([1, 2])
             queue.run(job)
-        elif kind == "election":
-            election = cc.create("job", blocking.DistributedLeaderElection)
-            election.run(job)
-            election.keep(job)
-        elif kind == "periodic":
-            cc.run_periodic("job", job, every=0.01)
         else:
-            topic = cc.create("news", blocking.DistributedTopic[int])
-            topic.on_message(job)
-            topic.start.publish(1)
-            topic.start.publish(2)
+            cc.run_periodic("job", job, every=0.01)
 
     with blocking.open() as cc:
         thread = Thread(target=call)
         thread.start()
         found = [seen.get(timeout=30), seen.get(timeout=30)]
-        if kind == "listener":
-            thread.join()
     thread.join()
-    assert found == ["nobody" if kind == "listener" else "caller"] * 2
+    assert found == ["caller"] * 2
