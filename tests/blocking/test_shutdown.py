@@ -1,6 +1,7 @@
 """Tests of `shutdown_timeout` in the blocking API: closing from another thread, SIGTERM and interpreter exit."""
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from threading import Event, Thread
 
@@ -8,6 +9,7 @@ import pytest
 
 from copycat import blocking
 from copycat.coordination import HeldItem
+from copycat.errors import ClosedError
 from tests.forked import run
 
 PROGRAM = """
@@ -89,3 +91,28 @@ def test_job_can_use_the_copycat_while_close_waits_for_it(cc: blocking.Copycat) 
     cc.close()
     assert sizes == [1]
     worker.join()
+
+
+@pytest.mark.parametrize("seconds", [0, 20])
+@pytest.mark.parametrize("kind", ["handle", "queue", "periodic"])
+def test_job_that_closes_its_own_handle_or_copycat_does_not_wait_for_itself(
+    kind: str, seconds: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def close(_: object) -> None:
+        (jobs if kind == "handle" else cc).close()
+        closed.set()
+
+    # Closing also waits briefly for the holders of locks, which include the job.
+    monkeypatch.setattr("copycat.coordination.claims.BODY_EXIT_GRACE_SECONDS", 0)
+    monkeypatch.setattr("copycat.raft.client.client.CALLBACK_TIMEOUT_SECONDS", 0.01)
+    closed = Event()
+    with blocking.open() as cc:
+        jobs = cc.create("jobs", blocking.DistributedQueue[int])
+        jobs.put(1)
+        with suppress(ClosedError):
+            if kind == "periodic":
+                cc.run_periodic("job", close, every=0.01, shutdown_timeout=seconds)
+            else:
+                jobs.run(close, shutdown_timeout=seconds)
+    assert closed.is_set()
+    assert not [each for each in caplog.records if each.name == "copycat.coordination.drain"]

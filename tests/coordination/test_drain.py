@@ -15,11 +15,11 @@ STOPS = ["close the Copycat", "close the handle", "cancel"]
 class Worker:
     """A process that runs a queue. Each item is the number of seconds that its job takes."""
 
-    def __init__(self, cc: Copycat, queue: DistributedQueue[int], **options: Any) -> None:
+    def __init__(self, cc: Copycat, queue: DistributedQueue[int], work: Any = None, **options: Any) -> None:
         self.cc = cc
         self.queue = queue
         self.finished: list[int] = []
-        self.task = asyncio.create_task(queue.with_timeout(10).run(self.work, **options))
+        self.task = asyncio.create_task(queue.with_timeout(10).run(work or self.work, **options))
 
     async def work(self, job: HeldItem[int]) -> None:
         await asyncio.sleep(job.item)
@@ -95,6 +95,26 @@ def test_cancelling_the_drain_interrupts_the_jobs(how: str) -> None:
         (worker.task if how == "cancel" else stopping).cancel()
         await asyncio.wait([worker.task, stopping])
         assert (worker.finished, await waiting(other)) == ([], [(5, 0)])
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("how", STOPS)
+def test_job_that_outlasts_the_timeout_is_cancelled_only_once(how: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def work(job: HeldItem[int]) -> None:
+            try:
+                await asyncio.sleep(60)
+            finally:
+                await asyncio.sleep(0.2)  # such as a rollback
+                worker.finished.append(job.item)
+
+        cc = await cluster.client()
+        worker = Worker(cc, await cc.create("jobs", DistributedQueue[int]), work, shutdown_timeout=1)
+        await worker.queue.put(7)
+        await asyncio.sleep(0.5)
+        await worker.stop(how)
+        assert worker.finished == [7]
 
     simulate(scenario, 1)
 
