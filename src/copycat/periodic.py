@@ -100,12 +100,15 @@ class JobSchedule:
             self.description = f"cron {' '.join(str(cron).upper().split())} in {self.zone}"
 
     def next_after(self, time: datetime) -> datetime:
-        """Return the first due time that is later than `time`."""
+        """Return the first due time that is later than `time`, or raise ConfigurationError if there is none."""
         if self._cron is None:
             return time + self._interval - (time - UNIX_EPOCH) % self._interval
         # During the hour that repeats in autumn, cronsim can begin with a time in the first of the two hours.
         times = (each.astimezone(UTC) for each in self._cron(time.astimezone(self.zone)))
-        return next(each for each in times if each > time)
+        for each in times:
+            if each > time:
+                return each
+        raise ConfigurationError(f"{self.description} matches no future time: correct the expression")
 
     def latest_due(self, due: datetime, now: datetime) -> datetime:
         """Return the latest due time from `due` to `now`. It uses bisection, because millions may have been missed."""
@@ -138,9 +141,9 @@ def _parse_cron(expression: object) -> Callable[[datetime], Iterator[datetime]]:
     except ImportError as error:
         raise ConfigurationError(missing_package_message("cron=", "cronsim", "cron")) from error
     try:
-        next(CronSim(expression, UNIX_EPOCH))
-    except (CronSimError, StopIteration) as error:
-        raise ConfigurationError(f"cron={expression!r} is invalid: {str(error) or 'no date matches it'}") from None
+        CronSim(expression, UNIX_EPOCH)
+    except CronSimError as error:
+        raise ConfigurationError(f"cron={expression!r} is invalid: {error}") from None
     return partial(CronSim, expression)
 
 
@@ -172,6 +175,7 @@ class PeriodicWorker:
 
     async def run(self, create: Callable[[str, Any], Awaitable[Any]], holders: HolderTracker) -> None:
         """Take part in the job until the Copycat is closed. `create` is `Copycat.create`."""
+        self._schedule.next_after(self._now())  # refuse a schedule that is never due, before anything is created
         for error in await self._drain.run(holders, [partial(self._campaign, create)]):
             if error is not None:
                 raise error

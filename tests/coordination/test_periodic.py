@@ -282,6 +282,7 @@ async def do_nothing(run: PeriodicRun) -> None:
         ({"cron": "* * * * * *"}, "five fields"),
         ({"cron": "61 * * * *"}, "Bad minute"),
         ({"cron": "0 0 30 2 *"}, "invalid"),
+        ({"cron": "*/60 2 * 3 0L", "timezone": "Europe/Rome"}, "no future time"),  # the hour that is always skipped
         ({"cron": "0 0 * * *", "timezone": "Europe/Atlantis"}, "Europe/Atlantis"),
         ({"cron": "0 0 * * *", "timezone": 1}, "a ZoneInfo"),
     ],
