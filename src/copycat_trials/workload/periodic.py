@@ -53,11 +53,15 @@ class PeriodicWorkload(ResourceWorkload):
             with suppress(NotYetSupportedError):  # the members run a release without guards
                 await client.run_periodic(self.path, job, every=INTERVAL_SECONDS, shutdown_timeout=rng.choice((0, 1)))
 
-        while not self.context.is_stopped:
-            async with asyncio.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
+            # The simulator expects answered calls after recovery. No run may happen then: members may lack guards, or a
+            # fast clock may have completed the runs in advance.
+            tasks.create_task(self.repeat(rng, lambda _: self.call_and_count_outcome(record.get)))
+            while not self.context.is_stopped:
                 running = tasks.create_task(take_part())
                 await self.sleep_unless_stopped(rng.uniform(1, 15))
                 running.cancel()
+                await asyncio.wait([running])
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
