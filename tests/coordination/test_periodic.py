@@ -3,6 +3,7 @@
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -220,6 +221,24 @@ def test_shutdown_repeats_only_a_run_that_outlasts_the_timeout(
         assert (workers.started, workers.finished) == ([("w1", 10), *repeats], [10])
 
     simulated(scenario)()
+
+
+@simulated
+async def test_former_leader_that_finishes_late_does_not_overwrite_the_record(workers: Workers) -> None:
+    async def ignore_the_loss(run: PeriodicRun) -> None:
+        with suppress(asyncio.CancelledError):
+            await workers.sleep_until(35)
+        await workers.sleep_until(35)
+
+    workers.cluster.run_on("w1", (await workers.cluster.client("w1")).run_periodic("job", ignore_the_loss, every=10))
+    await workers.sleep_until(11)
+    cc = await workers.add("w2")
+    heal = workers.cluster.isolate("w1")
+    await workers.sleep_until(25)
+    heal()
+    await workers.sleep_until(38)
+
+    assert (workers.finished, (await read_record(cc)).last_run) == ([10, 20, 30], START + timedelta(seconds=30))
 
 
 def test_refused_record_is_written_again_without_repeating_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
