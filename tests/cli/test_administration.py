@@ -156,7 +156,7 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
 
     nothing = "there are none that this user has a right to"
     assert (await run("resources", "hid", by="orders"))[1] == f"{nothing} whose paths begin with 'hid'"
-    assert (await run("locks", "hid", by="orders"))[1] == nothing
+    assert (await run("locks", "hid", by="orders"))[1] == f"{nothing} whose paths begin with 'hid'"
     _, resources = await run("resources", by="orders")
     _, locks = await run("locks", by="orders")
 
