@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 import limits
 
 from copycat.blocking import DistributedMap
-from copycat.errors import ConflictError, CopycatError
+from copycat.errors import ConfigurationError, ConflictError, CopycatError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, stored_key, stored_ttl
 
 try:
@@ -36,6 +36,7 @@ HitRecord = tuple[float, int]
 """The Unix time of a request, and the number of hits that it counts as."""
 
 HitCounterMap = DistributedMap[str, int]
+MovingWindowMap = DistributedMap[str, list[HitRecord]]
 
 
 class _LimitExceededError(Exception):
@@ -49,6 +50,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         uri: A directory, such as copycat:///srv/shop/data, or the URL of servers.
         open: Additional arguments for `copycat.open`.
         socket_timeout: The seconds after which calls fail while the cluster is unreachable or unresponsive.
+        durable: With False, hits in a data directory do not wait for the disk, and a power loss resets all limits.
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
@@ -59,10 +61,14 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         wrap_exceptions: bool = False,
         open: Mapping[str, Any] | None = None,
         socket_timeout: float = PATIENCE_SECONDS,
+        durable: bool = True,
         **options: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions, **options)
         self._location = Location(uri or "", open, setting="storage_uri", patience=socket_timeout)
+        if not isinstance(durable, bool):
+            raise ConfigurationError(f"storage_options: durable is True or False, not {durable!r}", option="durable")
+        self._is_durable = durable
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -75,12 +81,12 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
         For a fixed window, the map also stores the window's end time in Unix milliseconds, under `_expiry_key(key)`.
         """
-        return self._location.handle(HIT_COUNTERS_PATH, HitCounterMap)
+        return self._location.handle(HIT_COUNTERS_PATH, HitCounterMap, durable=self._is_durable)
 
     @property
-    def _moving_windows(self) -> DistributedMap[str, list[HitRecord]]:
+    def _moving_windows(self) -> MovingWindowMap:
         """The map that holds the list of hits of each moving window, newest first."""
-        return self._location.handle(MOVING_WINDOWS_PATH, DistributedMap[str, list[HitRecord]])
+        return self._location.handle(MOVING_WINDOWS_PATH, MovingWindowMap, durable=self._is_durable)
 
     def check(self) -> bool:
         """Return whether the storage is reachable."""

@@ -73,14 +73,8 @@ CONSENSUS = (
     Canary(
         name="A leader counts itself before its own disk has the entry",
         module="copycat.raft.core.leader",
-        before=(
-            "with_own_value_if_voter(raft, raft.durable_index, [progress.match_index for progress in "
-            "role.quorum_members])"
-        ),
-        after=(
-            "with_own_value_if_voter(raft, raft.log.last_index, [progress.match_index for progress in "
-            "role.quorum_members])"
-        ),
+        before="index = quorum_value(with_own_value_if_voter(raft, raft.durable_index, match_indices))",
+        after="index = quorum_value(with_own_value_if_voter(raft, raft.log.last_index, match_indices))",
         danger="a power cut takes acknowledged writes from a majority",
         judges=("5",),
     ),

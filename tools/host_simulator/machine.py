@@ -30,6 +30,7 @@ from copycat.testing.simulator.loop import Host, RandomStreams, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE, SmallSegmentStorage
 from copycat.util.address import Address
+from copycat.util.process import FALLBACK_BOOT_ID_PREFIX
 from tools.host_simulator.disk import DIRECTORY, Locks, ProcessDisk, SharedPath
 
 T = TypeVar("T")
@@ -92,6 +93,7 @@ class SharedMachine:
             happens if there are no user-defined classes.
 
     Attributes:
+        has_boot_id: Whether the processes that start from now on can read the kernel's boot id.
         problems: Descriptions of the invariant violations found so far.
     """
 
@@ -115,6 +117,7 @@ class SharedMachine:
         self._disks: dict[str, ProcessDisk] = {}
         self._resources = tuple(resources)
         self.has_keepers = keepers
+        self.has_boot_id = True
         self._boot_count = 1
         self._workers: dict[str, list[SimulatedWorker]] = {}  # the disk workers of each process
         self._tasks_by_process: dict[str, dict[asyncio.Task[Any], None]] = {}  # the running tasks of each process
@@ -165,7 +168,7 @@ class SharedMachine:
             return worker
 
         def create_server(doors: ServerEndpoints, on_fatal: Callable[[BaseException], None]) -> RaftServer:
-            return RaftServer(
+            server = RaftServer(
                 MEMBER,
                 [MEMBER],
                 machines=machine_factory(allowed),
@@ -179,11 +182,13 @@ class SharedMachine:
                 worker=create_worker,
                 observer=UnregisterObserver(self._check_session_close),
             )
+            server._directory.read_boot_id = lambda: surroundings.kernel_boot_id
+            return server
 
         surroundings = HostEnvironment(
             reap_keepers=bool,  # simulated processes have no children
             disk=disk,
-            kernel_boot_id=f"boot-{self._boot_count}",
+            kernel_boot_id=f"boot-{self._boot_count}" if self.has_boot_id else FALLBACK_BOOT_ID_PREFIX,
             make_socket_transport=lambda _path: PathTransport(self.network.transport(host), self.shared_path),
             make_loop_runner=SameLoopRunner,
             random=rng,

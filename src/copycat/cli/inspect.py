@@ -413,6 +413,8 @@ def _describe_block_item(item: Item) -> str:
         return f"types: {types}{f'; commands: {commands}' if commands else ''}"
     if kind == ItemKind.CHECK:
         return "members compare their states"
+    if kind == ItemKind.POWER_LOSS:
+        return "after a power loss, the resources with durable=False are emptied"
     if kind == ItemKind.LEVEL:
         return f"levels from here on: {', '.join(f'{name} {level}' for name, level in unpack_types(blob))}"
     if kind == ItemKind.ACCESS:

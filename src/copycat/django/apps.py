@@ -2,13 +2,15 @@
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from django.apps import AppConfig
 from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_sessions
 from django.core import checks
 from django.core.management.base import BaseCommand, OutputWrapper
 
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 LOCATION_SETTING: Final = "COPYCAT"
 BACKEND: Final = "copycat.django.Cache"
+DEFAULT_CACHE_PATH: Final = "django/cache"
 RESTART_WAIT_SECONDS: Final = 30.0
 """How long a `LockedCommand` waits for an unresponsive cluster. It equals the default timeout of calls."""
 
@@ -75,6 +78,50 @@ def cache_location(alias: str, cache: dict[str, Any], *, is_for_requests: bool =
     return Location(cache.get("LOCATION", ""), options.get("OPEN"), setting=setting, patience=patience)
 
 
+def is_cache_durable(cache: dict[str, Any]) -> bool:
+    """Return whether the resource of an entry of the `CACHES` setting is durable.
+
+    Raises:
+        ConfigurationError: If the entry's `DURABLE` option is not a bool.
+    """
+    return _durable_option(cache) or bool(_why_cache_stays_durable(cache))
+
+
+def _durable_option(cache: dict[str, Any]) -> bool:
+    durable = (cache.get("OPTIONS") or {}).get("DURABLE", True)
+    if not isinstance(durable, bool):
+        raise ConfigurationError(f'CACHES: the option "DURABLE" is True or False, not {durable!r}', option="DURABLE")
+    return durable
+
+
+def _why_cache_stays_durable(cache: dict[str, Any]) -> str:
+    """Return why the resource of an entry of `CACHES` must be durable whatever the entry says, or ""."""
+
+    def resource_of(entry: dict[str, Any]) -> object:
+        options = entry.get("OPTIONS") or {}
+        place = Location(entry.get("LOCATION", ""), setting="CACHES").identity
+        return place, (options.get("OPEN") or {}).get("namespace", ""), options.get("PATH", DEFAULT_CACHE_PATH)
+
+    own = resource_of(cache)
+    for alias, other in settings.CACHES.items():
+        # Compare the locations rather than the backends, because a project may subclass the backend.
+        with suppress(ConfigurationError):  # the location of another kind of backend
+            if resource_of(other) != own:
+                continue
+            if _durable_option(other):
+                return f'CACHES["{alias}"] is durable, and has the same LOCATION and PATH'
+            if alias == settings.SESSION_CACHE_ALIAS and _are_sessions_only_in_cache():
+                return f'SESSION_ENGINE keeps the only copy of each session in CACHES["{alias}"]'
+    return ""
+
+
+def _are_sessions_only_in_cache() -> bool:
+    """Return whether the session engine is Django's `cache` or derives from it. Copycat's engine has its own map."""
+    if settings.SESSION_ENGINE.startswith(("django.", "copycat.")):  # importing some of these needs the app registry
+        return bool(settings.SESSION_ENGINE == cache_sessions.__name__)
+    return issubclass(import_module(settings.SESSION_ENGINE).SessionStore, cache_sessions.SessionStore)
+
+
 # -- system checks, which run for `manage.py check` and at every start -------------------------------------------------
 
 
@@ -85,6 +132,18 @@ def check_locations(app_configs: Sequence[AppConfig] | None = None, **options: A
         for id_, message in [("E001", str(error))] if location is None else _find_directory_problems(location):
             message_class = checks.Error if id_.startswith("E") else checks.Warning
             found[message] = message_class(message, id=f"copycat.{id_}")
+    for alias, cache in settings.CACHES.items():
+        try:
+            if (
+                cache.get("BACKEND") == BACKEND
+                and not _durable_option(cache)
+                and (why := _why_cache_stays_durable(cache))
+            ):
+                message = f'"DURABLE": False has no effect on CACHES["{alias}"], because {why}'
+                hint = 'Give the cache that need not be durable its own alias and "PATH".'
+                found[message] = checks.Warning(message, hint=hint, id="copycat.W002")
+        except ConfigurationError as error:
+            found[str(error)] = checks.Error(str(error), id="copycat.E001")
     return list(found.values())
 
 

@@ -15,6 +15,7 @@ DELETE: Final = 2  # path, resource id (0 matches any) -> whether a resource was
 # Runs encoded operations atomically. Returns the list of their results or, if none ran, a dict of refusals by position.
 # See `AtomicRunner` in the manager.
 TOGETHER: Final = 3
+SET_DURABLE: Final = 4  # resource id, whether it is durable
 
 GET: Final = 16  # path -> [resource id, type name, type version, encoding version], or None
 EXISTS: Final = 17  # path -> bool
@@ -24,11 +25,26 @@ LIST: Final = 19  # prefix, after, limit -> like PATHS for all types, with [path
 SESSIONS: Final = 20
 SESSIONS_BY_ID: Final = 21  # ids -> like SESSIONS, for those that are open; empty without the ADMINISTER right
 RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permissions are enabled
+# Fails as an unknown operation until SET_DURABLE may be sent. Members of earlier releases would store another failure
+# for that command, so it must not enter the log before then.
+SUPPORTS_NON_DURABLE: Final = 23
 
 PATH_BYTES_MAX: Final = 512
 PAGE_ITEMS_MAX: Final = 1000  # paths per response, which keeps it well within a frame
 
-Entry = list[Any]  # the result of GET; a list, because it is sent as a list
+NON_DURABLE_TYPE_NAMES: Final = ("copycat.cache", "copycat.map")
+"""The resource types that accept `durable=False`. They hand out no tokens, and can be emptied at any time."""
+
+Entry = list[Any]
+"""A resource's id, type name, type version and encoding version, followed by False if the resource is not durable.
+
+GET omits that fifth field, because earlier releases expect four.
+"""
+
+
+def is_durable(entry: Entry) -> bool:
+    """Return whether the writes to a resource are synced, according to its entry from CREATE, LIST or a snapshot."""
+    return len(entry) == 4
 
 
 def check_path(path: object) -> str:

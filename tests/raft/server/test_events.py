@@ -112,10 +112,10 @@ async def test_events_and_responses_are_sent_together_before_disk_flush() -> Non
             turns.append(f"{len(driver.requests.unflushed_connections)} told")
             flush()
 
-        def kicking(*, in_background: bool) -> None:
+        def kicking(*, in_background: bool, syncs: bool = True) -> None:
             if not in_background:
                 turns.append("disk")
-            kick(in_background=in_background)
+            kick(in_background=in_background, syncs=syncs)
 
         driver.requests.flush = flushing  # type: ignore[method-assign]  # as below: this one driver is watched
         driver.flusher.start_flush = kicking  # type: ignore[method-assign]  # watched

@@ -196,7 +196,13 @@ class FlushJob:
     """A job that makes the log durable up to `last_index`.
 
     Call `run` on any thread, and then `BaseLog.complete_flush` on the event-loop thread.
+
+    Attributes:
+        syncs: Whether to sync the records. If this is cleared before `run`, they survive the process but not a power
+            loss, and become durable with the next job that syncs.
     """
+
+    syncs = True
 
     def __init__(self, last_index: int) -> None:
         self.last_index = last_index
@@ -222,6 +228,7 @@ class BaseLog:
         last_time: The log time of the last block.
         last_chain_checksum: The running checksum after the last block.
         durable_index: The highest index that is known to be on disk, between `base.index` and `last_index`.
+        written_index: The last index of the latest flush that skipped its sync, or 0.
         faulty_from: The first index that was once durable and has been lost, or None.
     """
 
@@ -240,6 +247,7 @@ class BaseLog:
         "last_term",
         "last_time",
         "unflushed_bytes",
+        "written_index",
     )  # fmt: skip
 
     def __init__(self, cache_bytes: int | None, base: LogBase) -> None:
@@ -249,6 +257,7 @@ class BaseLog:
         self.last_time = base.time
         self.last_chain_checksum = base.chain
         self.durable_index = base.index
+        self.written_index = 0
         self.faulty_from: int | None = None
         self.unflushed_bytes = 0
         self._is_flush_forced = False  # a flush is needed even if nothing was appended
@@ -452,15 +461,30 @@ class BaseLog:
         return flush
 
     def complete_flush(self, flush: FlushJob) -> tuple[int, int]:
-        """Record that `flush` has finished, and return the new durable index and its term for the Raft core."""
+        """Record that `flush` has finished, and return the highest stored index and its term for the Raft core."""
         if flush is not self._flush_in_flight:
             raise broken("the completed flush is the flush in progress")
         self._flush_in_flight = None
+        if not flush.syncs:
+            self.written_index = flush.last_index
+            return flush.last_index, self.term_at(flush.last_index)
         durable = self.durable_index = max(self.durable_index, self._flush_target_index)
         if durable > self.last_index:
             raise broken("nothing is durable beyond the log", durable)
         self._cache.evict(durable)
         return durable, self.last_term if durable == self.last_index else self.term_at(durable)
+
+    def request_sync(self) -> None:
+        """Make `take_flush_job` return a job even if nothing is appended, if an earlier job has skipped its sync."""
+        if self.durable_index < self.written_index:
+            self._is_flush_forced = True
+
+    def flush_now(self) -> None:
+        """Make the whole log durable on the calling thread. No job may be in flight. Errors of the job propagate."""
+        self.request_sync()
+        if (flush := self.take_flush_job()) is not None:
+            flush.run()
+            self.complete_flush(flush)
 
     def close(self) -> None:
         """Close the log's files without flushing. No job may be running."""
@@ -480,7 +504,7 @@ class BaseLog:
         if block.term != self.last_term or not len(self._term_by_index):
             self._term_by_index.push(block.first_index, block.term)
         self._cache.push(block.first_index, record)
-        self.last_index = block.last_index
+        self.last_index = block.first_index + block.count - 1
         self.last_term = block.term
         self.last_time = block.time
         self.last_chain_checksum = block.chain

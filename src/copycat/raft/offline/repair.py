@@ -51,6 +51,7 @@ from copycat.raft.server.directory import (
     read_membership,
     read_peer_acks,
 )
+from copycat.raft.server.durability import find_markers
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence
 from copycat.raft.server.machines import MakeMachines
@@ -153,6 +154,8 @@ def write_backup(
     check(
         executor.applied_index == best.log_end.index, "the replay must reach the end of the log", executor.applied_index
     )
+    if find_markers(disk, best.inspection.path):
+        executor.clear_non_durable_resources(executor.applied_index)
     encoder = SnapshotEncoder(
         SnapshotHeader(
             index=best.log_end.index,

@@ -43,6 +43,7 @@ class Level(enum.IntEnum):
     TIMERS_IN_PARTS = 18  # a block fires a limited number of timers; the rest fire with later blocks
     METRICS_RIGHT = 19  # users can be granted the right to read metrics and nothing else
     REVOCATIONS_KEPT = 20  # revoking a serial number for a second user keeps it revoked for the first
+    NON_DURABLE_RESOURCES = 21  # a map or cache can skip the sync of the log, and is then emptied by a power loss
 
 
 NEWEST_LEVEL = max(Level)
