@@ -108,6 +108,7 @@ class SharedMachine:
         self.hosts: dict[str, Host] = {}
         self.clients: dict[str, SharedCopycat] = {}
         self.keepers: dict[str, Keeper] = {}
+        self.servers: dict[str, RaftServer] = {}  # the latest server of each process
         self.problems: list[str] = []
         self.faults: Counter[str] = Counter()
         self.lock_release_delay_seconds = LOCK_RELEASE_DELAY_SECONDS
@@ -168,7 +169,7 @@ class SharedMachine:
             return worker
 
         def create_server(doors: ServerEndpoints, on_fatal: Callable[[BaseException], None]) -> RaftServer:
-            server = RaftServer(
+            server = self.servers[name] = RaftServer(
                 MEMBER,
                 [MEMBER],
                 machines=machine_factory(allowed),

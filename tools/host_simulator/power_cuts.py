@@ -2,7 +2,8 @@
 
     python -m tools.host_simulator.power_cuts --seeds 50 --cuts 10
 
-Between the cuts, processes are killed and closed, and the disk runs full. The invariants are:
+Between the cuts, processes are killed and closed, snapshots are taken, and the disk runs full.
+The invariants are:
 
 - A durable write that was acknowledged or read is never lost, and neither is the expiry of a durable entry.
 - Fencing tokens only increase, and so do the versions of a non-durable map.
@@ -69,10 +70,15 @@ class PowerCutRun:
             await asyncio.sleep(rng.uniform(0, rng.choice((0.02, 0.3, 0.3, 0.8))))
             fault = rng.choice(("cut", "cut", "cut", "kill", "kill all", "reboot", "fill disk"))
             self._report.counts[fault] += 1
+            driver = machine.servers[name].driver if (name := machine.serving_process()) else None
+            if driver is not None and rng.random() < 0.3:
+                # Make a snapshot due, which may get ahead of the synced log, and let the fault strike around its end.
+                driver.snapshots.taker.log_bytes_since_snapshot = sys.maxsize
+                await asyncio.sleep(rng.uniform(0, 0.05))
             if fault == "cut":
                 self._cut_power()
             elif fault == "kill":
-                machine.kill(machine.serving_process() or rng.choice(machine.live_processes))
+                machine.kill(machine.serving_process() or rng.choice([*machine.hosts]))
             elif fault == "kill all":
                 machine.kill(*machine.hosts)
             elif fault == "reboot":
@@ -86,7 +92,8 @@ class PowerCutRun:
                 machine.disk.heal()
         machine.kill(*machine.hosts)
         for slot in range(PROCESS_COUNT):
-            cc = await machine.client(name := f"judge-{slot}")
+            name = f"judge-{slot}"
+            cc = await machine.client(name)
             await machine.run_on(name, self._open_and_check(cc, slot))
 
     def _cut_power(self) -> None:

@@ -466,8 +466,8 @@ class BaseLog:
             raise broken("the completed flush is the flush in progress")
         self._flush_in_flight = None
         if not flush.syncs:
-            self.written_index = flush.last_index
-            return flush.last_index, self.term_at(flush.last_index)
+            written = self.written_index = flush.last_index
+            return written, self.last_term if written == self.last_index else self.term_at(written)
         durable = self.durable_index = max(self.durable_index, self._flush_target_index)
         if durable > self.last_index:
             raise broken("nothing is durable beyond the log", durable)

@@ -86,7 +86,8 @@ class SyncPolicy:
             before = log.last_chain_checksum
             # The block has the log time of its predecessor, so that no timer fires at an index that was used before.
             head = log.last_index + 1, UNSYNCED_ENTRIES_MAX + 1, log.last_term, ITEMS_BLOCK_KIND, log.last_time
-            log.append(Block(*head, 0, before, crc32(body, before), body))
+            wall_ms = log.read(log.last_index, log.last_index, 1)[0].wall_ms if log.last_index > log.base.index else 0
+            log.append(Block(*head, wall_ms, before, crc32(body, before), body))
             log.flush_now()
         for name in markers:
             self._remove_marker(name)
@@ -106,9 +107,10 @@ class SyncPolicy:
             # An earlier block that is not applied yet may need a sync itself, or may make a resource durable.
             or block.first_index != executor.applied_index + 1
             or block.first_index + block.count - 1 - durable_index > UNSYNCED_ENTRIES_MAX
-            # The timer of another resource may, for example, grant a lock.
-            or not exempt.issuperset(context.timers.machine_ids_with_due_timers(block.time))
         ):
+            return False
+        # The timer of another resource may, for example, grant a lock.
+        if context.timers.may_be_due(block.time) and context.timers.machine_ids_with_due_timers(block.time) - exempt:
             return False
         try:
             for kind, _, _, _, _, blob in iterate_items(block.body):
@@ -132,7 +134,8 @@ class SyncPolicy:
             OSError: If the directory cannot be written. The marker file then stays.
         """
         if self._has_marker:
-            self._log.flush_now()
+            if self._log.durable_index < self._log.written_index:
+                self._log.flush_now()
             self._remove_marker(self._marker)
             self._has_marker = False
 
