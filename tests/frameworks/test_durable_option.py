@@ -14,7 +14,8 @@ from copycat.plugins import Location
 from copycat.resource.operations import LIST, SUPPORTS_NON_DURABLE, is_durable
 
 pytest.importorskip("django")
-limits = pytest.importorskip("limits")
+pytest.importorskip("limits")
+import limits
 from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 from django.core.cache import caches
 from django.test import override_settings
