@@ -112,6 +112,24 @@ async def test_write_is_synced_while_events_could_end_the_session_of_an_old_clie
     assert process.is_synced
 
 
+def test_concurrent_writers_return_to_skipping_after_a_sync_on_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tools.host_simulator.machine.DEFAULT_DISK_LATENCY_RANGE", (0.005, 0.005))
+
+    async def write(each: Process) -> None:
+        for number in range(20):
+            await each.call(each.pages.put, "a", number)
+
+    async def test(process: Process) -> None:
+        writers = [await Process(process.machine).open() for _ in range(3)]
+        flusher = process.driver.flusher
+        assert flusher.should_flush_in_background(is_loop_idle=True)
+        before = flusher.durations.count
+        await asyncio.gather(process.call(process.ledger.put, "a", 1), *map(write, writers))
+        assert flusher.durations.count - before <= 3
+
+    on_one_host(test)()
+
+
 @on_one_host
 async def test_skipped_sync_is_made_up_for_soon(process: Process) -> None:
     await process.call(process.pages.put, "a", 1)

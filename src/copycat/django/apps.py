@@ -118,7 +118,7 @@ def _why_cache_stays_durable(cache: dict[str, Any]) -> str:
 def _are_sessions_only_in_cache() -> bool:
     """Return whether the session engine is Django's `cache` or derives from it. Copycat's engine has its own map."""
     if settings.SESSION_ENGINE.startswith(("django.", "copycat.")):  # importing some of these needs the app registry
-        return bool(settings.SESSION_ENGINE == cache_sessions.__name__)
+        return bool(cache_sessions.__name__ == settings.SESSION_ENGINE)
     return issubclass(import_module(settings.SESSION_ENGINE).SessionStore, cache_sessions.SessionStore)
 
 

@@ -101,12 +101,13 @@ class SyncPolicy:
         context = executor.context
         exempt = context.non_durable_targets
         durable_index = self._log.durable_index
+        last_index = block.first_index + block.count - 1
         if (
-            not exempt
-            or block.kind != ITEMS_BLOCK_KIND
+            block.kind != ITEMS_BLOCK_KIND
+            or last_index != self._log.last_index
             # An earlier block that is not applied yet may need a sync itself, or may make a resource durable.
             or block.first_index != executor.applied_index + 1
-            or block.first_index + block.count - 1 - durable_index > UNSYNCED_ENTRIES_MAX
+            or last_index - durable_index > UNSYNCED_ENTRIES_MAX
         ):
             return False
         # The timer of another resource may, for example, grant a lock.
