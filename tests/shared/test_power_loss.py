@@ -115,7 +115,8 @@ async def test_write_is_synced_while_events_could_end_the_session_of_an_old_clie
 def test_concurrent_writers_return_to_skipping_after_a_sync_on_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tools.host_simulator.machine.DEFAULT_DISK_LATENCY_RANGE", (0.005, 0.005))
 
-    async def write(each: Process) -> None:
+    async def write(each: Process, delay: float) -> None:
+        await asyncio.sleep(delay)  # each writer starts during the flush of the one before
         for number in range(20):
             await each.call(each.pages.put, "a", number)
 
@@ -124,7 +125,7 @@ def test_concurrent_writers_return_to_skipping_after_a_sync_on_a_slow_disk(monke
         flusher = process.driver.flusher
         assert flusher.should_flush_in_background(is_loop_idle=True)
         before = flusher.durations.count
-        await asyncio.gather(process.call(process.ledger.put, "a", 1), *map(write, writers))
+        await asyncio.gather(process.call(process.ledger.put, "a", 1), *map(write, writers, (0.002, 0.007, 0.012)))
         assert flusher.durations.count - before <= 3
 
     on_one_host(test)()
