@@ -368,6 +368,7 @@ OPERATIONS: Final[dict[str, Operations]] = {
         catalog.SESSIONS: lambda d: [0, 5, d.one("", "1")],
         catalog.SESSIONS_BY_ID: lambda d: [[d.session, d.ended[-1]]],
         catalog.RIGHTS: lambda d: [[d.path()]],
+        catalog.SUPPORTS_NON_DURABLE: _nothing,
     },
     Notes.type_name: {
         **_method("write", lambda d: [d.random.randrange(200), "text"]),
@@ -441,7 +442,8 @@ class Workload:
 
     def _other_items(self) -> list[Item]:
         random, draw = self._random, self._draw
-        items = [_item(ItemKind.TICK)]
+        is_power_lost = bool(self._executor.context.non_durable_targets) and random.random() < 0.1
+        items = [_item(ItemKind.POWER_LOSS if is_power_lost else ItemKind.TICK)]
         if len(self._executor.sessions) < 3 or random.random() < 0.02:
             items.append(self._registration())
         if random.random() < 0.03:
@@ -510,6 +512,8 @@ class Workload:
         choice = random.random()
         if choice < 0.004:
             return [catalog.CATALOG, 0, catalog.DELETE, random.choice(self._types), 0]
+        if choice < 0.01 and self._executor.context.has_level(Level.NON_DURABLE_RESOURCES):
+            return [catalog.CATALOG, 0, catalog.SET_DURABLE, self._target(), random.random() < 0.3]
         if choice < 0.08:
             steps = [self._operation(target, "checks") for target in sorted({self._target(), self._target()})]
             return [catalog.CATALOG, 0, catalog.TOGETHER, encode_operations(steps)]

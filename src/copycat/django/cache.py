@@ -30,7 +30,7 @@ from typing import Any, Final, SupportsFloat, TypeGuard, TypeVar, TypeVarTuple
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache, get_key_func
 
-from copycat.django.apps import cache_location
+from copycat.django.apps import DEFAULT_CACHE_PATH, cache_location, is_cache_durable
 from copycat.django.live_copy import CacheEntries, CacheHandle, LiveCopy, StoredValue
 from copycat.django.lock import CacheLock
 from copycat.django.patterns import RedisKeyPattern
@@ -66,7 +66,6 @@ Arguments = TypeVarTuple("Arguments")
 CacheTimeout = SupportsFloat | str | timedelta | None
 """The lifetime of an entry: a number or numeric text, a `timedelta`, None for no expiry, or `DEFAULT_TIMEOUT`."""
 
-DEFAULT_CACHE_PATH: Final = "django/cache"
 SINGLE_ENTRY_BYTES_MAX: Final = (1 << 20) - (8 << 10)
 """The largest value that is stored in a single entry. It leaves space for the key in the same command."""
 PARTS_REFERENCE_PREFIX: Final = pickle.dumps(None, 5) + b"!"
@@ -98,6 +97,7 @@ class Cache(BaseCache):
     - `"LIMIT"`: The maximum size of the cache on each member, in bytes.
     - `"PATH"`: The path of the resource, to keep several caches in one location apart.
     - `"LIVE_COPY"`: Whether each process reads from its own local copy of the cache.
+    - `"DURABLE"`: With False, writes to a data directory do not wait for the disk, and a power loss empties the cache.
     """
 
     _errors_treated_as_miss: tuple[type[CopycatError], ...] = TROUBLE
@@ -113,6 +113,7 @@ class Cache(BaseCache):
         self._path: str = options.get("PATH", DEFAULT_CACHE_PATH)
         self._size_limit_bytes: int | None = options.get("LIMIT")
         self._uses_live_copy = bool(options.get("LIVE_COPY"))
+        self._is_durable = is_cache_durable({**params, "LOCATION": location})
         self._stale_keys = StaleKeys.for_cache(self._location, self._path)
         self._handle_key: Hashable = self._location.identity, self._path, self._size_limit_bytes, self._uses_live_copy
         self._next_yield_at = 0.0
@@ -123,11 +124,12 @@ class Cache(BaseCache):
 
     def _entries(self) -> CacheHandle:
         """Return the asynchronous handle of the cache, or its `LiveCopy` wrapper. Calls must run on Copycat's loop."""
+        entries = self._location.handle(self._path, CacheEntries, durable=self._is_durable)
         if self._size_limit_bytes is not None:
             self._location.once(_apply_size_limit, self._path, self._size_limit_bytes)
         if self._uses_live_copy:
             return self._location.once(LiveCopy, self._path)
-        return self._location.handle(self._path, CacheEntries)
+        return entries
 
     def _read_live_copy(self, keys: list[str]) -> dict[str, StoredValue] | None:
         """Return the values of `keys` from the local live copy, or None if they must be read from the cluster."""

@@ -45,7 +45,7 @@ from copycat.io.http import (
     send_response,
 )
 from copycat.raft.protocol.status import StatusDetailsRequest
-from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry
+from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
 from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
@@ -226,8 +226,8 @@ QueryParameters = dict[str, str]
 async def list_resources(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, JsonValue]:
     """Return one page of the resources whose paths start with `prefix` and sort after `after`.
 
-    Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
-    empty and permissions may hide resources from the user.
+    Each resource has a `path`, a `type`, and a `brief` with summary numbers or None, and `durable` if that is false.
+    `hidden` is true if the page is empty and permissions may hide resources from the user.
     """
     reader = ConsolePageReader(source.run_queries)
     rows = await reader.run_query(
@@ -238,6 +238,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
         (answer,) = await reader.run_queries([(CATALOG, SESSIONS, 0, 1, "")])
         is_limited = isinstance(answer, PermissionDeniedError)
     shown = [(path, target, name, ADAPTERS.get(name)) for path, target, name, *_ in rows[: reader.rows_per_page]]
+    durability = {path: {} if is_durable(entry) else {"durable": False} for path, *entry in rows}
     queries = {
         path: (target, *kind.summary_query)
         for path, target, _, kind in shown
@@ -250,6 +251,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
                 "path": path,
                 "type": name if kind is None else kind.name,
                 "brief": None if is_error(brief := briefs.get(path)) else brief,
+                **durability[path],
             }
             for path, _, name, kind in shown
         ],

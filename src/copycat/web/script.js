@@ -337,7 +337,7 @@ function renderResourceList(found) {
   return [
     ...found.resources.map(each => el("button", {
       "data-id": each.path, "aria-current": String(each.path === selection.path), click: () => openResource(each.path),
-    }, el("span", {}, each.path), el("span", { class: "soft" }, capitalize(each.type)), el("small", {}, resourceSummary(each)))),
+    }, el("span", {}, each.path), el("span", { class: "soft" }, capitalize(each.type) + (each.durable === false ? ", not durable" : "")), el("small", {}, resourceSummary(each)))),
     found.more ? el("p", { class: "soft" }, "There are more resources: enter a path prefix to narrow the list.") : null].filter(Boolean);
 }
 

@@ -35,10 +35,13 @@ class SingleMachine:
 
     def __init__(self, machine: StateMachine, context: ReplicaContext, codec: ValueCodec) -> None:
         where = f"state machine {machine.type_name or type(machine).__name__!r} version {machine.type_version}"
-        self._host = MachineHost(SINGLE_MACHINE_ID, machine, context, codec, where)
         self._context = context
+        self._host = MachineHost(SINGLE_MACHINE_ID, machine, context, codec._with_models_if(self._allows_models), where)
         self.hosts = {SINGLE_MACHINE_ID: self._host}
         self.codec = codec
+
+    def _allows_models(self) -> bool:
+        return self._context.has_level(levels.Level.MODELS_IN_MACHINES)
 
     def execute(
         self, session: ServerSession, first_index: int, operations: list[WireOperation], *, alike: bool

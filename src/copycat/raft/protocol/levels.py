@@ -44,6 +44,7 @@ class Level(enum.IntEnum):
     METRICS_RIGHT = 19  # users can be granted the right to read metrics and nothing else
     REVOCATIONS_KEPT = 20  # revoking a serial number for a second user keeps it revoked for the first
     NON_DURABLE_RESOURCES = 21  # a map or cache can skip the sync of the log, and is then emptied by a power loss
+    MODELS_IN_MACHINES = 22  # users' state machines can take, return, publish and store attrs and pydantic objects
 
 
 NEWEST_LEVEL = max(Level)

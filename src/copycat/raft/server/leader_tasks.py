@@ -164,6 +164,12 @@ This applies only to a single-member cluster, where no heartbeats wake the leade
 pending keep-alives before it expires the session. It also lets the leader notice that its own process has stalled.
 """
 
+BUSY_APPLIES = 16
+"""After this many blocks since its tasks ran, a sole member stops looking for the next timer after each block.
+
+It wakes up after one heartbeat interval instead, which is the shortest sleep anyway.
+"""
+
 
 class LeaderTasks:
     """Schedules and runs the periodic tasks of a leader, such as session expiry, timer ticks and feature level raises.
@@ -176,7 +182,7 @@ class LeaderTasks:
         self, driver: Driver, requests: ClientRequests, identity: Identity, level_raiser: FeatureLevelRaiser
     ) -> None:
         self.next_run_ms = 0
-        self._last_run_ms = 0
+        self._last_run_ms = self._applies_since_run = 0
         self._driver = driver
         self._requests = requests
         self._identity = identity
@@ -209,6 +215,7 @@ class LeaderTasks:
         if admission is not None and 0 < self.next_run_ms < now - heartbeat_ms:
             admission.expiry_tracker.extend_deadlines_after_stall(now - self._last_run_ms - heartbeat_ms, now)
         self._last_run_ms = now
+        self._applies_since_run = 0
         self.next_run_ms = now + heartbeat_ms
         self.close()
         lacking, stops = full_disks.find_followers_with_full_disk(raft, role)
@@ -251,8 +258,10 @@ class LeaderTasks:
         if self._driver.executor.has_overdue_timers:
             self.next_run_ms = now
             self._driver.wake()
-        elif self._timer is not None and now + self._allowed_sleep_ms(now) < self.next_run_ms:
-            self._schedule_wakeup(now)
+        elif self._timer is not None and now + self._driver.raft.config.heartbeat_ms < self.next_run_ms:
+            self._applies_since_run += 1
+            if now + self._allowed_sleep_ms(now) < self.next_run_ms:
+                self._schedule_wakeup(now)
 
     def _allowed_sleep_ms(self, now: int) -> float:
         """Return how long the leader can sleep before a timer tick or a session expiry needs attention.
@@ -262,7 +271,7 @@ class LeaderTasks:
         raft = self._driver.raft
         admission = self._requests.admission
         heartbeat_ms = raft.config.heartbeat_ms
-        if admission is None:
+        if admission is None or self._applies_since_run > BUSY_APPLIES:
             return heartbeat_ms
         due = next_tick_time(self._driver.executor.context.timers, raft.log_time) - raft.log_time_at(now)
         return max(
