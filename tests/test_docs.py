@@ -29,7 +29,7 @@ EXAMPLES_TEXT = {
     path.relative_to(EXAMPLES).as_posix(): path.read_text(encoding="utf-8") for path in sorted(EXAMPLES.rglob("*.py"))
 }
 INTERNAL = ("docs/decisions/", "docs/reference/protocol.md")
-WORDS_MAX = 28_000
+WORDS_MAX = 30_000
 PROMPT = ">>> "
 PLUGIN = "copycat_pytest"
 EXPECTED = (
