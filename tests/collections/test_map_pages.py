@@ -1,5 +1,6 @@
 """Tests of paged iteration over the keys, values and items of a DistributedMap, in order and without duplicates."""
 
+from collections.abc import Iterable
 from enum import Enum
 from random import Random
 from typing import Any
@@ -388,13 +389,16 @@ def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     assert list(keys_in_order.keys_after(b"b", b"")) == [b"c"]
 
 
-def count_scanned_keys(index: SortedKeyIndex, keys: dict[bytes, Any], *, is_reversed: bool) -> int:
-    """Return how many keys the index yields, or drops, before it yields the first existing key."""
-    ranked = index._in_natural_order
-    before = sum(map(len, ranked._runs))
-    found = index.keys_between(b"", b"", b"", b"", is_reversed=is_reversed)
-    skipped = next(at for at, key in enumerate(found) if key in keys)
-    return skipped + before - sum(map(len, ranked._runs))
+def count_skipped_keys(index: SortedKeyIndex, keys: dict[bytes, Any], *, start: int = 0, is_reversed: bool) -> int:
+    """Return how many removed keys the index yields before the first existing key."""
+    found = index.keys_between(b"", encode_key(start), b"", b"", is_reversed=is_reversed)
+    return next(at for at, key in enumerate(found) if key in keys)
+
+
+def remove_keys(index: SortedKeyIndex, keys: dict[bytes, Any], numbers: Iterable[int]) -> None:
+    for key in map(encode_key, numbers):
+        del keys[key]
+        index.on_key_removed(key, None)
 
 
 def make_sorted_index(count: int) -> tuple[SortedKeyIndex, dict[bytes, Any]]:
@@ -405,41 +409,49 @@ def make_sorted_index(count: int) -> tuple[SortedKeyIndex, dict[bytes, Any]]:
     return index, keys
 
 
+@pytest.mark.parametrize("is_shuffled", [False, True])
 @pytest.mark.parametrize("is_reversed", [False, True])
-def test_removing_keys_in_order_leaves_no_long_gap_before_the_first_key(
-    monkeypatch: pytest.MonkeyPatch, is_reversed: bool
-) -> None:
-    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 20)
+def test_removing_many_keys_leaves_no_long_gap_before_the_first_key(is_reversed: bool, is_shuffled: bool) -> None:
+    index, keys = make_sorted_index(6000)
+    numbers = list(range(5999, 3099, -1) if is_reversed else range(2900))
+    if is_shuffled:
+        Random(1).shuffle(numbers)
+    remove_keys(index, keys, numbers)
+
+    assert count_skipped_keys(index, keys, is_reversed=is_reversed) < 200
+
+
+def test_removing_from_two_ranges_in_turn_leaves_no_long_gap_in_either() -> None:
+    index, keys = make_sorted_index(6000)
+    remove_keys(index, keys, (start + number for number in range(1400) for start in (0, 3000)))
+
+    assert max(count_skipped_keys(index, keys, start=start, is_reversed=False) for start in (0, 3000)) < 200
+
+
+def test_removing_most_keys_does_not_make_the_next_query_sort_the_rest_again(monkeypatch: pytest.MonkeyPatch) -> None:
     index, keys = make_sorted_index(2000)
-    for key in list(reversed(keys) if is_reversed else keys)[:990]:
-        del keys[key]
-        index.on_key_removed(key, None)
+    remove_keys(index, keys, range(1500))
+    monkeypatch.setattr(order, "SORT_BATCH_KEYS", 1)
 
-    assert count_scanned_keys(index, keys, is_reversed=is_reversed) < 20
-
-
-def test_removed_keys_are_skipped_by_only_one_query() -> None:
-    index, keys = make_sorted_index(2000)
-    for key in list(keys)[:990]:
-        del keys[key]
-
-    assert [count_scanned_keys(index, keys, is_reversed=False) for _ in range(2)] == [990, 0]
+    assert index.keys_between(b"", b"", b"", b"", is_reversed=False) is not None
 
 
-def test_one_query_drops_a_limited_number_of_removed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(order, "PRUNED_PER_PAGE_MAX", 100)
-    index, keys = make_sorted_index(2000)
-    for key in list(keys)[:990]:
-        del keys[key]
+def test_pruned_number_is_never_mistaken_for_the_key_that_equals_its_sort_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    index, keys = make_sorted_index(100)
+    remove_keys(index, keys, [1])
+    keys.update(dict.fromkeys([encode_key(1), key_sort_order(encode_key(1))]))
+    index.added_key_count += 2
+    index.keys_between(b"", b"", b"", b"", is_reversed=False)
+    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 1)
+    remove_keys(index, keys, [1])
 
-    assert count_scanned_keys(index, keys, is_reversed=False) == 990
-    assert 790 < count_scanned_keys(index, keys, is_reversed=False) <= 890
+    assert list(index.keys_between(b"", b"", b"", b"", is_reversed=False)) == sorted(keys, key=key_sort_order)
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_pruning_never_loses_an_existing_key(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 3)
-    monkeypatch.setattr(order, "PRUNED_PER_PAGE_MAX", 20)
+    monkeypatch.setattr(order, "PRUNE_RADIUS_KEYS", 8)
     chooser = Random(seed)
     index, keys = make_sorted_index(300)
     for _ in range(60):

@@ -38,7 +38,7 @@ NAMES_IN_0_9 = {
 }
 """The names that release 0.9 has for the bounds that have been renamed since."""
 
-BOUNDS_SINCE_0_9 = {"PACKED_VALUE_BYTES_MAX", "PRUNED_PER_PAGE_MAX", "PRUNE_INTERVAL_KEYS"}
+BOUNDS_SINCE_0_9 = {"PACKED_VALUE_BYTES_MAX", "PRUNE_INTERVAL_KEYS", "PRUNE_RADIUS_KEYS"}
 ENTRY_TYPES = ["copycat.map", "copycat.cache", "copycat.set", "copycat.value", "copycat.counter"]
 
 

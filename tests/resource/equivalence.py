@@ -65,7 +65,7 @@ BOUNDS: Final = {
     "CACHED_KEYS_MAX": (1, 4),
     "PACKED_VALUE_BYTES_MAX": (0, 1),
     "PRUNE_INTERVAL_KEYS": (1, 2),
-    "PRUNED_PER_PAGE_MAX": (0, 1),
+    "PRUNE_RADIUS_KEYS": (1, 3),
     "PAGE_SCANNED_KEYS_MAX": (1, 3),
     "PAGE_BYTES": (40,),
     "PAGE_BYTES_MAX": (40,),
