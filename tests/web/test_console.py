@@ -14,7 +14,7 @@ from copycat import CopycatReplica, blocking
 from copycat.access import Right
 from copycat.adapters.base import PREVIEW_TEXT_LENGTH_MAX, PREVIEW_VALUE_BYTES_MAX, ConsolePageReader
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
-from copycat.collections import DistributedMap, DistributedSet
+from copycat.collections import DistributedMap, DistributedSet, watching
 from copycat.coordination import (
     DistributedLeaderElection,
     DistributedLock,
@@ -356,6 +356,20 @@ async def test_map_view_supports_pagination_and_prefix_search(console: Console, 
     assert (len(keys), second["after"]) == (ConsolePageReader.rows_per_page + 4, None)
     some = await read(console, "resource", path="users", prefix="user-1")
     assert [entry["key"] for entry in some["entries"]] == [f"user-{number}" for number in range(10, 20)]
+
+
+async def test_map_view_continues_after_a_page_of_removed_keys(
+    console: Console, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watching, "PAGE_SCANNED_KEYS_MAX", 2)
+    users = await cluster[1].create("users", DistributedMap[str, int])
+    await asyncio.gather(*(users.put(key, 1) for key in "abcde"))
+    await read(console, "resource", path="users")
+    await asyncio.gather(users.remove("a"), users.remove("b"))
+
+    page = await read(console, "resource", path="users")
+
+    assert [entry["key"] for entry in page["entries"]] == ["c", "d"]
 
 
 async def test_non_string_keys_and_values_are_shown_as_json(console: Console, cluster: Cluster) -> None:

@@ -214,15 +214,15 @@ class ConsolePageReader:
         (found,) = await self.run_queries([query])
         return unwrap_result(found)
 
-    async def query_key_page(self, *query: *QuerySpec) -> list[Any]:
+    async def query_key_page(self, target: int, operation: int, prefix: bytes, after: bytes, *rest: int) -> list[Any]:
         """Query one page of keys, and return the page's cursor followed by its contents.
 
-        While the server is still sorting a large collection, it returns a cursor but no keys. The query is then
-        repeated.
+        The server returns a cursor but no keys while it is sorting a large collection, or after it has skipped many
+        removed or expired keys. The query is then repeated from that cursor.
         """
-        page: list[Any] = [b""]
+        page: list[Any] = [after]
         while page[0] is not None and len(page) == 1:
-            page = await self.run_query(*query)
+            page = await self.run_query(target, operation, prefix, page[0], *rest)
         return page
 
     def next_page_cursor(self, last: bytes | None, keys: Sequence[bytes]) -> str | None:
