@@ -408,6 +408,7 @@ async def test_first_page_after_many_removals_takes_bounded_work(
     is_ranged: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watching, "PAGE_SCANNED_KEYS_MAX", 100)
+    monkeypatch.setattr("copycat.collections.watched_machine.PRUNE_RADIUS_KEYS", 0)  # keep the gap
 
     async def one(count: int) -> int:
         users = await (await connect(Replicas(DistributedMap))).create("users", DistributedMap)
