@@ -62,7 +62,6 @@ def check_seed(seed: int) -> Counter[str]:
     workload = Workload(random, reference, list(dict.fromkeys([TYPES[seed % 5], random.choice(TYPES)])), levels, newest)
     counts = Counter[str]()
     before: dict[tuple[int, bytes], list[Any]] = {}
-    due_times: dict[int, int | None] = {}
     with bounded(bounds):
         for _ in range(60):
             block = workload.next_block()
@@ -78,8 +77,6 @@ def check_seed(seed: int) -> Counter[str]:
                     counts["whole" if keys is None else "key"] += 1
             for (target, key), answer in after.items():
                 assert tracker.read(target, key) == answer[0], where
-            assert all(tracker.next_due_time(each) == due_times[each] for each in due_times.keys() - changes), where
-            due_times = {target: tracker.next_due_time(target) for target in tracked.machines.hosts}
             before = after
         assert list(capture(tracked)) == list(capture(reference)), f"tracking changed the state: seed {seed}"
     return counts
@@ -180,12 +177,10 @@ def test_lock_has_no_plain_read() -> None:
     assert log.tracker.read(log.target, b"") is NO_ANSWER
 
 
-def test_next_due_time_follows_the_earliest_time_to_live() -> None:
+def test_counter_is_reported_as_a_whole() -> None:
     log = TrackedLog(DistributedCounter)
-    assert log.tracker.next_due_time(log.target) is None
 
     assert log.changes_of(counter.SET_WITH_TTL, 1, 500) is None
-    assert log.tracker.next_due_time(log.target) == log.executor.context.time + 500
 
 
 if __name__ == "__main__":

@@ -93,10 +93,6 @@ class ChangeTracker:
         commit = Commit(context.index, context.wall_ms, NO_SESSION, 0)
         return host.table.queries[query[0]](host.machine, commit, *query[1:])
 
-    def next_due_time(self, target: int) -> int | None:
-        """Return the log time at which the next timer of a resource is due, or None if the resource has no timers."""
-        return self._context.timers.next_due_time_of(target)
-
 
 class RecordingDict(MutableMapping[bytes, V]):
     """Stands in for the dict `entries` during one block, and records each key that is written or removed.

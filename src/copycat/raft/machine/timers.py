@@ -252,11 +252,6 @@ class Timers:
         schedule = self._earliest_schedule()
         return None if schedule is None else schedule.heap[0].due
 
-    def next_due_time_of(self, target: int) -> int | None:
-        """Return the log time at which the next timer of state machine `target` is due, or None if it has no timers."""
-        schedule = self._schedules.get(target)
-        return None if schedule is None else schedule.next_timer.due
-
     def pop_due(self, time: int) -> Timer | None:
         """Remove and return the next timer that is due at or before `time`, or return None.
 
