@@ -12,4 +12,4 @@ def send_invoices(run: PeriodicRun) -> None:
 
 
 with blocking.open("data/", shared=True) as cc:
-    cc.run_periodic("invoices", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")
+    cc.run_periodic("billing", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")

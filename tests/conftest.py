@@ -5,7 +5,6 @@ import gc
 import logging
 import os
 import signal
-import sys
 from contextlib import suppress
 from importlib import import_module
 from resource import RUSAGE_SELF, getrusage
@@ -14,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from copycat.util.lazy_import import tune_garbage_collector
+from tests.locations import close_plugin_locations
 
 # These download the test suites of other projects. `make judges` names them explicitly.
 collect_ignore = ["etcd/test_judges.py", "frameworks/test_judges.py"]
@@ -88,13 +88,6 @@ def pytest_sessionstart(session: pytest.Session) -> None:
             import_module(".".join(path.relative_to(root).with_suffix("").parts))
 
 
-def _close_plugin_locations() -> None:
-    """Close what the plug-ins keep open until the process exits, so that it logs nothing during later modules."""
-    if plugins := sys.modules.get("copycat.plugins"):
-        for opened in [*plugins._open_locations.values()]:
-            opened.loop.close(timeout=1)  # the servers may be gone
-
-
 _module = None
 
 
@@ -109,7 +102,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     global _module
     if item.path != _module:
         _module = item.path
-        _close_plugin_locations()
+        close_plugin_locations()
         tune_garbage_collector()
     elif "caplog" in getattr(item, "fixturenames", ()):
         gc.collect()

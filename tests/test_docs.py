@@ -21,6 +21,7 @@ from copycat import periodic
 from copycat.cli.main import NAMES, load, make_parsers
 from copycat.errors import ClosedError
 from copycat.testing.processes import free_ports
+from tests.locations import close_plugin_locations
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"
@@ -105,7 +106,10 @@ class Reader:
         """Run a program, which must succeed without a warning; returns what it printed."""
         file = self._folder / "program.py"
         file.write_text(program, encoding="utf-8")
-        runpy.run_path(str(file), run_name="__main__")
+        try:
+            runpy.run_path(str(file), run_name="__main__")
+        finally:
+            close_plugin_locations()
         shown, said = self._capfd.readouterr()
         assert complaints("\n".join([said, *self._caplog.messages])) == []
         return shown
