@@ -6,7 +6,14 @@ import pytest
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.collections import DistributedMap
-from copycat.raft.server.group_commit import BACKOFF_TURNS, LONE_TURNS, SCORE_MAX, SCORE_TO_WAIT, GroupCommit
+from copycat.raft.server.group_commit import (
+    BACKOFF_TURNS,
+    LONE_TURNS,
+    SCORE_MAX,
+    SCORE_TO_WAIT,
+    USELESS_WAIT_PENALTY,
+    GroupCommit,
+)
 
 TURN_SECONDS = 0.0005
 
@@ -61,8 +68,9 @@ async def test_member_stops_waiting_for_a_writer_that_has_left() -> None:
 async def test_member_backs_off_if_waiting_takes_longer_than_a_turn() -> None:
     stage = Stage()
     stage.contend()
-    decisions = [stage.turn(1, 2, 3, 4, pause=TURN_SECONDS)[0] for _ in range(3 + BACKOFF_TURNS)]
-    assert decisions == ["wait"] * 3 + ["soon"] * BACKOFF_TURNS
+    waits = (SCORE_MAX - SCORE_TO_WAIT) // USELESS_WAIT_PENALTY + 1
+    decisions = [stage.turn(1, 2, 3, 4, pause=TURN_SECONDS)[0] for _ in range(waits + BACKOFF_TURNS)]
+    assert decisions == ["wait"] * waits + ["soon"] * BACKOFF_TURNS
 
 
 @pytest.mark.long

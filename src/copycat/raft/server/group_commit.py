@@ -16,10 +16,11 @@ WAIT_SECONDS_MAX: Final = 0.001  # the resolution of the event loop's timers
 LONE_TURNS: Final = 8
 """After this many turns in a row for one connection, its commands do not wait for the next event-loop iteration."""
 
-# The score rises by one with each turn under contention. Three useless waits in a row end the waiting.
+# The score rises by one with each turn under contention. Waiting ends if over a third of the waits are useless: on a
+# busy host, a writer is often late just once.
 SCORE_TO_WAIT: Final = 32
 SCORE_MAX: Final = 64
-USELESS_WAIT_PENALTY: Final = 16
+USELESS_WAIT_PENALTY: Final = 2
 BACKOFF_TURNS: Final = 256
 
 
