@@ -226,6 +226,35 @@ def test_without_a_boot_id_a_killed_process_counts_as_a_power_loss() -> None:
     simulate_machine(scenario)
 
 
+def test_empty_boot_id_counts_as_no_boot_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tools.host_simulator.machine.FALLBACK_BOOT_ID_PREFIX", "")
+
+    async def scenario(machine: SharedMachine) -> None:
+        machine.has_boot_id = False
+        await (await Process(machine).open()).lose_a_deletion()
+        assert await (await Process(machine).open()).sizes() == [1, 0, 0]
+
+    simulate_machine(scenario)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_failed_sync_of_acknowledged_writes_counts_as_a_power_loss(closes: bool) -> None:
+    async def test(process: Process) -> None:
+        machine = process.machine
+        await process.call(process.ledger.put, "kept", 1)
+        await process.call(process.pages.put, "a", 1)
+        machine.disk.fail_syncs = True
+        if closes:
+            await process.call(process.driver.close)
+        else:
+            await asyncio.sleep(DEFERRED_SYNC_SECONDS + 0.05)
+        machine.kill(process.name)
+        machine.disk.heal()
+        assert await (await Process(machine).open()).sizes() == [1, 0, 0]
+
+    on_one_host(test)()
+
+
 @pytest.mark.parametrize("count", [1, 3])
 def test_servers_sync_every_write(count: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

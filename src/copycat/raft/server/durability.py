@@ -20,7 +20,7 @@ Source: protocol §1.10.
 """
 
 import logging
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 from zlib import crc32
 
@@ -55,7 +55,8 @@ class SyncPolicy:
         self._disk = storage.disk
         self._directory = storage.directory
         self._log = log
-        is_unknown = boot_id.startswith(FALLBACK_BOOT_ID_PREFIX)
+        # A container may mask the kernel's file with an empty one, which reads the same after every boot.
+        is_unknown = not boot_id or boot_id.startswith(FALLBACK_BOOT_ID_PREFIX)
         self._marker = UNKNOWN_BOOT_MARKER if is_unknown else MARKER_PREFIX + boot_id
         self._has_marker = False
         # Only a synced block registers sessions or ends them, so they are examined once per durable index.
@@ -77,8 +78,8 @@ class SyncPolicy:
         is_lost = any(name != self._marker or name == UNKNOWN_BOOT_MARKER for name in markers)
         if is_lost and is_sole_member and log.last_index:
             _log.warning(
-                "%s was not closed before the system stopped, or the system has no boot id: emptying the resources "
-                "that have durable=False",
+                "%s was not closed before the system stopped or its disk failed, or the system has no boot id: "
+                "emptying the resources that have durable=False",
                 self._directory,
             )
             body = pack_item(ItemKind.TICK, 0, 0, 0, UNSYNCED_ENTRIES_MAX, b"")
@@ -136,9 +137,20 @@ class SyncPolicy:
         """
         if self._has_marker:
             if self._log.durable_index < self._log.written_index:
-                self._log.flush_now()
+                try:
+                    self._log.flush_now()
+                except OSError:
+                    self.on_disk_failure()
+                    raise
             self._remove_marker(self._marker)
             self._has_marker = False
+
+    def on_disk_failure(self) -> None:
+        """Make the next start assume a power loss, because the kernel may drop the pages that it could not write."""
+        if self._has_marker and self._log.durable_index < self._log.written_index:
+            # The rename needs no sync: after a reboot, either name reports the loss.
+            with suppress(OSError):
+                self._disk.rename(f"{self._directory}/{self._marker}", f"{self._directory}/{UNKNOWN_BOOT_MARKER}")
 
     def _create_marker(self) -> bool:
         """Create the marker file durably. Return False after a transient error, such as a full disk."""
