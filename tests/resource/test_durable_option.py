@@ -107,7 +107,9 @@ async def test_command_line_and_console_show_the_option(tmp_path: Path, capfd: p
 
 
 @pytest.mark.long
-async def test_directory_copied_from_a_running_host_starts_with_empty_caches(tmp_path: Path) -> None:
+async def test_directory_copied_from_a_running_host_starts_with_empty_caches(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     async with copycat.open(tmp_path / "original") as cc:
         await (await cc.create("users", DistributedMap)).put("a", 1)
         pages = await cc.create("pages", DistributedCache, durable=False)
@@ -118,6 +120,7 @@ async def test_directory_copied_from_a_running_host_starts_with_empty_caches(tmp
             (tmp_path / name / markers[0].name).rename(tmp_path / name / f"{MARKER_PREFIX}another-boot")
     backup = str(tmp_path / "backup")
     assert await to_thread(main, ["repair", str(tmp_path / "damaged"), "--to", backup]) == 0
+    assert "except that the resources with durable=False are emptied" in capfd.readouterr().out
     restore = ["restore", backup, "--id", "node-1", "--members", str(STANDALONE_MEMBER)]
     assert await to_thread(main, [*restore, "--data", str(tmp_path / "repaired")]) == 0
 

@@ -21,6 +21,7 @@ from copycat.io.storage.inspection import Inspection
 from copycat.io.storage.snapshots import BackupFile
 from copycat.io.storage.storage import LOCK_FILE, ReadOnlyDisk, require_not_in_use
 from copycat.raft.offline.repair import plan_repair, write_backup
+from copycat.raft.server.durability import find_markers
 from copycat.util.typedefs import JsonValue
 
 SETTINGS = (
@@ -83,10 +84,14 @@ def _repair(options: Namespace, path: str) -> tuple[str, dict[str, JsonValue]]:
         "from": salvage.best_candidate.inspection.path,
         "losses": salvage.possible_losses,
     }
+    summary = lost or "nothing that was acknowledged is lost"
+    if find_markers(disk, salvage.best_candidate.inspection.path):
+        summary += "\nin addition, " if lost else ", except that "
+        summary += "the resources with durable=False are emptied, because the directory was not closed"
     text = (
         f"{options.to}: the state at index {file.header.index}, {file.size} bytes, from "
         f"{salvage.best_candidate.inspection.path}\n"
-        f"{lost or 'nothing that was acknowledged is lost'}\n"
+        f"{summary}\n"
         "make a new cluster of it: copycat restore"
     )
     return text, result
