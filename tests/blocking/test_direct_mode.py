@@ -43,6 +43,7 @@ from copycat.io.transport.borrowed_socket import BorrowedSocket
 from copycat.raft.client import connections, direct_mode, engine
 from copycat.raft.client.direct_mode import DirectMode, PreparedCall
 from copycat.resource import PersistenceMode, StateMachine, command, query
+from copycat.shared.linux_memory import LOCAL_READS_ENV_VAR
 from copycat.testing.processes import free_ports
 from tests.blocking.interrupts import interrupted_at
 from tests.certificates import Certificates
@@ -53,6 +54,12 @@ PATIENCE_SECONDS = 150.0
 LONG: Any = {"session_timeout": 600.0, "timeout": PATIENCE_SECONDS}
 LINES_MIN = 100  # more than a thread runs for a call through the loop
 WAYS = ["directory", "tcp", "tls"]
+
+
+@pytest.fixture(autouse=True)
+def _without_local_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests use `get` to send a query, which a local read would avoid."""
+    monkeypatch.setenv(LOCAL_READS_ENV_VAR, "0")
 
 
 class Bank(StateMachine, name="bank"):

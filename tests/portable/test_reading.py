@@ -63,7 +63,7 @@ def test_export_reformatted_by_other_tools_is_read_identically(data: bytes) -> N
     found = read(data)
 
     assert list(found.items()) == list(read(WHOLE).items())
-    assert (found.entry_count, found.resources["bank"]) == (5, ("acme.bank", 2))
+    assert (found.entry_count, found.resources["bank"]) == (5, ("acme.bank", 2, None))
 
 
 def test_export_truncated_at_any_byte_is_refused() -> None:

@@ -45,16 +45,18 @@ from copycat.errors import (
     TooLargeError,
 )
 from copycat.plugins import (
+    MISS,
     NO_EXPIRY_TTL_SECONDS,
     TROUBLE,
     Location,
     Parts,
     get_all,
+    get_locally,
+    get_many_locally,
     original_key,
     stored_key,
     stored_ttl,
 )
-from copycat.resource.local_reads import MISS, YIELD_INTERVAL_SECONDS
 from copycat.util.clock import monotonic
 from copycat.util.loop_thread import to_thread
 
@@ -78,6 +80,9 @@ SET_MANY_BATCH_BYTES: Final = 2 << 20
 """The approximate limit on the bytes that `set_many` has in flight, so that no command queues for long."""
 LARGE_VALUE_READ_ATTEMPTS: Final = 5
 """The number of attempts to read a large value that other processes keep replacing, before it counts as a miss."""
+
+YIELD_INTERVAL_SECONDS: Final = 0.001
+"""How long the local reads of `aget` may keep the caller's event loop from running."""
 
 _handles_for_local_reads: Final[dict[Hashable, Any]] = {}
 """The handle that this process has last read through, by location and path.
@@ -143,7 +148,7 @@ class Cache(BaseCache):
     def _read_many_locally(self, keys: list[str]) -> dict[str, StoredValue] | None:
         """Return the values of `keys` from this process's memory, or None if they must be read from the cluster."""
         entries = _handles_for_local_reads.get(self._handle_key)
-        found = MISS if entries is None else entries._get_many_locally(keys)
+        found = MISS if entries is None else get_many_locally(entries, keys)
         return self._read_live_copy(keys) if found is MISS else found
 
     def _remember_handle(self, entries: CacheHandle) -> None:
@@ -160,7 +165,7 @@ class Cache(BaseCache):
         if key in self._stale_keys:
             return None
         entries = _handles_for_local_reads.get(self._handle_key)
-        value: StoredValue | None = MISS if entries is None else entries._get_locally(key, None)
+        value: StoredValue | None = MISS if entries is None else get_locally(entries, key)
         if value is MISS:
             found = self._read_live_copy([key])
             value = self._call_or_default(None, self._get, key, allow_direct=True) if found is None else found.get(key)
@@ -172,7 +177,7 @@ class Cache(BaseCache):
         if key in self._stale_keys:
             return None
         entries = _handles_for_local_reads.get(self._handle_key)
-        value: StoredValue | None = MISS if entries is None else entries._get_locally(key, None)
+        value: StoredValue | None = MISS if entries is None else get_locally(entries, key)
         if value is MISS:
             found = self._read_live_copy([key])
             value = await self._acall_or_default(None, self._get, key) if found is None else found.get(key)
