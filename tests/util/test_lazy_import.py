@@ -81,6 +81,7 @@ def test_short_lived_shared_directory_client_imports_no_server_modules() -> None
 def test_map_command_imports_no_other_resource_types() -> None:
     assert loaded(GET, *KINDS) == {
         *("collections", "collections.map", "collections.map_machine", "collections.watching"),
+        *("collections.reading", "collections.recording_dict"),
         *("collections.watched_machine", "adapters", "adapters.base", "adapters.map", "adapters.json_form"),
     }
 

@@ -8,8 +8,8 @@ An entry can also change without a write: it is hidden once its timer is due, ev
 timer. A resource with overdue timers therefore counts as wholly changed, too.
 """
 
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
 from copycat.raft.machine.sessions import NO_SESSION
 from copycat.raft.protocol.operations import WireOperation
@@ -17,8 +17,6 @@ from copycat.raft.protocol.state_machine import Commit
 
 if TYPE_CHECKING:
     from copycat.raft.machine.host import MachineHost, ReplicaContext
-
-V = TypeVar("V")
 
 Changes = dict[int, set[bytes] | None]
 """The keys whose entries a block may have changed, by resource id. None means that anything may have changed."""
@@ -92,50 +90,3 @@ class ChangeTracker:
             return NO_ANSWER
         commit = Commit(context.index, context.wall_ms, NO_SESSION, 0)
         return host.table.queries[query[0]](host.machine, commit, *query[1:])
-
-
-class RecordingDict(MutableMapping[bytes, V]):
-    """Stands in for the dict `entries` during one block, and records each key that is written or removed.
-
-    The inherited methods, such as `update` and `clear`, use the methods below, so no change goes unrecorded.
-    """
-
-    __slots__ = ("changed_keys", "entries", "get", "items")
-
-    def __init__(self, entries: dict[bytes, V]) -> None:
-        self.entries = entries
-        self.changed_keys: set[bytes] = set()
-        self.get = entries.get  # type: ignore[method-assign]  # several times faster than the inherited method
-        self.items = entries.items  # type: ignore[method-assign]  # likewise
-
-    def __getitem__(self, key: bytes) -> V:
-        return self.entries[key]
-
-    def __contains__(self, key: object) -> bool:
-        return key in self.entries
-
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self.entries)
-
-    def __len__(self) -> int:
-        return len(self.entries)
-
-    def __setitem__(self, key: bytes, value: V) -> None:
-        self.entries[key] = value
-        self.changed_keys.add(key)
-
-    def __delitem__(self, key: bytes) -> None:
-        del self.entries[key]
-        self.changed_keys.add(key)
-
-    def pop(self, key: bytes, *default: Any) -> Any:
-        count = len(self.entries)
-        value = self.entries.pop(key, *default)
-        if len(self.entries) < count:
-            self.changed_keys.add(key)
-        return value
-
-    def popitem(self, **options: bool) -> tuple[bytes, V]:
-        item = self.entries.popitem(**options)
-        self.changed_keys.add(item[0])
-        return item
