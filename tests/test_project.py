@@ -177,6 +177,7 @@ def breaches() -> dict[str, list[str]]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
 def test_source_follows_style_rule(rule: Rule) -> None:
     broken = breaches()[rule.__name__]

@@ -38,6 +38,7 @@ def public(kind: type) -> set[str]:
     return {name for name in dir(kind) if name[0] != "_"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", generator.MODULES)
 def test_generated_module_is_up_to_date(name: str) -> None:
     assert (BLOCKING / f"{name}.py").read_text("utf-8") == generator.generate_module(name), (
