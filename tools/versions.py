@@ -27,7 +27,15 @@ ENVIRONMENTS_DIRECTORY: Final = ROOT / ".venv" / "versions"
 EXTRAS: Final = ("fast", "cli", "certificates", "web", "examples")
 """The extras that users install. Development tools are listed in requirements-dev.lock instead."""
 
-TEST_TOOLS: Final = ("hypothesis", "prometheus_client", "pytest", "pytest-asyncio", "pytest-timeout", "PyYAML")
+TEST_TOOLS: Final = (
+    "cronsim",
+    "hypothesis",
+    "prometheus_client",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "PyYAML",
+)
 
 QUICK_TESTS: Final = (
     *("atomic", "collections", "coordination", "resource", "raft/client/test_submitter.py", "io/test_values.py"),
