@@ -1,5 +1,6 @@
 """Tests of paged iteration over the keys, values and items of a DistributedMap, in order and without duplicates."""
 
+from collections.abc import Iterable
 from enum import Enum
 from random import Random
 from typing import Any
@@ -13,6 +14,7 @@ from copycat.collections.map_machine import PAGE, MapMachine
 from copycat.collections.watched_machine import SortedKeyIndex
 from copycat.errors import ApplicationError, ClosedError, DecodeError, Outcome, UnknownResourceError
 from copycat.handle import Copycat
+from copycat.io.keys import key_sort_order
 from copycat.io.serializer import Serializer, encode_key, encode_value
 from copycat.resource import ConsistencyLevel
 from copycat.testing import LocalClient, StateMachineHarness, local_client
@@ -385,3 +387,84 @@ def test_removed_and_re_added_key_appears_once_in_key_order() -> None:
     assert list(keys_in_order.keys_after(b"", b"")) == [b"a", b"b", b"c"]
     assert list(keys_in_order.keys_after(b"a", b"")) == [b"b", b"c"]
     assert list(keys_in_order.keys_after(b"b", b"")) == [b"c"]
+
+
+def count_skipped_keys(index: SortedKeyIndex, keys: dict[bytes, Any], *, start: int = 0, is_reversed: bool) -> int:
+    """Return how many removed keys the index yields before the first existing key."""
+    found = index.keys_between(b"", encode_key(start), b"", b"", is_reversed=is_reversed)
+    return next(at for at, key in enumerate(found) if key in keys)
+
+
+def remove_keys(index: SortedKeyIndex, keys: dict[bytes, Any], numbers: Iterable[int]) -> None:
+    for key in map(encode_key, numbers):
+        del keys[key]
+        index.on_key_removed(key, None)
+
+
+def make_sorted_index(count: int) -> tuple[SortedKeyIndex, dict[bytes, Any]]:
+    keys: dict[bytes, Any] = dict.fromkeys(map(encode_key, range(count)))
+    index = SortedKeyIndex(keys)
+    index.added_key_count = count
+    assert list(index.keys_between(b"", b"", b"", b"", is_reversed=False)) == list(keys)
+    return index, keys
+
+
+@pytest.mark.parametrize("is_shuffled", [False, True])
+@pytest.mark.parametrize("is_reversed", [False, True])
+def test_removing_many_keys_leaves_no_long_gap_before_the_first_key(is_reversed: bool, is_shuffled: bool) -> None:
+    index, keys = make_sorted_index(6000)
+    numbers = list(range(5999, 3099, -1) if is_reversed else range(2900))
+    if is_shuffled:
+        Random(1).shuffle(numbers)
+    remove_keys(index, keys, numbers)
+
+    assert count_skipped_keys(index, keys, is_reversed=is_reversed) < 200
+
+
+def test_removing_from_two_ranges_in_turn_leaves_no_long_gap_in_either() -> None:
+    index, keys = make_sorted_index(6000)
+    remove_keys(index, keys, (start + number for number in range(1400) for start in (0, 3000)))
+
+    assert max(count_skipped_keys(index, keys, start=start, is_reversed=False) for start in (0, 3000)) < 200
+
+
+def test_removing_most_keys_does_not_make_the_next_query_sort_the_rest_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    index, keys = make_sorted_index(2000)
+    remove_keys(index, keys, range(1500))
+    monkeypatch.setattr(order, "SORT_BATCH_KEYS", 1)
+
+    assert index.keys_between(b"", b"", b"", b"", is_reversed=False) is not None
+
+
+def test_pruned_number_is_never_mistaken_for_the_key_that_equals_its_sort_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    index, keys = make_sorted_index(100)
+    remove_keys(index, keys, [1])
+    keys.update(dict.fromkeys([encode_key(1), key_sort_order(encode_key(1))]))
+    index.added_key_count += 2
+    index.keys_between(b"", b"", b"", b"", is_reversed=False)
+    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 1)
+    remove_keys(index, keys, [1])
+
+    assert list(index.keys_between(b"", b"", b"", b"", is_reversed=False)) == sorted(keys, key=key_sort_order)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_pruning_never_loses_an_existing_key(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(order, "PRUNE_INTERVAL_KEYS", 3)
+    monkeypatch.setattr(order, "PRUNE_RADIUS_KEYS", 8)
+    chooser = Random(seed)
+    index, keys = make_sorted_index(300)
+    for _ in range(60):
+        first = chooser.randrange(300)
+        is_added = chooser.random() < 0.6
+        for key in map(encode_key, range(first, first + chooser.choice([1, 5, 60]))):
+            if is_added and key not in keys:
+                keys[key] = None
+                index.added_key_count += 1
+            elif not is_added and key in keys:
+                del keys[key]
+                index.on_key_removed(key, None)
+        is_reversed = chooser.random() < 0.5
+        found = index.keys_between(b"", b"", b"", b"", is_reversed=is_reversed)
+        assert [key for key in found if key in keys] == sorted(keys, key=key_sort_order, reverse=is_reversed)
+        assert [key for key in index.keys_after(b"", b"") if key in keys] == sorted(keys)

@@ -30,7 +30,9 @@ from copycat.testing.simulator.loop import Host, RandomStreams, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE, SmallSegmentStorage
 from copycat.util.address import Address
+from copycat.util.process import FALLBACK_BOOT_ID_PREFIX
 from tools.host_simulator.disk import DIRECTORY, Locks, ProcessDisk, SharedPath
+from tools.host_simulator.local_reads import LocalReadChecker, SimulatedMemory
 
 T = TypeVar("T")
 
@@ -49,10 +51,12 @@ LOCK_RELEASE_DELAY_SECONDS = (0.0, 0.02)
 class UnregisterObserver(Observer):
     """A server observer that calls `on_unregistered(session)` for each session that was closed cleanly."""
 
-    def __init__(self, on_unregistered: Callable[[int], object]) -> None:
+    def __init__(self, on_unregistered: Callable[[int], object], local_reads: LocalReadChecker) -> None:
+        self._local_reads = local_reads
         self._on_unregistered = on_unregistered
 
     def applied(self, driver: Driver, block: CommittedBlock, outcomes: Sequence[Outcome]) -> None:
+        self._local_reads.on_applied(driver.executor)
         for outcome in outcomes:
             if isinstance(outcome, SessionTerminated) and outcome.why is SessionEndReason.UNREGISTERED:
                 self._on_unregistered(outcome.session)
@@ -92,6 +96,7 @@ class SharedMachine:
             happens if there are no user-defined classes.
 
     Attributes:
+        has_boot_id: Whether the processes that start from now on can read the kernel's boot id.
         problems: Descriptions of the invariant violations found so far.
     """
 
@@ -106,15 +111,18 @@ class SharedMachine:
         self.hosts: dict[str, Host] = {}
         self.clients: dict[str, SharedCopycat] = {}
         self.keepers: dict[str, Keeper] = {}
+        self.servers: dict[str, RaftServer] = {}  # the latest server of each process
         self.problems: list[str] = []
         self.faults: Counter[str] = Counter()
         self.lock_release_delay_seconds = LOCK_RELEASE_DELAY_SECONDS
         self.rush = asyncio.Event()  # workloads expect this attribute, as on SimulatedCluster
         self.locks: Locks = {}
+        self.local_reads = LocalReadChecker(self)
         self.shared_path = SharedPath()
         self._disks: dict[str, ProcessDisk] = {}
         self._resources = tuple(resources)
         self.has_keepers = keepers
+        self.has_boot_id = True
         self._boot_count = 1
         self._workers: dict[str, list[SimulatedWorker]] = {}  # the disk workers of each process
         self._tasks_by_process: dict[str, dict[asyncio.Task[Any], None]] = {}  # the running tasks of each process
@@ -146,6 +154,7 @@ class SharedMachine:
             )
         )
         self.clients[name] = cc
+        self.local_reads.watch(name, cc)
         return cc
 
     def _create_host(self, name: str, allowed: tuple[Any, ...]) -> tuple[Host, HostEnvironment, Storage, ServerFactory]:
@@ -165,7 +174,7 @@ class SharedMachine:
             return worker
 
         def create_server(doors: ServerEndpoints, on_fatal: Callable[[BaseException], None]) -> RaftServer:
-            return RaftServer(
+            server = self.servers[name] = RaftServer(
                 MEMBER,
                 [MEMBER],
                 machines=machine_factory(allowed),
@@ -177,15 +186,20 @@ class SharedMachine:
                 clock=host.clock,
                 random=disk_rng,
                 worker=create_worker,
-                observer=UnregisterObserver(self._check_session_close),
+                observer=UnregisterObserver(self._check_session_close, self.local_reads),
             )
+            server._directory.read_boot_id = lambda: surroundings.kernel_boot_id
+            return server
 
-        surroundings = HostEnvironment(
+        surroundings: HostEnvironment = HostEnvironment(
             reap_keepers=bool,  # simulated processes have no children
             disk=disk,
-            kernel_boot_id=f"boot-{self._boot_count}",
+            kernel_boot_id=f"boot-{self._boot_count}" if self.has_boot_id else FALLBACK_BOOT_ID_PREFIX,
             make_socket_transport=lambda _path: PathTransport(self.network.transport(host), self.shared_path),
             make_loop_runner=SameLoopRunner,
+            make_shared_memory=lambda: SimulatedMemory(
+                self.local_reads, name, lambda: surroundings.socket_transport(DIRECTORY)
+            ),
             random=rng,
             clock=host.clock,
             nonces=rng.randbytes,
@@ -286,12 +300,14 @@ class SharedMachine:
                     worker.interrupt_job(self.streams["crash"])
                     self.disk.stop_after = None
                 ends = self.loop.now + self.streams["ends"].uniform(*self.lock_release_delay_seconds)
+                self.loop.call_at_true(ends, self.local_reads.on_exit, name)
                 self.loop.call_at_true(ends, self._disks[name].release_on_exit)
 
     def lose_power(self) -> None:
         """Simulate a power failure: all processes die, and the disk loses a random part of the unsynced data."""
         self.kill(*self.hosts)
         self.faults["power lost"] += 1
+        self.local_reads.on_power_loss()
         for disk in self._disks.values():
             disk.release_on_exit()
         self.disk.crash(self.streams["crash"])

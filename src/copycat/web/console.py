@@ -19,12 +19,14 @@ from importlib.resources import files
 from typing import Any, Final, TypeVar
 from urllib.parse import parse_qs
 
-from copycat.adapters.base import ADAPTERS, ConsolePageReader, is_error, unwrap_result
+from copycat.adapters.base import ADAPTERS, ConsolePageReader, format_key, is_error, unwrap_result
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, LocksMachine
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     AuthenticationError,
     ConfigurationError,
     CopycatError,
+    NotYetSupportedError,
     PermissionDeniedError,
     SerializationError,
     TooLargeError,
@@ -43,7 +45,7 @@ from copycat.io.http import (
     send_response,
 )
 from copycat.raft.protocol.status import StatusDetailsRequest
-from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry
+from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
 from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
@@ -224,8 +226,8 @@ QueryParameters = dict[str, str]
 async def list_resources(source: ConsoleBackend, parameters: QueryParameters) -> dict[str, JsonValue]:
     """Return one page of the resources whose paths start with `prefix` and sort after `after`.
 
-    Each resource has a `path`, a `type`, and a `brief` with summary numbers or None. `hidden` is true if the page is
-    empty and permissions may hide resources from the user.
+    Each resource has a `path`, a `type`, and a `brief` with summary numbers or None, and `durable` if that is false.
+    `hidden` is true if the page is empty and permissions may hide resources from the user.
     """
     reader = ConsolePageReader(source.run_queries)
     rows = await reader.run_query(
@@ -236,6 +238,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
         (answer,) = await reader.run_queries([(CATALOG, SESSIONS, 0, 1, "")])
         is_limited = isinstance(answer, PermissionDeniedError)
     shown = [(path, target, name, ADAPTERS.get(name)) for path, target, name, *_ in rows[: reader.rows_per_page]]
+    durability = {path: {} if is_durable(entry) else {"durable": False} for path, *entry in rows}
     queries = {
         path: (target, *kind.summary_query)
         for path, target, _, kind in shown
@@ -248,6 +251,7 @@ async def list_resources(source: ConsoleBackend, parameters: QueryParameters) ->
                 "path": path,
                 "type": name if kind is None else kind.name,
                 "brief": None if is_error(brief := briefs.get(path)) else brief,
+                **durability[path],
             }
             for path, _, name, kind in shown
         ],
@@ -337,11 +341,19 @@ async def list_long_lock_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
 
     Returns:
         A JSON object. `waits` lists the longest-held locks first, each with its `path`, the numbers of holders and
-        waiters, and its first holder's identity and age. `more` is the number of further such locks.
+        waiters, and its first holder's identity and age. For a lock table, that holder is the one that the first waiter
+        waits for, and `key` is its key. `more` is the number of further such locks.
     """
     (rows,) = await source.run_queries([(CATALOG, LIST, "", "", PAGE_ITEMS_MAX)])
-    held = [(path, target) for path, target, name, *_ in unwrap_result(rows) if name in LOCK_TYPE_NAMES]
-    lines = await source.run_queries([(target, LIST_REQUESTS, 1) for _, target in held])
+    # In a lock table, the oldest holder may hold a different key than the first waiter waits for.
+    held = [
+        (path, (target, LIST_REQUESTS_WITH_KEYS if name == LocksMachine.type_name else LIST_REQUESTS, 1))
+        for path, target, name, *_ in unwrap_result(rows)
+        if name in LOCK_TYPE_NAMES
+    ]
+    lines = await source.run_queries([query for _, query in held])
+    if any(isinstance(line, NotYetSupportedError) for line in lines):  # members of earlier releases report no keys
+        lines = await source.run_queries([(target, LIST_REQUESTS, 1) for _, (target, *_) in held])
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)
@@ -368,7 +380,7 @@ def _first_request_age_ms(requests: list[list[int]]) -> float:
 
 
 def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dict[str, JsonValue]:
-    holding, waiting, ((session, _, age_ms, _), *_), _ = line
+    holding, waiting, ((session, _, age_ms, _, *key), *_), _ = line
     return {
         "path": path,
         "holding": holding,
@@ -376,6 +388,7 @@ def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dic
         "session": session,
         "name": names.get(session, ""),
         "age_ms": None if age_ms == UNKNOWN_AGE else age_ms,
+        **({"key": format_key(*key)} if key else {}),
     }
 
 

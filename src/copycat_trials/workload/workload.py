@@ -24,10 +24,12 @@ from copycat_trials.workload.claims import (
 from copycat_trials.workload.counter import CounterWorkload
 from copycat_trials.workload.etcd import EtcdWorkload
 from copycat_trials.workload.expiry import ExpiryWorkload
+from copycat_trials.workload.function_cache import FunctionCacheWorkload
 from copycat_trials.workload.group import GroupWorkload
 from copycat_trials.workload.guards import GuardsWorkload
 from copycat_trials.workload.ledger import BurstWorkload, LedgerMachine, LedgerWorkload
 from copycat_trials.workload.map import MapWorkload
+from copycat_trials.workload.periodic import PeriodicWorkload
 from copycat_trials.workload.presence import PresenceWorkload
 from copycat_trials.workload.queue import QueueWorkload
 from copycat_trials.workload.quotas import ByteQuotasWorkload, QuotasWorkload
@@ -70,12 +72,14 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
     "etcd": EtcdWorkload,
     "group": GroupWorkload,
     "cache": CacheWorkload,
+    "function-cache": FunctionCacheWorkload,
     "two-clusters": TwoClustersWorkload,
     "presence": PresenceWorkload,
     "quotas": QuotasWorkload,
     "readers": ReadersWorkload,
     "byte-quotas": ByteQuotasWorkload,
     "expiry": ExpiryWorkload,
+    "periodic": PeriodicWorkload,
 }
 """The standard workloads, plus optional workloads that put a heavy load on the cluster or change its settings."""
 

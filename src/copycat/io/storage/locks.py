@@ -714,6 +714,15 @@ class OsDirectoryLock:
         self._check_count_at_last_conflict = self._passed_check_count
         self._write_lock_file(file)
 
+    def lock_threads(self) -> list[ThreadPrivateFile]:
+        """Return the threads that hold the locks of the directory and of its lock file, or [] if either has none.
+
+        The list is also empty on a file system that may grant the same lock to another process.
+        """
+        locks = (self._directory_lock, self._file_lock)
+        threads = [lock._thread_private_file for lock in locks if lock and lock._thread_private_file]
+        return threads if len(threads) == len(locks) and self._unreliable_file_system is None else []
+
     def close(self) -> None:
         """Release the lock. It is safe to call this twice."""
         self._closed.open()

@@ -34,7 +34,8 @@ from zlib import crc32
 
 from copycat.errors import ApplicationError, ConfigurationError, CopycatError, DecodeError, Outcome, SerializationError
 from copycat.raft.protocol.rights import Right
-from copycat.util.typedefs import Decoder, Encoder, TypeHint
+from copycat.util.typedefs import Decoder, Encoder, TypeArguments, TypeHint, substitute_type_variables
+from copycat.util.typedefs import type_arguments as type_arguments
 
 if TYPE_CHECKING:
     from copycat.raft.protocol.state_machine import StateMachine
@@ -314,6 +315,9 @@ class ValueCodec(Protocol):
 
     The codec is injected because the `raft` package must not import the serializer.
     """
+
+    def _with_models_if(self, is_allowed: Callable[[], bool], /) -> "ValueCodec":
+        """Return a codec that encodes and decodes attrs classes and pydantic models only while `is_allowed()`."""
 
     def encode_value(self, value: Any) -> bytes: ...
 
@@ -709,37 +713,6 @@ class Method:
                 "as version=2, upgrades=1"
             )
         return ""
-
-
-TypeArguments = Mapping[TypeVar, TypeHint]
-"""A mapping from the type variables of a generic class to the types that they are bound to."""
-
-
-def type_arguments(machine: type) -> dict[type, TypeArguments]:
-    """Return how `machine` binds the type variables of each generic ancestor.
-
-    For a subclass of `Store[User]`, the result is `{Store: {T: User}}`.
-    """
-    found: dict[type, TypeArguments] = {}
-    left: list[tuple[type, TypeArguments]] = [(machine, {})]
-    while left:
-        kind, own = left.pop()
-        for base in vars(kind).get("__orig_bases__", kind.__bases__):
-            ancestor = get_origin(base) or base
-            if variables := getattr(ancestor, "__parameters__", ()):
-                filled = [substitute_type_variables(each, own) for each in get_args(base)]
-                found[ancestor] = dict(zip(variables, filled, strict=False))
-            if ancestor is not Generic:
-                left.append((ancestor, found.get(ancestor, {})))
-    return found
-
-
-def substitute_type_variables(annotation: Any, arguments: TypeArguments) -> Any:
-    """Return `annotation` with its type variables replaced from `arguments`. Unbound variables become Any."""
-    if isinstance(annotation, TypeVar):
-        return arguments.get(annotation, Any)
-    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) is not None else ()
-    return annotation[tuple(arguments.get(each, Any) for each in variables)] if variables else annotation
 
 
 class MethodCall(Operation[Any]):
