@@ -167,7 +167,8 @@ def _find_directory_problems(location: Location) -> Iterator[tuple[str, str]]:
     directory = location.directory
     if directory is None:
         return
-    existing_parent = next(each for each in (directory, *directory.parents) if each.exists())
+    # On Windows, not even the drive has to exist.
+    existing_parent = next((each for each in (directory, *directory.parents) if each.exists()), Path(directory.anchor))
     if not existing_parent.is_dir() or not os.access(existing_parent, os.W_OK | os.X_OK):
         yield (
             "E002",

@@ -5,6 +5,8 @@ different locations, two processes could acquire the same lock.
 
 Earlier releases took `~`, white space and sometimes `%` literally, so a string with these characters can name either of
 two directories. If only one of the two exists, it is used. If both exist, an error names both.
+
+Drives are recognized with `os.path.splitdrive`, which finds none on POSIX.
 """
 
 import logging
@@ -77,19 +79,21 @@ def parse_location(target: object) -> DataDirectory | Servers:
             "replica in memory"
         )
     text = _strip_bom_and_space(given)
-    if text.startswith(URL_SCHEME) and not text.startswith(DIRECTORY_URL_PREFIX):
+    is_directory_url = _path_in_url(text) is not None
+    if text.startswith(URL_SCHEME) and not is_directory_url:
         return _parse_server_url(text, given[len(given.rstrip()) :])
-    if not (text.startswith(DIRECTORY_URL_PREFIX) or os.path.exists(text)):
+    if not (is_directory_url or os.path.exists(text)):
         ip = _IP_ADDRESS_PATTERN.fullmatch(text)
-        if slipped := _MALFORMED_URL_PATTERN.fullmatch(text):
+        if slipped := _MALFORMED_URL_PATTERN.fullmatch(text.replace(os.sep, "/")):
             host, _, _ = slipped["rest"].partition("/")
             if _PORT_SUFFIX_PATTERN.search(host):
                 raise _ambiguity_error(given, URL_SCHEME + slipped["rest"], text)
-            raise _ambiguity_error(given, f"{URL_SCHEME}{host}:5001", f"/{slipped['rest']}")
+            directory = slipped["rest"] if has_drive(slipped["rest"]) else f"/{slipped['rest']}"
+            raise _ambiguity_error(given, f"{URL_SCHEME}{'host' if has_drive(directory) else host}:5001", directory)
         if isinstance(target, str) and (ip or _ADDRESS_LIST_PATTERN.fullmatch(text)):
             address = text if ip is None else f"[{ip['six']}]:5001" if ip["six"] else f"{text}:5001"
             raise _ambiguity_error(given, URL_SCHEME + address, text)
-    return DataDirectory(parse_directory(given), text.startswith(DIRECTORY_URL_PREFIX))
+    return DataDirectory(parse_directory(given), is_directory_url)
 
 
 def parse_directory(given: str) -> str:
@@ -103,16 +107,17 @@ def parse_directory(given: str) -> str:
         raise ConfigurationError(
             f"{given!r} is empty: write a directory as /srv/data, or servers as {URL_SCHEME}host:5001"
         )
-    is_url = text.startswith(DIRECTORY_URL_PREFIX)
-    if "://" in text and not is_url:
+    name = _path_in_url(text)
+    is_url = name is not None
+    if "://" in text and not is_url and not has_drive(text):
         raise ConfigurationError(
             f"{given!r} is not a directory: write a directory as /srv/data or {DIRECTORY_URL_PREFIX}srv/data, or "
             f"servers as {URL_SCHEME}host:5001"
         )
-    if is_url:
-        name = text.removeprefix(URL_SCHEME)
-        readings = [unquote(name), name, unquote(given.removeprefix(URL_SCHEME))]
-        if "?" in name and not any(map(os.path.isdir, readings)):
+    if name is not None:
+        literal = [name] if os.path.isabs(name) else []  # taken literally, C%3A%5Cdata would be a relative path
+        readings = [unquote(name), *literal, unquote(_path_in_url(given) or given)]
+        if "?" in os.path.splitdrive(name)[1] and not any(map(os.path.isdir, readings)):  # \\?\C: is a drive
             raise ConfigurationError(f"{given!r}: a directory has no options; for a ? in its name write %3F")
     else:
         readings = [os.path.expanduser(text), text, given]
@@ -126,10 +131,32 @@ def parse_directory(given: str) -> str:
     return _unambiguous_path(directory)
 
 
+def has_drive(path: str) -> bool:
+    r"""Return whether `path` is absolute and begins with a drive, as `C:\data` and `\\host\share` do on Windows.
+
+    It is False for the address `c:5001`, and for every path on POSIX.
+    """
+    return bool(os.path.splitdrive(path)[0]) and os.path.isabs(path)
+
+
+def _path_in_url(text: str) -> str | None:
+    """Return the path in a directory URL, still percent-encoded, or None if `text` is not such a URL.
+
+    A drive may follow three slashes, as in a `file:` URL, or two, as in `f"copycat://{path}"`.
+    """
+    if not text.startswith(URL_SCHEME):
+        return None
+    rest = text.removeprefix(URL_SCHEME)
+    for path in (rest.removeprefix("/"), rest):
+        if has_drive(unquote(path)):
+            return path
+    return rest if rest.startswith("/") else None
+
+
 @lru_cache(maxsize=64)  # a path is parsed several times on its way to the disk
 def warn_if_unexpanded(directory: str) -> None:
     """Warn, once per path, if `directory` starts with an unexpanded `$NAME`, `${NAME}`, `$(NAME)`, `%NAME%` or `~`."""
-    if found := _UNEXPANDED_VARIABLE_PATTERN.match(directory):
+    if found := _UNEXPANDED_VARIABLE_PATTERN.match(directory.replace(os.sep, "/")):
         _log.warning(
             "the path %r begins with %s, which was not expanded and is taken as the name of a directory: pass the "
             "expanded path, or write ./ before it if that name is meant",
