@@ -6,6 +6,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from copycat.util import system
+
 PROCESS_NAME_BYTES_MAX = 64
 
 FALLBACK_BOOT_ID_PREFIX = "unknown-boot@"
@@ -33,13 +35,9 @@ def boot_id() -> str:
 
     Two processes with the same id run on the same kernel, whether or not they are in containers. If the system has no
     boot id, the host name is used instead.
-
-    Source: random(4) of Linux; sysctl(3) of macOS.
     """
     try:
-        if sys.platform == "darwin":
-            return _sysctl(b"kern.bootsessionuuid")
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+        return system.read_boot_id()
     except OSError:
         return f"{FALLBACK_BOOT_ID_PREFIX}{_socket.gethostname()}"
 
@@ -70,14 +68,3 @@ def reap_children(name: str) -> bool:
                 if Path(f"/proc/{int(child)}/comm").read_bytes().strip() == name.encode():
                     others |= os.waitpid(int(child), os.WNOHANG)[0] == 0
     return others
-
-
-def _sysctl(name: bytes) -> str:
-    import ctypes  # imported lazily, because only macOS needs it
-
-    system = ctypes.CDLL(None, use_errno=True)
-    value = ctypes.create_string_buffer(64)
-    size = ctypes.c_size_t(64)
-    if system.sysctlbyname(name, value, ctypes.byref(size), None, ctypes.c_size_t(0)) != 0:
-        raise OSError(ctypes.get_errno(), f"sysctl {name.decode()}")
-    return value.value.decode("ascii")

@@ -11,24 +11,24 @@ Source: protocol §1.5; reliability §4.
 
 import contextlib
 import errno
-import fcntl
 import os
 import stat
-import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
 from copycat.io.storage.locks import (
+    DATA_FILE_NAME_PATTERN,
+    FIRST_METADATA_FILE,
     OsDirectoryLock,
-    PinnedDirectory,
     describe_process,
     find_lock_holder,
     lock_file,
-    make_directory,
-    suppress_unsupported_errors,
 )
-from copycat.util.open_files import resolve_group_id
+from copycat.util import system
+from copycat.util.system.directory import PinnedDirectory, make_directory
+from copycat.util.system.owners import resolve_group_id
+from copycat.util.system.unsupported import suppress_unsupported_errors
 
 
 class File(Protocol):
@@ -142,25 +142,25 @@ class OsFile:
         self._descriptor = descriptor
 
     def write_at(self, offset: int, data: bytes) -> None:
-        written = os.pwrite(self._descriptor, data, offset)
+        written = system.write_at(self._descriptor, data, offset)
         if written == len(data):
             return
         rest = memoryview(data)[written:]
         while rest:
-            written = os.pwrite(self._descriptor, rest, offset + len(data) - len(rest))
+            written = system.write_at(self._descriptor, rest, offset + len(data) - len(rest))
             rest = rest[written:]
 
     def read(self, offset: int, size: int) -> bytes:
-        data = os.pread(self._descriptor, size, offset)
+        data = system.read_at(self._descriptor, size, offset)
         while len(data) < size:
-            more = os.pread(self._descriptor, size - len(data), offset + len(data))
+            more = system.read_at(self._descriptor, size - len(data), offset + len(data))
             if not more:
                 break
             data += more
         return data
 
     def sync(self) -> None:
-        _sync(self._descriptor, data_only=True)
+        system.sync(self._descriptor, data_only=True)
 
     def size(self) -> int:
         return os.fstat(self._descriptor).st_size
@@ -201,9 +201,9 @@ class OsDisk:
         if self._pinned_directory is None:
             self.make_directory(path)
             with contextlib.ExitStack() as undo:
-                directory = undo.enter_context(contextlib.closing(PinnedDirectory(path)))
+                directory = undo.enter_context(contextlib.closing(PinnedDirectory(path, FIRST_METADATA_FILE)))
                 if self._group_id is not None:
-                    directory.share_with_group(self._group_id)
+                    directory.share_with_group(self._group_id, DATA_FILE_NAME_PATTERN.fullmatch)
                 undo.pop_all()
             self._pinned_directory = directory
 
@@ -235,15 +235,14 @@ class OsDisk:
     def _resolve_path(self, path: str) -> Iterator[tuple[str, int | None]]:
         """Yield a `(name, dir_fd)` pair for `path`. The descriptor is None outside the pinned directory."""
         if (pinned := self._pinned_directory_for(path)) is None:
-            yield path, None
+            yield system.native_path(path), None
         else:
             with pinned.resolve_path(path) as found:
                 yield found
 
     def _open(self, path: str, flags: int) -> int:
-        flags |= os.O_CLOEXEC
         pinned = self._pinned_directory_for(path)
-        return os.open(path, flags, 0o600) if pinned is None else pinned.open(path, flags)
+        return system.open_file(path, flags) if pinned is None else pinned.open(path, flags)
 
     def open(self, path: str, *, create: bool = False) -> File:
         return OsFile(self._open(path, os.O_RDWR | (os.O_CREAT if create else 0)))
@@ -261,17 +260,12 @@ class OsDisk:
         for directory in reversed(created):
             make_directory(str(directory), self._group_id, is_ancestor=directory != created[0])
             self.sync_directory(str(directory.parent))
-        if not stat.S_ISDIR(os.stat(path).st_mode):
+        if not stat.S_ISDIR(self._stat(path).st_mode):
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
 
     def list(self, path: str) -> "list[str]":
-        if self._pinned_directory_for(path) is None:
-            return sorted(os.listdir(path))
-        listed = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            return sorted(os.listdir(listed))
-        finally:
-            os.close(listed)
+        pinned = self._pinned_directory_for(path)
+        return sorted(system.list_directory(path) if pinned is None else pinned.list(path))
 
     def exists(self, path: str) -> bool:
         # os.path.exists returns False after any error, even for a file whose inode the disk cannot read.
@@ -287,34 +281,32 @@ class OsDisk:
 
     def rename(self, source: str, target: str) -> None:
         with self._resolve_path(source) as (old, old_within), self._resolve_path(target) as (new, new_within):
-            os.rename(old, new, src_dir_fd=old_within, dst_dir_fd=new_within)
+            system.rename(old, new, old_within, new_within)
 
     def remove(self, path: str) -> None:
         with self._resolve_path(path) as (name, within):
-            os.unlink(name, dir_fd=within)
+            system.remove(name, within)
 
     def sync_directory(self, path: str) -> None:
-        descriptor = self._open(path, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = self._open(path, system.DIRECTORY_FLAGS)
         try:
             with suppress_unsupported_errors():
-                _sync(descriptor, data_only=False)
+                system.sync(descriptor, data_only=False)
         finally:
             os.close(descriptor)
 
     def free_space(self, path: str) -> int:
-        system = self._stat_file_system(path)
-        return system.f_bavail * system.f_frsize
+        return self._disk_space(path)[0]
 
     def total_space(self, path: str) -> int:
-        system = self._stat_file_system(path)
-        return system.f_blocks * system.f_frsize
+        return self._disk_space(path)[1]
 
-    def _stat_file_system(self, path: str) -> os.statvfs_result:
+    def _disk_space(self, path: str) -> tuple[int, int]:
         pinned = self._pinned_directory_for(path)
-        system = os.statvfs(path if pinned is None else pinned.descriptor)
-        if system.f_blocks <= 0 or system.f_frsize <= 0:  # for example ramfs, or FUSE without a statfs handler
+        free, total = system.disk_space(path) if pinned is None else pinned.disk_space()
+        if total <= 0:  # for example ramfs, or FUSE without a statfs handler
             raise OSError(errno.ENOTSUP, "its file system reports no size", path)
-        return system
+        return free, total
 
     def inode_number(self, path: str) -> int:
         """Return the inode number of the file at `path`, which distinguishes the file from any copy of it.
@@ -355,7 +347,7 @@ class OsDisk:
         if self._pinned_directory is not None:
             return OsDirectoryLock(self._pinned_directory, notes, inherited, on_close=lambda: None)
         self.make_directory(path)
-        pinned = self._pinned_directory = PinnedDirectory(path)
+        pinned = self._pinned_directory = PinnedDirectory(path, FIRST_METADATA_FILE)
         return OsDirectoryLock(pinned, notes, inherited, on_close=self.unpin_directory)
 
 
@@ -367,27 +359,6 @@ def read_entire_file(disk: Disk, path: str) -> bytes:
     """
     with contextlib.closing(disk.open(path)) as file:
         return file.read(0, file.size())
-
-
-def _sync(descriptor: int, *, data_only: bool) -> None:
-    """Flush a file or directory to stable storage.
-
-    On macOS, fsync does not flush the drive's own cache, so this uses F_FULLFSYNC. HFS, APFS, FAT and UDF support it.
-    Other file systems, such as SMB, reject it, and get a plain fsync instead.
-
-    Source: fsync(2) and fcntl(2) of macOS.
-    """
-    if sys.platform == "darwin":
-        try:
-            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-        except OSError as error:
-            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
-                raise  # a failed sync is never retried, even with another system call
-            os.fsync(descriptor)
-    elif data_only:
-        os.fdatasync(descriptor)
-    else:
-        os.fsync(descriptor)
 
 
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)

@@ -14,12 +14,13 @@ Source: protocol §5.3.
 """
 
 import logging
-import os
 import sys
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
+
+from copycat.util import system
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +65,7 @@ class MemoryProbe(Protocol):
 
 
 class ProcessMemory:
-    """Measures the memory usage of the current process on Linux.
+    """Measures the memory usage of the current process.
 
     Create it before the state is loaded, because it takes the current number of objects as its baseline.
     """
@@ -73,24 +74,14 @@ class ProcessMemory:
         self._object_count_at_creation = sys.getallocatedblocks()  # modules and other existing objects
 
     def used_bytes(self) -> int | None:
-        try:
-            with open("/proc/self/statm", "rb") as file:
-                _, resident, of_files, *_ = file.read().split()
-        except OSError:
-            return None
-        # Only private pages count, because file-backed pages can be evicted.
-        return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
+        return system.private_memory_bytes()
 
     def objects(self) -> int:
         # The call takes 1 ms per five million blocks.
         return max(1, sys.getallocatedblocks() - self._object_count_at_creation)
 
     def release_free_pages(self) -> None:
-        import ctypes  # imported lazily, because most processes never need it
-
-        trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
-        if trim is not None:
-            trim(0)
+        system.release_free_pages()
 
 
 class MemoryMonitor:

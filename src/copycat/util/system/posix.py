@@ -1,0 +1,271 @@
+"""The POSIX side of the platform layer, for Linux and macOS.
+
+Calls on the hot path are bound directly to the standard library's functions, so that the layer adds no call frame.
+"""
+
+import errno
+import fcntl
+import os
+import resource
+import sys
+import time
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import Final
+
+__all__ = [
+    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_FORK", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
+    "HAS_UNIX_SOCKETS", "LOCK_FAMILY", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME",
+    "add_signal_handler", "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_process_alive",
+    "list_directory", "monotonic", "native_path", "open_file", "open_files_max", "path_of_url", "private_memory_bytes",
+    "raise_open_file_limit", "read_at", "read_boot_id", "release_free_pages", "remove", "remove_signal_handler",
+    "rename", "sync", "try_lock", "unlock", "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input",
+    "write_at", "yield_processor",
+]  # fmt: skip
+
+SYSTEM_NAME: Final[str] = "macOS" if sys.platform == "darwin" else "Linux"
+"""The name of this system, for messages only."""
+
+HAS_FORK: Final[bool] = True
+HAS_KEEPER: Final[bool] = True
+"""Whether a detached process can keep a shared directory open."""
+HAS_GROUPS: Final[bool] = True
+"""Whether files belong to Unix users and groups."""
+HAS_PROCESS_GROUPS: Final[bool] = True
+"""Whether a program and its children can be signalled, paused and resumed together."""
+HAS_UNIX_SOCKETS: Final[bool] = True
+HAS_SHARED_MEMORY: Final[bool] = sys.platform == "linux" and sys.maxsize > 1 << 32
+"""Whether there are sealed memory files and robust mutexes, which local reads need."""
+HAS_EVENTFD: Final[bool] = hasattr(os, "eventfd")
+"""Whether there are eventfd(2) and epoll(7), which direct mode needs."""
+SIGNALS_INTERRUPT_WAITS: Final[bool] = True
+"""Whether Ctrl-C ends a wait for a lock or a queue. Otherwise such a wait needs `wait_interruptibly`."""
+
+LOCK_FAMILY: Final[str] = "posix"
+"""Processes see each other's file locks only if they have the same lock family."""
+LOCK_RELEASE_SECONDS: Final[float] = 0.0
+"""How long a file may stay locked after the process that locked it has died."""
+
+DIRECTORY_FLAGS: Final[int] = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+"""The flags with which `open_file` opens a directory."""
+
+OPEN_MAX = 10_240
+"""The maximum number of open files on macOS when the hard limit is unlimited, as it usually is.
+
+Source: setrlimit(2) of macOS.
+"""
+
+read_at = os.pread
+write_at = os.pwrite
+at_fork = os.register_at_fork
+yield_processor = os.sched_yield
+
+
+def find_boottime_clock() -> Callable[[], int]:
+    """Return a function that reads, in nanoseconds, a clock that keeps running during system suspend.
+
+    Linux calls this clock CLOCK_BOOTTIME, and macOS calls it CLOCK_MONOTONIC. On both systems, Python's own monotonic
+    clock stops during suspend.
+    """
+    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
+        if (clock := getattr(time, name, None)) is not None:
+            return partial(time.clock_gettime_ns, clock)
+    return time.monotonic_ns
+
+
+# freezegun does not replace `time.clock_gettime`. macOS calls the clock of `time.monotonic` CLOCK_UPTIME_RAW.
+monotonic: Callable[[], float] = partial(time.clock_gettime, getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC))
+wall_seconds: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_REALTIME)
+wall_ns: Callable[[], int] = partial(time.clock_gettime_ns, time.CLOCK_REALTIME)
+boottime_ns = find_boottime_clock()
+
+
+def native_path(path: str) -> str:
+    """Return `path` in a form that the system's calls accept whatever its length."""
+    return path
+
+
+def path_of_url(path: str) -> str:
+    """Convert the path that follows the two slashes of a URL to a path of this system."""
+    return path
+
+
+def open_file(path: str, flags: int) -> int:
+    """Open a binary file like `os.open`. It can be renamed or removed while it is open, and a new file is private."""
+    return os.open(path, flags | os.O_CLOEXEC, 0o600)
+
+
+def sync(descriptor: int, *, data_only: bool) -> None:
+    """Flush a file or directory to stable storage.
+
+    On macOS, fsync does not flush the drive's own cache, so this uses F_FULLFSYNC. HFS, APFS, FAT and UDF support it.
+    Other file systems, such as SMB, reject it, and get a plain fsync instead.
+
+    Source: fsync(2) and fcntl(2) of macOS.
+    """
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL):
+                raise  # a failed sync is never retried, even with another system call
+            os.fsync(descriptor)
+    elif data_only:
+        os.fdatasync(descriptor)
+    else:
+        os.fsync(descriptor)
+
+
+def rename(old: str, new: str, old_dir_fd: int | None = None, new_dir_fd: int | None = None) -> None:
+    """Rename a file, and atomically replace any file called `new`. On Windows, that file must not be open."""
+    os.rename(old, new, src_dir_fd=old_dir_fd, dst_dir_fd=new_dir_fd)
+
+
+def remove(path: str, dir_fd: int | None = None) -> None:
+    """Remove a file. Its name is free at once, even if the file is still open."""
+    os.unlink(path, dir_fd=dir_fd)
+
+
+def list_directory(path: str) -> list[str]:
+    """Return the names in a directory, in any order."""
+    return os.listdir(path)
+
+
+def disk_space(directory: str | int) -> tuple[int, int]:
+    """Return the bytes that are available to this process, and the total bytes, on a directory's file system."""
+    found = os.statvfs(directory)
+    return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+
+
+def try_lock(descriptor: int, *, shared: bool = False) -> bool:
+    """Lock a file or directory without waiting, and return False if another lock is in the way.
+
+    The lock lasts until `unlock` is called or the process exits. Other processes can still read and write the file.
+    """
+    try:
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno in (errno.EWOULDBLOCK, errno.EACCES):
+            return False
+        raise
+    return True
+
+
+def unlock(descriptor: int) -> None:
+    """Release the lock that `try_lock` acquired, if any."""
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def is_process_alive(process_id: int) -> bool:
+    """Return whether a process with this id exists, without disturbing it."""
+    try:
+        os.kill(process_id, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)  # it belongs to another user
+    return True
+
+
+def read_boot_id() -> str:
+    """Return an id that is unique to the running kernel and changes at every boot.
+
+    Source: random(4) of Linux; sysctl(3) of macOS.
+
+    Raises:
+        OSError: If the system has no such id.
+    """
+    if sys.platform == "darwin":
+        return _sysctl(b"kern.bootsessionuuid")
+    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+
+
+def _sysctl(name: bytes) -> str:
+    import ctypes  # imported lazily, because only macOS needs it
+
+    library = ctypes.CDLL(None, use_errno=True)
+    value = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(64)
+    if library.sysctlbyname(name, value, ctypes.byref(size), None, ctypes.c_size_t(0)) != 0:
+        raise OSError(ctypes.get_errno(), f"sysctl {name.decode()}")
+    return value.value.decode("ascii")
+
+
+def private_memory_bytes() -> int | None:
+    """Return the private resident memory of this process, or None if the system does not report it."""
+    try:
+        with open("/proc/self/statm", "rb") as file:
+            _, resident, of_files, *_ = file.read().split()
+    except OSError:
+        return None
+    # Only private pages count, because file-backed pages can be evicted.
+    return (int(resident) - int(of_files)) * os.sysconf("SC_PAGE_SIZE")
+
+
+def release_free_pages() -> None:
+    """Return the C allocator's unused pages to the system, if the allocator supports that."""
+    import ctypes  # imported lazily, because most processes never need it
+
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+    if trim is not None:
+        trim(0)
+
+
+def open_files_max() -> float:
+    """Return how many files and sockets this process can use at once, or infinity."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return inf if soft == resource.RLIM_INFINITY else soft
+
+
+def count_open_files(newest: int) -> int:
+    """Estimate how much of `open_files_max` is in use, given the descriptor that was opened last.
+
+    The system assigns the lowest free number, so that descriptor's number shows how many files the process has open.
+    """
+    return newest
+
+
+def raise_open_file_limit() -> None:
+    """Raise the soft limit on open files as far as allowed, because each client connection needs a descriptor."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    except (ValueError, OSError):  # the hard limit is more than the system allows
+        if soft < OPEN_MAX < hard:
+            with suppress(ValueError, OSError):  # clients are refused beyond the soft limit
+                resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_MAX, hard))
+
+
+def wait_interruptibly(wait: Callable[[float | None], bool], seconds: float | None) -> bool:
+    """Block in `wait`, so that Ctrl-C ends the wait, and return False after a timeout.
+
+    Args:
+        wait: A function like `threading.Event.wait`. It may be called several times.
+        seconds: The timeout. None means no limit.
+    """
+    return wait(seconds)
+
+
+def add_signal_handler(loop: AbstractEventLoop, number: int, callback: Callable[[], object]) -> None:
+    """Make `loop`, which must run in the main thread, call `callback` whenever the signal arrives."""
+    loop.add_signal_handler(number, callback)
+
+
+def remove_signal_handler(loop: AbstractEventLoop, number: int) -> None:
+    """Restore the default handling of a signal. It is safe to call this twice."""
+    loop.remove_signal_handler(number)
+
+
+def watch_end_of_input(loop: AbstractEventLoop, callback: Callable[[], object]) -> Callable[[], object]:
+    """Discard standard input, make `loop` call `callback` when it ends, and return a function that stops watching."""
+    descriptor = sys.stdin.fileno()
+
+    def read() -> None:
+        if not os.read(descriptor, 4096):
+            loop.remove_reader(descriptor)
+            callback()
+
+    loop.add_reader(descriptor, read)
+    return partial(loop.remove_reader, descriptor)
