@@ -44,7 +44,8 @@ def main(directory: str, **numbers: Any) -> None:
     from copycat.shared.keeping import Keeper
     from copycat.util.lazy_import import tune_garbage_collector
     from copycat.util.loop_thread import with_periodic_wakeup
-    from copycat.util.open_files import drop_root_to_directory_owner, raise_open_file_limit
+    from copycat.util.system import raise_open_file_limit
+    from copycat.util.system.owners import drop_root_to_directory_owner
 
     drop_root_to_directory_owner(directory, needed=[os.__file__, __file__])  # these files may be readable only by root
     _set_up_logging(directory)
@@ -85,29 +86,6 @@ def main(directory: str, **numbers: Any) -> None:
         logging.getLogger(__name__).exception("the keeper of %s ends", directory)
 
 
-def _reset_inherited_settings() -> None:
-    """Reset the signal mask, resource limits and scheduling settings inherited from the worker, where permitted.
-
-    The keeper serves all workers, so the settings of one worker should not apply to it.
-    """
-    import resource
-    import signal
-
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    for name in ("AS", "CPU", "DATA", "FSIZE", "NPROC"):
-        with suppress(OSError, ValueError):
-            limit = getattr(resource, f"RLIMIT_{name}")
-            hard = resource.getrlimit(limit)[1]
-            resource.setrlimit(limit, (hard, hard))
-    with suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, 0)
-    if sys.platform == "linux":
-        with suppress(OSError):
-            os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
-        with suppress(OSError):
-            os.sched_setaffinity(0, range(os.cpu_count() or 1))
-
-
 def _detach_from_worker() -> None:
     """Report to the worker that the keeper has started, and close the pipe to the worker."""
     nowhere = os.open(os.devnull, os.O_RDWR)
@@ -125,7 +103,7 @@ def _set_up_logging(directory: str) -> None:
     """
     import logging
 
-    from copycat.io.storage.locks import PinnedDirectory
+    from copycat.util.system.directory import PinnedDirectory
 
     with closing(PinnedDirectory(directory)) as place:
         file = place.open(f"{directory}/{LOG_FILE}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC)
@@ -147,7 +125,9 @@ if __name__ == "__main__":
     # Append these paths, like site-packages, because some packages would shadow the standard library.
     sys.path += os.environ.pop("COPYCAT_KEEPER_PATH").split(os.pathsep)
     try:
-        _reset_inherited_settings()
+        from copycat.util.system.inherited_settings import reset_inherited_settings
+
+        reset_inherited_settings()
         main(sys.argv[1], **{name: int(value) for name, value in (each.split("=") for each in sys.argv[2:])})
     except BaseException as error:  # raised before logging was set up
         print(f"{type(error).__name__}: {error}", file=sys.stderr, flush=True)  # noqa: T201  # the worker logs it

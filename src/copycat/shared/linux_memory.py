@@ -12,31 +12,27 @@ Source: memfd_create(2), unix(7), pthread_mutexattr_setrobust(3); `do_exit` in k
 """
 
 import asyncio
-import fcntl
 import os
 import socket
 import struct
-import sys
 import time
 from contextlib import ExitStack
 from functools import partial
-from mmap import PROT_READ, mmap
+from mmap import ACCESS_READ, mmap
 from typing import Any, Final
 
 from copycat.io.storage.storage import Storage
 from copycat.io.transport.frame import PREAMBLE, encode_frame
 from copycat.io.transport.unix import short_socket_path
 from copycat.shared.change_table import MUTEXES, OFFER, SECRET, TABLE_BYTES
+from copycat.util import system
 from copycat.util.loop_thread import is_gevent_patched
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
+from copycat.util.system.sealed_file import create_anonymous_file, seal
 
 LOCAL_READS_ENV_VAR: Final = "COPYCAT_LOCAL_READS"
 """The environment variable that turns local reads off if it is set to "0"."""
 
-# Python builds for old C libraries, such as those of conda-forge and uv, lack these constants and `os.memfd_create`.
-MFD_CLOEXEC_AND_ALLOW_SEALING: Final = 0x1 | 0x2
-F_ADD_SEALS: Final = 1033
-F_SEAL_SHRINK_GROW_AND_FUTURE_WRITE: Final = 0x2 | 0x4 | 0x10
 PTHREAD_PROCESS_SHARED: Final = 1
 PTHREAD_MUTEX_ROBUST: Final = 1
 DESCRIPTOR: Final = struct.Struct("i")
@@ -54,10 +50,10 @@ class LinuxMemory:
         """Create a table whose mutex words change before `storage` loses its lock, or raise OSError."""
         self.close()
         threads = storage.lock_threads()
-        self._descriptor = open_protected_from_forks(_create_anonymous_file)
+        self._descriptor = open_protected_from_forks(create_anonymous_file)
         os.posix_fallocate(self._descriptor, 0, TABLE_BYTES)  # a lack of memory must not cause SIGBUS later
         memory = mmap(self._descriptor, TABLE_BYTES)
-        fcntl.fcntl(self._descriptor, F_ADD_SEALS, F_SEAL_SHRINK_GROW_AND_FUTURE_WRITE)
+        seal(self._descriptor)
         memory[8 * SECRET : 8 * SECRET + 8] = os.urandom(8)
         # One mutex for the directory's lock and one for the lock file's, because some releases take only the latter.
         for thread, position in zip(threads, MUTEXES, strict=True):
@@ -97,7 +93,7 @@ class LinuxMemory:
                 raise OSError("the serving process has sent no table")
             (descriptor,) = DESCRIPTOR.unpack(rights[0][2])
             cleanup.callback(os.close, descriptor)
-            return mmap(descriptor, TABLE_BYTES, prot=PROT_READ), offer
+            return mmap(descriptor, TABLE_BYTES, access=ACCESS_READ), offer
 
 
 def create_shared_memory(socket_name: str) -> LinuxMemory | None:
@@ -105,19 +101,8 @@ def create_shared_memory(socket_name: str) -> LinuxMemory | None:
 
     They are also off under gevent, where a greenlet that polls a key must let other greenlets run.
     """
-    # Only a 64-bit process reads and writes a word in one step.
-    is_supported = sys.platform == "linux" and sys.maxsize > 1 << 32
     is_wanted = os.environ.get(LOCAL_READS_ENV_VAR) != "0" and not is_gevent_patched()
-    return LinuxMemory(socket_name) if is_supported and is_wanted else None
-
-
-def _create_anonymous_file() -> int:
-    import ctypes  # available, because the lock's thread has needed it
-
-    create = getattr(ctypes.PyDLL(None), "memfd_create", None)
-    if create is None or (descriptor := int(create(b"copycat-changes", MFD_CLOEXEC_AND_ALLOW_SEALING))) < 0:
-        raise OSError("this process cannot create an anonymous file")
-    return descriptor
+    return LinuxMemory(socket_name) if system.HAS_SHARED_MEMORY and is_wanted else None
 
 
 def _create_robust_mutex(memory: mmap, offset: int) -> tuple["partial[object]", "partial[object]"]:

@@ -15,7 +15,6 @@ A query has three more guarantees, and a read goes to the server whenever it cou
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -42,6 +41,7 @@ from copycat.shared.change_table import (
     SharedMemory,
 )
 from copycat.shared.files import SharedDisk, read_notes
+from copycat.util import system
 from copycat.util.tasks import TaskOwner
 
 _log = logging.getLogger(__name__)
@@ -255,5 +255,5 @@ class TableView(ChangeTable):
 def _instances_to_disable_after_fork() -> WeakSet[LocalReads]:
     """Return the set of instances that a forked child disables, so that its reads raise ForkedError."""
     instances = WeakSet[LocalReads]()
-    os.register_at_fork(after_in_child=lambda: [*map(LocalReads.disable, instances)])
+    system.at_fork(after_in_child=lambda: [*map(LocalReads.disable, instances)])
     return instances

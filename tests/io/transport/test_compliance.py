@@ -9,6 +9,7 @@ import pytest
 from copycat.errors import ClosedError, ConfigurationError, HandshakeError, ProtocolError, TooLargeError, TransportError
 from copycat.io.transport import Connection, DialError, LocalRegistry, LocalTransport, TcpTransport, Transport
 from copycat.io.transport.group import Limits
+from copycat.io.transport.loopback import LoopbackTransport
 from copycat.io.transport.unix import UnixTransport
 from copycat.util.address import Address
 from tests.certificates import Certificates
@@ -38,9 +39,11 @@ class World:
                 max_buffered=8 * 1024 * 1024,
                 max_connections=max_connections,
             )
-        elif self.kind == "unix":
+        elif self.kind in ("unix", "loopback"):
             limits = Limits(max_frame=2 * 1024 * 1024, max_buffered=8 * 1024 * 1024, max_connections=max_connections)
-            transport = UnixTransport(f"{self.directory}/socket", limits)
+            transport = (UnixTransport if self.kind == "unix" else LoopbackTransport)(
+                f"{self.directory}/socket", limits
+            )
         else:
             transport = LocalTransport(
                 self.registry,
@@ -52,7 +55,10 @@ class World:
         return transport
 
 
-@pytest.fixture(params=["tcp", "tls", "local", "unix"])
+UNIX = pytest.param("unix", marks=pytest.mark.posix)
+
+
+@pytest.fixture(params=["tcp", "tls", "local", "loopback", UNIX])
 async def world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[World]:
     world = World(request.param, tmp_path)
     yield world
@@ -61,14 +67,14 @@ async def world(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
 
 
 MANY_ADDRESSES = pytest.mark.parametrize("world", ["tcp", "tls", "local"], indirect=True)
-NOT_FOR_MEMBERS = pytest.mark.parametrize("world", ["tcp", "local", "unix"], indirect=True)
+NOT_FOR_MEMBERS = pytest.mark.parametrize("world", ["tcp", "local", "loopback", UNIX], indirect=True)
 
 
 @pytest.mark.long
 async def test_handshake_exchanges_hello_messages(world: World) -> None:
     here, there = Peer(), Peer(b"I am b")
     server = await world.transport().listen(ANY, there.accept, there.handle)
-    assert server.address.port > 0 or world.kind == "unix"  # whose address is a name
+    assert server.address.port > 0 or world.kind in ("unix", "loopback")  # their address is only a label
     connection = await world.transport().connect(server.address, b"I am a", here.handle)
     assert connection.peer_hello == b"I am b"
     assert there.hellos == [b"I am a"]

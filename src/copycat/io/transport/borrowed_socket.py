@@ -23,6 +23,7 @@ from copycat.errors import ProtocolError, TransportError
 from copycat.io.transport.connection import FramedConnection, describe_error
 from copycat.io.transport.frame import encode_frame, encode_pong
 from copycat.io.transport.tls import TlsLayer
+from copycat.util import system
 from copycat.util.loop_thread import get_unpatched_attribute
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 
@@ -54,7 +55,7 @@ class BorrowedSocket:
 
     def __init__(self, connection: FramedConnection) -> None:
         carrier = connection.asyncio_transport
-        if carrier is None or (theirs := carrier.get_extra_info("socket")) is None or not hasattr(os, "eventfd"):
+        if carrier is None or (theirs := carrier.get_extra_info("socket")) is None or not system.HAS_EVENTFD:
             raise OSError("this connection can be used by its event loop only")
         self._connection = connection
         self._loop = asyncio.get_running_loop()

@@ -11,7 +11,6 @@ An exception from user code (handlers, callbacks or `accept`) affects only its o
 
 import asyncio
 import logging
-import os
 import socket
 import ssl
 from collections import OrderedDict, deque
@@ -40,6 +39,7 @@ from copycat.io.transport.frame import (
 from copycat.io.transport.group import ConnectionGroup, frame_too_large_error
 from copycat.io.transport.transport import Accept, Connection, DialError, FrameHandler, Principal
 from copycat.util.open_files import protect_from_forks, unprotect_descriptor
+from copycat.util.system import sockets
 
 _log = logging.getLogger(__name__)
 
@@ -490,6 +490,7 @@ class FramedConnection(asyncio.Protocol):
         else:
             self._timeout_timer = self._loop.call_later(group.limits.handshake_timeout, self._on_handshake_deadline)
 
+    @sockets.receives_bytes
     def data_received(self, data: bytes) -> None:
         if self.is_closed:
             return
@@ -739,7 +740,7 @@ def describe_error(error: BaseException) -> str:
         # asyncio replaces the system's message with the call and its address, so look the message up by errno. DNS
         # errors have their own numbering.
         if error.errno is not None and not isinstance(error, socket.gaierror):
-            return os.strerror(error.errno).lower()
+            return sockets.describe_error_number(error.errno, error).lower()
         return error.strerror.lower()
     return str(error) or type(error).__name__
 

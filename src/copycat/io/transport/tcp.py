@@ -47,6 +47,7 @@ from copycat.util.open_files import (
     unprotect_descriptor,
 )
 from copycat.util.options import Buildable
+from copycat.util.system import sockets
 from copycat.util.tasks import RaceAttempt, shielded, staggered_race
 
 _log = logging.getLogger(__name__)
@@ -252,7 +253,9 @@ class TcpTransport(GroupedTransport, Buildable):
                 del hosts[1:]  # each socket would get a different port, but a server has one address
             elif address.host == "::":
                 hosts.append("0.0.0.0")  # listen on all IPv4 addresses too
-            listener = await loop.create_server(make_connection, hosts, address.port, backlog=ACCEPTS_PER_ITERATION_MAX)
+            listener = await sockets.create_server(
+                loop, make_connection, hosts, address.port, backlog=ACCEPTS_PER_ITERATION_MAX
+            )
         except (OSError, UnicodeError, OverflowError) as error:
             raise make_listen_error(address, error) from error
         raise_listen_backlog(listener)
@@ -317,7 +320,7 @@ class TcpServer(GroupedServer):
     """A `Server` over TCP."""
 
     def __init__(
-        self, transport: TcpTransport, address: Address, listener: asyncio.Server, group: ConnectionGroup
+        self, transport: TcpTransport, address: Address, listener: sockets.Listener, group: ConnectionGroup
     ) -> None:
         super().__init__(transport, address, group)
         self._listener = listener
@@ -339,8 +342,7 @@ class TcpServer(GroupedServer):
         This does not use asyncio's `wait_closed`, which would also wait for clients that never finish their TLS
         handshake. Those clients are dropped when their handshake finishes or times out.
         """
-        for descriptor in self._descriptors:
-            self._group.loop.remove_reader(descriptor)
+        sockets.stop_accepting(self._group.loop, self._listener)
         # Yield once, because closing the listener would make asyncio lose the connections accepted in this iteration.
         await asyncio.sleep(0)
         await super().close()
@@ -494,7 +496,7 @@ class _ConnectAttempt:
 
     async def _open_plaintext(self, host: str, created: list[FramedConnection]) -> FramedConnection:
         connection = self._make_connection(created)
-        await self._group.loop.create_connection(lambda: connection, host, self._address.port)
+        await sockets.create_connection(self._group.loop, connection, host, self._address.port)
         return connection
 
     async def _open_tls(self, host: str, tls: _ClientTlsSettings, created: list[FramedConnection]) -> FramedConnection:
@@ -504,7 +506,7 @@ class _ConnectAttempt:
         )
         transport: asyncio.Transport | None = None
         try:
-            transport, _ = await self._group.loop.create_connection(lambda: layer, host, self._address.port)
+            transport, _ = await sockets.create_connection(self._group.loop, layer, host, self._address.port)
             await layer.handshake_done
         except asyncio.CancelledError:
             layer.abandon()
@@ -518,7 +520,7 @@ class _ConnectAttempt:
         return created[-1]
 
 
-def raise_listen_backlog(listener: asyncio.Server) -> None:
+def raise_listen_backlog(listener: sockets.Listener) -> None:
     """Raise the backlog of the listener's sockets to LISTEN_BACKLOG.
 
     asyncio uses a single parameter for both the backlog and the number of accepts per iteration, which must stay low.
@@ -547,9 +549,9 @@ def cap_by_file_descriptor_limit(wanted: int, share: float = 1.0) -> int:
 
 def _set_socket_options(sock: socket.socket) -> None:
     enable_keep_alive(sock)
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
+    if (option := sockets.TCP_OPTIONS.get("TCP_USER_TIMEOUT")) is not None:
         with suppress(OSError):  # the peer has disconnected, which the event loop will report
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, TCP_USER_TIMEOUT_MS)
+            sock.setsockopt(socket.IPPROTO_TCP, option, TCP_USER_TIMEOUT_MS)
 
 
 def enable_keep_alive(sock: socket.socket) -> None:
@@ -563,8 +565,8 @@ def enable_keep_alive(sock: socket.socket) -> None:
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_COUNT),
         ):
-            if hasattr(socket, name):  # not every platform has all of them
-                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            if name in sockets.TCP_OPTIONS:  # not every platform has all of them
+                sock.setsockopt(socket.IPPROTO_TCP, sockets.TCP_OPTIONS[name], value)
     except OSError:
         pass  # the peer has disconnected, which the event loop will report
 
@@ -577,6 +579,8 @@ def make_listen_error(address: Address, error: Exception) -> ConfigurationError:
         number = errno.EADDRNOTAVAIL
     if number == errno.EADDRINUSE:
         advice = "it is in use; stop the process that listens there, perhaps an earlier run, or choose another port"
+    elif number == errno.EACCES and address.port >= 1024:  # as for the ranges that Hyper-V takes on Windows
+        advice = "permission denied; the system or another program has reserved this port, choose another one"
     elif number == errno.EACCES:
         advice = "permission denied; ports below 1024 are reserved, choose a higher one"
     elif number == errno.EADDRNOTAVAIL:
