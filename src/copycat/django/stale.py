@@ -10,7 +10,6 @@ before any write that sees the key as no longer stale.
 
 import atexit
 import logging
-import os
 import threading
 from asyncio import gather
 from collections.abc import Callable, Collection, Iterable
@@ -20,6 +19,7 @@ from typing import Final
 from copycat.django.live_copy import CacheHandle
 from copycat.errors import ClosedError, CopycatError
 from copycat.plugins import TROUBLE, Location
+from copycat.util import system
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -179,4 +179,4 @@ def _reset_after_fork() -> None:
         instance.reset()
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+system.at_fork(after_in_child=_reset_after_fork)
