@@ -7,13 +7,15 @@ import os
 import signal
 from contextlib import suppress
 from importlib import import_module
-from resource import RUSAGE_SELF, getrusage
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from copycat.util.lazy_import import tune_garbage_collector
 from tests.locations import close_plugin_locations
+from tests.platforms import ABSENT, WINDOWS, applies_here, peak_memory_kib
+from tests.wine import Wine
 
 # These download the test suites of other projects. `make judges` names them explicitly.
 collect_ignore = ["etcd/test_judges.py", "frameworks/test_judges.py"]
@@ -28,10 +30,11 @@ os.umask(0o022)
 
 # A shell has its background jobs ignore Ctrl-C, and `nohup` the end of the terminal, and what they start inherits that.
 # What is handled here, and the two signals that Python ignores by itself, are as usual in whatever is executed.
-signal.pthread_sigmask(signal.SIG_SETMASK, [])
-for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
-    if signal.getsignal(number) is signal.SIG_IGN:
-        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
+if not WINDOWS:
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
+    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
 
 # The same examples in each run, however long each takes: by itself hypothesis draws others, and fails those of 200 ms.
 settings.register_profile("same", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -72,6 +75,37 @@ def caplog(caplog, request):
     handler.removeFilter(_is_independent_of_load)
 
 
+@pytest.fixture
+def wine():
+    """Windows Python, for a test that runs on Linux and is marked `wine`."""
+    with Wine() as wine:
+        yield wine
+
+
+class _ForeignModule(pytest.Module):
+    """A module for another system, whose imports may fail on this one."""
+
+    def collect(self):
+        return []
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Leave out the folders for other systems, with their `conftest.py`."""
+    return True if collection_path.is_dir() and not applies_here(collection_path) else None
+
+
+def pytest_pycollect_makemodule(module_path: Path, parent: pytest.Collector) -> pytest.Module | None:
+    return None if applies_here(module_path) else _ForeignModule.from_parent(parent, path=module_path)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests for other systems."""
+    foreign = {item: None for item in items if any(mark.name in ABSENT for mark in item.iter_markers())}
+    if foreign:
+        config.hook.pytest_deselected(items=list(foreign))
+        items[:] = [item for item in items if item not in foreign]
+
+
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Let each xdist worker import a different share of the test modules before all workers collect all of them.
 
@@ -85,7 +119,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         # Collection imports such a module again, and reports the error.
         with suppress(Exception, pytest.skip.Exception):
-            import_module(".".join(path.relative_to(root).with_suffix("").parts))
+            if applies_here(path):
+                import_module(".".join(path.relative_to(root).with_suffix("").parts))
 
 
 _module = None
@@ -108,14 +143,14 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         gc.collect()
 
 
-GROWTH = 100_000  # KiB on Linux
+GROWTH = 100_000  # KiB
 _peak = 0
 
 
 def pytest_runtest_logfinish() -> None:
     """Collect garbage once the process has grown: a few objects that refer to one another may hold a gigabyte."""
     global _peak
-    peak = getrusage(RUSAGE_SELF).ru_maxrss
+    peak = peak_memory_kib()
     if peak > _peak + GROWTH:
         _peak = peak
         gc.collect()
