@@ -14,7 +14,6 @@ from copycat.cli.measuring import (
     CpuSecondsByMember,
     Measurements,
     combine_client_results,
-    cpu_seconds,
     difference_or_none,
     do_nothing,
     measure_each_client,
@@ -22,6 +21,7 @@ from copycat.cli.measuring import (
     summarize_latencies,
 )
 from copycat.testing.processes import LocalCluster
+from copycat.util.system.commands import cpu_seconds
 
 KEYS_PER_CLIENT = 10_000
 """The number of keys that each client writes and reads repeatedly. The state stays small while the log grows."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan
 from benchmarks.cluster import max_resident_bytes
 from benchmarks.figures import Column, Ratio
-from copycat.cli.measuring import Measurements, cpu_seconds
+from copycat.cli.measuring import Measurements
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.io.storage.disk import OsDisk
@@ -23,6 +23,7 @@ from copycat.io.storage.locks import LOCK_FILE
 from copycat.shared.files import read_notes
 from copycat.shared.holder import find_keeper_release
 from copycat.testing.processes import LocalCluster
+from copycat.util.system.commands import cpu_seconds
 
 MILLISECONDS = Column("ms", "ms", 1)
 CPU_COLUMN = Column("cpu_ms", "ms of CPU, with its end", 1)

@@ -26,6 +26,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role, principal_uri
+from copycat.util import system
 
 KEY_FILE = "ca.key"
 CERTIFICATE_FILE = "ca.crt"
@@ -147,11 +148,11 @@ def write_private_file(path: Path, content: bytes) -> None:
     new = path.with_name(f"{path.name}.new")
     try:
         new.unlink(missing_ok=True)
-        with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with open(system.open_file(str(new), os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
-        new.rename(path)
+        system.rename(str(new), str(path))
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
 

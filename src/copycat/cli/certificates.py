@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from copycat.cli.command import JSON_FLAG, Setting, SettingError, Subcommand, make_boolean_setting
+from copycat.cli.files import require_distinct_file_names
 from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role
@@ -135,6 +136,7 @@ def issue_certificates(
         )
     if is_new:
         wanted = {**wanted, ADMIN_USER: wanted.get(ADMIN_USER, Role.USER)}
+    require_distinct_file_names(wanted, ".pem")
     files = {directory / f"{name}.pem": (role, name) for name, role in wanted.items()}
     for file in files:
         if file.exists() and not renew:

@@ -18,9 +18,10 @@ from copycat.cli.command import (
 )
 from copycat.cli.demo import make_empty_directory
 from copycat.cli.text import format_number, format_table
+from copycat.util import system
 from copycat.util.loop_thread import new_event_loop
 from copycat_trials.chaos.faults import FAULTS_BY_CATEGORY
-from copycat_trials.chaos.run import Settings, Verdict
+from copycat_trials.chaos.run import Settings, Verdict, why_unavailable
 from copycat_trials.chaos.run import run as run_chaos
 
 MEMBERS_MAX = 9
@@ -102,6 +103,7 @@ def format_verdict(verdict: Verdict, directory: Path) -> str:
     settings=SETTINGS,
     epilog=EPILOG,
     prefix="COPYCAT_CHAOS_",
+    unavailable_message=why_unavailable(),
     arguments=(Argument("--json", action="store_true", help="print the verdict as one JSON object"),),
 )
 def chaos(options: Namespace) -> int:
@@ -129,5 +131,5 @@ async def _run_with_sigterm_handler(directory: Path, settings: Settings) -> Verd
     """Run the chaos test, treating SIGTERM like Ctrl-C, which kills all child processes, even paused ones."""
     task = asyncio.current_task()
     if task is not None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        system.add_signal_handler(asyncio.get_running_loop(), signal.SIGTERM, task.cancel)
     return await run_chaos(directory, settings)

@@ -199,7 +199,7 @@ def _compile_argument_name_pattern(attributes: tuple[str, ...]) -> re.Pattern[st
     return re.compile(
         rf"transport=TcpTransport\((?P<made>{any_of})=True\)"
         rf"|(?<![\w.\x22\x27])(?<!\w\()(?<!, )(?P<given>{any_of})=(?:True\b|(?P<value>\d+)\b|(?=[\s,;:]|$))"
-        rf"|(?<![\w./\x22\x27-])(?<!\w\()(?P<alone>{alone})(?![\w./=-])"
+        rf"|(?<![\w./\\\x22\x27-])(?<!\w\()(?P<alone>{alone})(?![\w./\\=-])"
     )
 
 
@@ -220,13 +220,13 @@ def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> 
     import tomllib  # imported lazily: few commands use a configuration file
 
     try:
-        content = tomllib.loads(
-            _decode_config_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
-        )
+        text = _decode_config_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
+        content = tomllib.loads(text)
     except OSError as error:
         raise SettingError(f"{file} cannot be read: {error.strerror}") from error
     except tomllib.TOMLDecodeError as error:
-        raise SettingError(f"{file} is not TOML: {error}") from error
+        advice = "; write a path with backslashes in single quotes" if "\\" in text else ""
+        raise SettingError(f"{file} is not TOML: {error}{advice}") from error
     table = content.get(command, {})
     if not isinstance(table, dict):
         raise SettingError(f"{file}: {command} is a value, not a table; write [{command}]")
@@ -575,6 +575,7 @@ class Subcommand(Struct, frozen=True, kw_only=True):
         epilog: The end of the help text, with an example and the meaning of the exit statuses.
         prefix: The prefix of the settings' environment variables.
         runs_program: Whether the arguments after `--` are a program to run. `run` receives them as `options.program`.
+        unavailable_message: If the command cannot run on this system, a sentence that says so and names an alternative.
     """
 
     summary: str = ""
@@ -583,6 +584,7 @@ class Subcommand(Struct, frozen=True, kw_only=True):
     epilog: str = ""
     prefix: str = ENVIRONMENT_PREFIX
     runs_program: bool = False
+    unavailable_message: str = ""
     name: str = ""
     run: Callable[[Namespace], int] = _not_implemented
 

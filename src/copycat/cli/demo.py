@@ -22,6 +22,7 @@ from copycat.errors import CopycatError
 from copycat.raft.inquiry import fetch_member_status, summary
 from copycat.raft.protocol.status import StatusDocument
 from copycat.testing.processes import LOOPBACK, WAIT_TIMEOUT_S, LocalCluster
+from copycat.util import system
 from copycat.util.loop_thread import new_event_loop
 from copycat.util.place import parse_directory
 from copycat.util.typedefs import JsonObject, JsonValue
@@ -439,7 +440,7 @@ async def run_demo(directory: Path, view: View, *, seconds: float, sabotage: boo
     """Run the demo, and kill all its servers afterwards, even if it fails."""
     task = asyncio.current_task()
     if task is not None:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        system.add_signal_handler(asyncio.get_running_loop(), signal.SIGTERM, task.cancel)
     cluster = LocalCluster(directory)
     try:
         return await Demo(cluster, view, seconds=seconds, sabotage=sabotage).run()

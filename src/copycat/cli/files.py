@@ -9,13 +9,15 @@ import os
 import stat
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from shutil import copyfileobj
 from typing import IO, Final, TextIO
 
+from copycat.cli.command import SettingError
 from copycat.errors import CopycatError, StorageError
+from copycat.util.system.commands import is_valid_file_name, open_stream_nowait
 from copycat.util.waiting import Backoff
 
 STDIO_NAME: Final = "-"
@@ -92,29 +94,48 @@ def _open_stream_for_writing(name: str) -> IO[bytes]:
     deadline = time.monotonic() + PIPE_READER_TIMEOUT_SECONDS
     while True:
         try:
-            descriptor = os.open(name, os.O_WRONLY | os.O_NONBLOCK)
+            return open(open_stream_nowait(name), "wb")
         except OSError as error:
             if error.errno != errno.ENXIO:
                 raise
             if time.monotonic() > deadline:
                 raise OSError(error.errno, "no process reads it") from error
             backoff.sleep_blocking()
-            continue
-        os.set_blocking(descriptor, True)
-        return open(descriptor, "wb")
 
 
 def is_stdout(name: str) -> bool:
     """Return whether `name` refers to stdout: `-`, /dev/stdout, or the file to which stdout is redirected."""
     try:
-        return name == STDIO_NAME or os.path.samestat(os.stat(name), os.fstat(1))
+        return name == STDIO_NAME or is_same_file(os.stat(name), os.fstat(1))
     except OSError:
         return False
+
+
+def is_same_file(one: os.stat_result, other: os.stat_result) -> bool:
+    """Return whether two results of `stat` are known to describe one file.
+
+    Windows reports the inode number 0 for all pipes and devices, which `os.path.samestat` would take for one file.
+    """
+    return one.st_ino != 0 and os.path.samestat(one, other)
 
 
 def stream_for_status_messages(name: str | None) -> TextIO:
     """Return the stream for status messages: stderr if the output file `name` is stdout, and stdout otherwise."""
     return sys.stderr if name is not None and is_stdout(name) else sys.stdout
+
+
+def require_distinct_file_names(names: Iterable[str], suffix: str = "") -> None:
+    """Check that each of these members or users can have a file of its own, which is named after it.
+
+    Raises:
+        SettingError: If this system reserves a name, or does not distinguish two names.
+    """
+    seen: dict[str, str] = {}
+    for name in names:
+        if not is_valid_file_name(name + suffix):
+            raise SettingError(f"{name + suffix!r} cannot be the name of a file on this system: rename {name!r}")
+        if (other := seen.setdefault(os.path.normcase(name), name)) != name:
+            raise SettingError(f"{other!r} and {name!r} would have the same file on this system: rename one of them")
 
 
 def _is_stream(name: str) -> bool:

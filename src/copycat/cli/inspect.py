@@ -1,6 +1,7 @@
 """`copycat inspect`: shows the contents of a data directory or a backup, verifies it, and advises on damage."""
 
 import json
+import os
 from argparse import Namespace
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -261,7 +262,7 @@ def format_inspection(seen: InspectionJson) -> str:
         head = ["segment", "generation", "first", "last", "records", "size", "chain", "state"]
         rows = [
             [
-                _basename(report["path"]),
+                os.path.basename(report["path"]),
                 str(report["generation"]),
                 str(report["first_index"]),
                 str(report["last_index"]),
@@ -277,7 +278,7 @@ def format_inspection(seen: InspectionJson) -> str:
         head = ["snapshot", "index", "term", "size", "chunks", "state"]
         rows = [
             [
-                _basename(each["path"]),
+                os.path.basename(each["path"]),
                 *(str(each[fact]) for fact in ("index", "term", "size", "chunks")),
                 "sound" if each["is_sound"] else "damaged",
             ]
@@ -298,10 +299,6 @@ def _format_log_range(seen: InspectionJson) -> str:
     if seen["last_index"] < seen["first_index"]:
         return f"log: empty after index {seen['last_index']}"
     return f"log: {seen['first_index']} to {seen['last_index']}"
-
-
-def _basename(path: str) -> str:
-    return path.rpartition("/")[2]
 
 
 # -- --records ---------------------------------------------------------------------------------------------------------

@@ -44,6 +44,7 @@ from copycat.errors import (
     SessionExpiredError,
 )
 from copycat.raft.protocol.rights import escape_unprintable
+from copycat.util import system
 from copycat.util.loop_thread import run_in_new_thread
 from copycat.util.process import process_name
 from copycat.util.waiting import Backoff
@@ -107,12 +108,18 @@ it; 124 timed out waiting for the lock; 125 the lock could not be acquired, or w
 program cannot be run; 127 the program was not found; 2 usage error.
 """
 
+UNAVAILABLE_MESSAGE: Final = (
+    f"copycat lock does not work on {system.SYSTEM_NAME}: hold a DistributedLock in a Python program instead, or run "
+    "the command in WSL"
+)
+
 
 @Subcommand(
     summary="run a program while holding a lock",
     settings=SETTINGS,
     epilog=EPILOG,
     runs_program=True,
+    unavailable_message="" if system.HAS_PROCESS_GROUPS else UNAVAILABLE_MESSAGE,
     arguments=(Argument("name", metavar="NAME -- PROGRAM ...", help="the path of the lock, and the program to run"),),
 )
 def lock(options: Namespace) -> int:
@@ -138,30 +145,28 @@ def lock(options: Namespace) -> int:
         return EXIT_LOCK_TIMEOUT if isinstance(error, LockTimeoutError) else EXIT_LOCK_FAILED
 
 
-TERMINATING_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+def _signals_named(*names: str) -> tuple[Signals, ...]:
+    """Look up signals by name, so that this module and its help also load on a system that lacks them."""
+    return tuple(each for each in Signals if each.name in names)
+
+
+TERMINATING_SIGNALS: Final = _signals_named("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 """The signals that terminate this process while it waits for the lock."""
 
-SIGNALS_FORWARDED_TO_GROUP: Final = (
-    signal.SIGTERM,
-    signal.SIGINT,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGTSTP,
-    signal.SIGWINCH,
-)
+SIGNALS_FORWARDED_TO_GROUP: Final = (*TERMINATING_SIGNALS, *_signals_named("SIGTSTP", "SIGWINCH"))
 """The signals that are forwarded to the program's whole process group.
 
 A terminal sends these to a whole group, too. SIGTERM is included because a shell that waits for a child does not
 forward it.
 """
 
-SIGNALS_FORWARDED_TO_CHILD_ONLY: Final = (signal.SIGUSR1, signal.SIGUSR2)
+SIGNALS_FORWARDED_TO_CHILD_ONLY: Final = _signals_named("SIGUSR1", "SIGUSR2")
 """The signals that `copycat lock` forwards only to the program that it runs, not to the program's process group.
 
 These signals would kill any subprocess of the program that has no handler for them.
 """
 
-FORWARDED_SIGNALS: Final = (*SIGNALS_FORWARDED_TO_GROUP, *SIGNALS_FORWARDED_TO_CHILD_ONLY, signal.SIGCONT)
+FORWARDED_SIGNALS: Final = (*SIGNALS_FORWARDED_TO_GROUP, *SIGNALS_FORWARDED_TO_CHILD_ONLY, *_signals_named("SIGCONT"))
 
 WAITING_NOTICE_DELAY_SECONDS: Final = 1.0
 
@@ -304,7 +309,7 @@ class _LockedProgramRunner:
             self._task.cancel()
 
 
-SIGNALS_TO_RESET: Final = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)
+SIGNALS_TO_RESET: Final = _signals_named("SIGPIPE", "SIGXFSZ", "SIGTTOU")
 """The signals that Python or this module ignores. A child process would inherit that, so they are reset for it."""
 
 

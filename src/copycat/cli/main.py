@@ -27,6 +27,7 @@ from copycat.cli.command import (
     resolve_settings,
 )
 from copycat.errors import CopycatError
+from copycat.util.system.commands import prepare_standard_streams
 
 NAMES = {
     "server": "server",
@@ -103,6 +104,7 @@ def program() -> int:
     at exit, when the interpreter collects several times.
     """
     gc.set_threshold(100_000, *gc.get_threshold()[1:])
+    prepare_standard_streams()
     try:
         return main()
     finally:
@@ -145,6 +147,10 @@ def _run(arguments: list[str]) -> int:
         arguments, program = arguments[:end], arguments[end + 1 :]
     # Use the subcommand's own parser, so that a usage error shows the usage of that subcommand.
     if commands:
+        # Refuse before parsing, so that nobody first corrects the arguments of a command that cannot run.
+        if commands[0].unavailable_message and {"-h", "--help"}.isdisjoint(arguments):
+            print(commands[0].unavailable_message, file=sys.stderr)
+            return EXIT_WRONG_USAGE
         parser = parsers[arguments.pop(0)]
     options = parse_arguments(parser, arguments, Namespace(program=program))
     command: Subcommand = options.command

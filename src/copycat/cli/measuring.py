@@ -21,6 +21,7 @@ from typing import Any
 from copycat import __version__
 from copycat.errors import CopycatError
 from copycat.testing.processes import clean_environment
+from copycat.util.system.commands import cpu_seconds
 
 READY_MESSAGE = "ready"
 START_MESSAGE = "go"
@@ -288,14 +289,3 @@ def describe_host() -> Measurements:
         "system": platform.platform(),
         "cpus": os.cpu_count(),
     }
-
-
-def cpu_seconds(process_id: int) -> float | None:
-    """Return the user and system CPU time of all threads of a process, or None if /proc does not provide it."""
-    try:
-        stat = Path(f"/proc/{process_id}/stat").read_text()
-    except OSError:
-        return None
-    # Fields 14 and 15, counted after the name, which may itself hold spaces and parentheses.
-    fields = stat.rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

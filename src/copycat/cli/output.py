@@ -16,6 +16,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TextIO
 
+from copycat.cli.files import is_same_file
+from copycat.util.system.commands import ATOMIC_PIPE_BYTES, write_to_stream
+
 BUFFER_BYTES: Final = 1 << 20
 """The capacity of the output buffer, enough for several thousand lines.
 
@@ -55,7 +58,7 @@ def write_in_background(formatter: logging.Formatter) -> None:
         errors = BackgroundWriter(stderr.fileno(), lambda count: format_dropped_notice(count, "stderr").encode())
         sys.stderr = _wrap_in_text_stream(errors, stderr)
     if (stdout := sys.__stdout__) is not None and stdout is sys.stdout:
-        if errors is not None and os.path.sameopenfile(errors.fileno(), stdout.fileno()):
+        if errors is not None and is_same_file(os.fstat(errors.fileno()), os.fstat(stdout.fileno())):
             sys.stdout = _wrap_in_text_stream(errors, stdout)  # one buffer keeps the lines in order
         else:
             sys.stdout = _wrap_in_text_stream(BackgroundWriter(stdout.fileno(), report_on_stderr), stdout)
@@ -63,7 +66,7 @@ def write_in_background(formatter: logging.Formatter) -> None:
 
 def _wrap_in_text_stream(writer: Any, original: TextIO) -> TextIO:
     original.flush()
-    return io.TextIOWrapper(writer, original.encoding, original.errors, line_buffering=True)
+    return io.TextIOWrapper(writer, original.encoding, original.errors, newline="\n", line_buffering=True)
 
 
 class StderrHandler(logging.StreamHandler[TextIO]):
@@ -156,7 +159,7 @@ class BackgroundWriter(io.RawIOBase):
                 data = self._pop_oldest_chunk()
                 # The thread may get the GIL only every few milliseconds, so it writes many lines at once. A pipe that
                 # other processes share keeps only PIPE_BUF bytes together, so it writes more only to catch up.
-                size = max(select.PIPE_BUF, self._buffer_bytes // 16)
+                size = max(ATOMIC_PIPE_BYTES, self._buffer_bytes // 16)
                 while self._buffer and len(data) + len(self._buffer[0]) <= size:
                     data += self._pop_oldest_chunk()
                 dropped = self._dropped_lines
@@ -177,7 +180,7 @@ class BackgroundWriter(io.RawIOBase):
         rest = memoryview(data)
         while rest:
             try:
-                rest = rest[os.write(self._descriptor, rest) :]
+                rest = rest[write_to_stream(self._descriptor, rest) :]
             except BlockingIOError:  # another process has made the descriptor non-blocking
                 select.select([], [self._descriptor], [])
             except OSError:

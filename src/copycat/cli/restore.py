@@ -2,7 +2,6 @@
 
 import asyncio
 import random
-import shlex
 import sys
 from argparse import Namespace
 from datetime import UTC, datetime
@@ -17,7 +16,7 @@ from copycat.cli.command import (
     make_boolean_setting,
     print_result,
 )
-from copycat.cli.files import rereadable_input_path
+from copycat.cli.files import require_distinct_file_names, rereadable_input_path
 from copycat.cli.inspect import STATE_MACHINE_SETTINGS, create_machine_factory
 from copycat.io.serializer import Serializer
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
@@ -29,6 +28,7 @@ from copycat.raft.protocol.rights import Mode
 from copycat.raft.server.server import RaftServer
 from copycat.util.clock import SystemClock
 from copycat.util.place import parse_directory
+from copycat.util.system.commands import join_command
 
 SETTINGS = (
     make_boolean_setting("check", "write nothing: check that the backup can be restored, and show its contents"),
@@ -105,6 +105,8 @@ def restore(options: Namespace) -> int:
 def _restore(options: Namespace, path: str) -> int:
     members = parse_members(options.members)
     chosen = _select_members_to_restore(options, members)
+    if options.all:
+        require_distinct_file_names(member.id for member in chosen)
     storages = {member: Storage(Path(options.data) / member.id if options.all else options.data) for member in chosen}
     restored = read_backup(
         ReadOnlyDisk(),
@@ -149,7 +151,7 @@ def _restore(options: Namespace, path: str) -> int:
     for name, directory in directories.items():
         tls = ["--tls", f"{name}.pem"] if needs_certificates else []
         words = ["copycat", "server", "--id", name, "--members", listed, "--data", directory, *tls, *resource_flags]
-        print(f"  {shlex.join(words)}")
+        print(f"  {join_command(words)}")
     return 0
 
 

@@ -74,12 +74,12 @@ from copycat.raft.server.server import RaftServer
 from copycat.resource.loading import state_machine_classes
 from copycat.shared.copycat import SharedCopycat
 from copycat.shared.holder import ServerEndpoints, ServingPriority
+from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.large_pages import use_large_pages
 from copycat.util.lazy_import import tune_garbage_collector
 from copycat.util.loop_thread import new_event_loop
-from copycat.util.open_files import raise_open_file_limit
 from copycat.util.options import Range
 from copycat.util.place import parse_directory
 
@@ -279,7 +279,7 @@ def _serve(options: Namespace, report_error: Callable[[CopycatError], None]) -> 
         report_error: Called with the error if the member has halted or its directory is permanently unusable. Other
             errors are raised.
     """
-    raise_open_file_limit()
+    system.raise_open_file_limit()
     if options.http_actions and options.http is None:
         raise SettingError("--http-actions requires --http HOST:PORT")
     if options.metrics is not None and options.tls is None:
@@ -764,7 +764,7 @@ class BusyPoller(Observer):
             and self._cooldown_deadline <= now < self._poll_deadline
             and self._driver.is_running
         ):
-            os.sched_yield()
+            system.yield_processor()
             if self._clock.monotonic() - now > SLOW_SCHED_YIELD_SECONDS:
                 self._cooldown_deadline = now + POLL_COOLDOWN_SECONDS
             self._schedule_poll()

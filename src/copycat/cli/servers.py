@@ -9,7 +9,7 @@ from copycat.cli.command import SettingError
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
-from copycat.util.place import URL_SCHEME, DataDirectory, Servers, parse_directory, parse_location
+from copycat.util.place import URL_SCHEME, DataDirectory, Servers, has_drive, parse_directory, parse_location
 
 ConnectionInfo = tuple[tuple[Member, ...], dict[str, Any]]
 """The members to connect to, and the client's keyword argument for reaching them (`tls` or `transport`)."""
@@ -102,7 +102,7 @@ def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member,
 def parse_cluster_location(target: str) -> DataDirectory | Servers:
     """Parse a location as `copycat.open` does, but also accept server addresses without `copycat://`.
 
-    Text without a scheme means a directory if that directory exists, and server addresses otherwise.
+    Text without a scheme means a directory if that directory exists or has a drive, and server addresses otherwise.
     """
     try:
         if "://" in target:
@@ -110,4 +110,4 @@ def parse_cluster_location(target: str) -> DataDirectory | Servers:
         directory = parse_directory(target)
     except ConfigurationError as error:
         raise SettingError(str(error)) from None
-    return DataDirectory(directory) if os.path.isdir(directory) else Servers(target)
+    return DataDirectory(directory) if has_drive(directory) or os.path.isdir(directory) else Servers(target)

@@ -8,9 +8,10 @@ Source: systemd's sd_notify(3) and sd_watchdog_enabled(3).
 import asyncio
 import os
 import socket
-import sys
+from collections.abc import Callable
 
 from copycat.cli.pid1_signals import STOP_SIGNALS, install_pid1_signal_handlers
+from copycat.util import system
 
 
 class Service:
@@ -22,6 +23,7 @@ class Service:
 
     def __init__(self, *, until_eof: bool) -> None:
         self._stops_on_stdin_eof = until_eof
+        self._stop_watching_stdin: Callable[[], object] | None = None
         self._task: asyncio.Task[object] | None = None
         self._is_stopping = False
         self._failure: BaseException | None = None
@@ -48,9 +50,9 @@ class Service:
         self._task = asyncio.current_task()
         loop = asyncio.get_running_loop()
         for number in STOP_SIGNALS:
-            loop.add_signal_handler(number, self._request_stop)
+            system.add_signal_handler(loop, number, self._request_stop)
         if self._stops_on_stdin_eof:
-            loop.add_reader(sys.stdin.fileno(), self._on_stdin)
+            self._stop_watching_stdin = system.watch_end_of_input(loop, self._request_stop)
         try:
             await self.start()
             await loop.create_future()  # until `_request_stop` cancels this task
@@ -72,18 +74,14 @@ class Service:
         """Start shutting down, and restore the default signal handling so that a second signal exits immediately."""
         loop = asyncio.get_running_loop()
         for number in STOP_SIGNALS:
-            loop.remove_signal_handler(number)
+            system.remove_signal_handler(loop, number)
         install_pid1_signal_handlers()
-        if self._stops_on_stdin_eof:
-            loop.remove_reader(sys.stdin.fileno())
+        if self._stop_watching_stdin is not None:
+            self._stop_watching_stdin()
         if self._task is not None and not self._is_stopping:
             notify_systemd("STOPPING=1")
             self._is_stopping = True
             self._task.cancel()
-
-    def _on_stdin(self) -> None:
-        if not os.read(sys.stdin.fileno(), 4096):
-            self._request_stop()
 
 
 NOTIFY_SOCKET_VARIABLE = "NOTIFY_SOCKET"
@@ -94,7 +92,7 @@ WATCHDOG_PID_VARIABLE = "WATCHDOG_PID"
 def notify_systemd(state: str) -> None:
     """Send "READY=1", "WATCHDOG=1" or "STOPPING=1" to systemd, if systemd supervises this process."""
     path = os.environ.get(NOTIFY_SOCKET_VARIABLE, "")
-    if not path:
+    if not (path and system.HAS_UNIX_SOCKETS):
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         try:

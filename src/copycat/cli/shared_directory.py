@@ -11,16 +11,15 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import find_lock_holder
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
-from copycat.io.transport.unix import UnixTransport
 from copycat.opening import open
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
-from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, read_notes
+from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS
 from copycat.util.address import Address
 
 
 class SharedDirectoryClientTransport:
-    """A `Transport` that reaches the process serving a shared directory through its Unix socket.
+    """A `Transport` that reaches the process serving a shared directory through its local socket.
 
     It never serves the directory itself.
 
@@ -29,15 +28,15 @@ class SharedDirectoryClientTransport:
     """
 
     def __init__(self, directory: str, network: Transport) -> None:
-        self._unix_transport = UnixTransport(f"{directory}/{SOCKET_FILE}")
+        self._local_transport = make_socket_transport(f"{directory}/{SOCKET_FILE}")
         self._network_transport = network
         self._local_addresses = (SHARED_SERVER_ADDRESS, Address(STANDALONE_MEMBER.host, STANDALONE_MEMBER.port))
 
     async def connect(
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> Connection:
-        """Connect through the Unix socket if `address` means the serving process, and over the network otherwise."""
-        transport: Transport = self._unix_transport if address in self._local_addresses else self._network_transport
+        """Connect through the local socket if `address` means the serving process, and over the network otherwise."""
+        transport: Transport = self._local_transport if address in self._local_addresses else self._network_transport
         return await transport.connect(address, hello, handler, timeout=timeout)
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
@@ -45,12 +44,12 @@ class SharedDirectoryClientTransport:
         return await self._network_transport.listen(address, accept, handler)
 
     def statistics(self) -> TransportStatistics:
-        """Return the combined counters of the Unix and network transports."""
-        return self._unix_transport.statistics() + self._network_transport.statistics()
+        """Return the combined counters of the local and network transports."""
+        return self._local_transport.statistics() + self._network_transport.statistics()
 
     async def close(self) -> None:
         """Close both underlying transports. It is safe to call this twice."""
-        await self._unix_transport.close()
+        await self._local_transport.close()
         await self._network_transport.close()
 
 

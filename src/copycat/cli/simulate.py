@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import signal
 import sys
 import time
 from argparse import Namespace
@@ -31,6 +30,7 @@ from copycat.cli.command import (
 from copycat.cli.files import rereadable_input_path, stream_for_status_messages, writable_output_path
 from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
+from copycat.util.system.commands import POOL_WORKERS_MAX, shield_children_from_interrupts
 from copycat.util.typedefs import JsonObject
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTER_FIELDS, Report, run_seed
@@ -113,7 +113,7 @@ def simulate(options: Namespace) -> int:
         return run_script(options)
     first = options.seed if options.seed is not None else 0
     count = options.seeds or (1 if options.seed is not None else SEEDS_MIN_FOR_COVERAGE_CHECK)
-    jobs = min(count, options.jobs or os.cpu_count() or 1)
+    jobs = min(count, options.jobs or os.cpu_count() or 1, POOL_WORKERS_MAX)
     started = last_progress = time.monotonic()
     reports: list[Report] = []
     for report in run_all(range(first, first + count), options.seconds, jobs, options.schedule):
@@ -149,13 +149,9 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
     others = active_children()
     with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
         try:
-            # Ctrl-C reaches every process of the terminal, but only this process should handle it. The workers that
-            # start now inherit the signal mask.
-            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-            try:
+            # Ctrl-C reaches every process of the terminal, but only this process should handle it.
+            with shield_children_from_interrupts():
                 waiting = deque(pool.submit(work, seed) for seed in seeds)
-            finally:
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
             while waiting:
                 yield waiting.popleft().result()
         # This includes an interrupted caller. Without the kill, the pool would finish every seed, or wait forever.
@@ -348,6 +344,6 @@ def _read_script(file: Path) -> Script:
 
 def _write_script(file: Path, script: Script) -> None:
     try:
-        file.write_text(str(script), encoding="utf-8")
+        file.write_text(str(script), encoding="utf-8", newline="\n")
     except OSError as error:
         raise SettingError(f"{file} cannot be written: {error.strerror}") from error

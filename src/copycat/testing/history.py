@@ -168,7 +168,7 @@ class History:
     def write(self, path: str | Path) -> None:
         """Write the history to `path`, replacing any existing file."""
         lines = [header_line(self.facts), *(event.to_json() for event in self.events)]
-        Path(path).write_text("\n".join(lines) + "\n", encoding="utf-8")
+        Path(path).write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
 
     def only(self, *resources: str) -> "History":
         """Return a history with only the operations on the given resources, and all faults."""

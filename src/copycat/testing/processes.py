@@ -8,7 +8,6 @@ import asyncio
 import atexit
 import os
 import random
-import signal
 import socket
 import subprocess
 import sys
@@ -107,7 +106,7 @@ class LocalCluster:
         """Send SIGKILL to the named servers, by default all, and wait for them to exit."""
         processes = [self._processes.pop(name) for name in list(names if names is not None else self._processes)]
         for process in processes:
-            process.send_signal(signal.SIGKILL)
+            process.kill()
         for process in processes:
             process.wait()
             if process.stdin is not None:

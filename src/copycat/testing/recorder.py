@@ -69,7 +69,7 @@ class Recorder:
         first_line = header_line(facts)
         self._file: TextIO | None = None
         if path is not None:
-            self._file = open(path, "w", encoding="utf-8", buffering=1)  # noqa: SIM115 – this is its context manager
+            self._file = open(path, "w", encoding="utf-8", newline="\n", buffering=1)  # noqa: SIM115 – closed on exit
             self._file.write(first_line + "\n")
 
     def __enter__(self) -> Self:

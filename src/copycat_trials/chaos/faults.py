@@ -5,7 +5,6 @@ the same faults at the same times, but their victims depend on which member is t
 """
 
 import asyncio
-import resource
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -13,6 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final, Protocol, TypeVarTuple
 
 from copycat.testing.recorder import Recorder
+from copycat.util.system.commands import HAS_PRLIMIT
 from copycat.util.tasks import TaskOwner
 from copycat_trials.chaos.proxy import Direction, Link
 from copycat_trials.chaos.servers import ChaosServers, TracingError, client_name, strace_unavailable_reason
@@ -366,7 +366,7 @@ def find_unsupported_faults(kinds: Sequence[str], why_no_clock: str | None = Non
     if "clock" in kinds and why_no_clock is not None:
         found["clock"] = why_no_clock
     if "disk" in kinds:
-        if not hasattr(resource, "prlimit"):
+        if not HAS_PRLIMIT:
             found["disk: full"] = "this system has no prlimit, which is needed to limit the size of files"
         no_strace = strace_unavailable_reason()
         if no_strace is not None:

@@ -13,10 +13,11 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from copycat.errors import CopycatError
+from copycat.errors import ConfigurationError, CopycatError
 from copycat.raft.inquiry import summary
 from copycat.testing.history import History, join, read
 from copycat.testing.recorder import Recorder
+from copycat.util import system
 from copycat.util.clock import SystemClock
 from copycat.util.tasks import TaskOwner
 from copycat_trials.chaos.clients import (
@@ -108,13 +109,25 @@ async def run(directory: Path, settings: Settings) -> Verdict:
     Args:
         directory: An existing, empty directory. It receives `history.jsonl`, `verdict.json`, `timeline.html`, and the
             files of the servers and clients.
+
+    Raises:
+        ConfigurationError: On Windows.
     """
+    if reason := why_unavailable():
+        raise ConfigurationError(reason)
     chaos = _ChaosRun(directory, settings)
     try:
         await chaos.execute()
     finally:
         await chaos.close()
     return chaos.write_verdict()
+
+
+def why_unavailable() -> str:
+    """Return a sentence that says why this system cannot run a chaos test, or "" if it can."""
+    if system.HAS_PROCESS_GROUPS:
+        return ""
+    return f"copycat chaos does not work on {system.SYSTEM_NAME}: use copycat simulate instead, or run it in WSL"
 
 
 class _ChaosRun:

@@ -6,12 +6,10 @@ separate proxy for each ordered pair of members, and for each pair of client and
 
 import asyncio
 import os
-import resource
 import shutil
 import signal
 import struct
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import permutations
@@ -25,6 +23,7 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, LocalCluster, clean_environment, free_ports
 from copycat.util.address import Address
+from copycat.util.system.commands import HAS_LD_PRELOAD, limit_file_size
 from copycat_trials.chaos.proxy import Link
 
 if TYPE_CHECKING:
@@ -223,8 +222,7 @@ class ChaosServers(LocalCluster):
             return
         self._pids_with_file_size_limit.add(process)
         try:
-            _, hard = resource.prlimit(process, resource.RLIMIT_FSIZE)
-            resource.prlimit(process, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
+            limit_file_size(process, size)
         except ProcessLookupError:
             pass  # the process has just exited
 
@@ -338,7 +336,7 @@ def build_clock_library(directory: Path) -> Path:
     Raises:
         ClockError: If the library cannot be built on this machine.
     """
-    if sys.platform != "linux":
+    if not HAS_LD_PRELOAD:
         raise ClockError("the wall clock of a single process can be shifted on Linux only")
     compiler = shutil.which("cc")
     if compiler is None:
