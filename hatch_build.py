@@ -1,4 +1,4 @@
-"""A Hatch build hook that generates the project description for the package index.
+"""Hatch hooks that generate the project description for the package index, and add the runbooks to the wheel.
 
 The description is the README. Its links to repository files would be broken on the index, so only their text is kept.
 """
@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 CODE_OR_LINK = re.compile(r"```.*?```|\[([^\]]+)\]\((?!\w+:)[^)\s]+\)", re.DOTALL)
@@ -26,3 +27,14 @@ class ReadmeHook(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")
         metadata["readme"] = {"content-type": "text/markdown", "text": strip_relative_links(text) + SOURCE_ARCHIVE_NOTE}
+
+
+class RunbooksHook(BuildHookInterface):
+    """The build hook that copies the runbooks from the manual.
+
+    The package has a symbolic link to them, but Git for Windows checks out a link as a file that holds only its path.
+    """
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version != "editable":
+            build_data["force_include"]["docs/how-to/runbooks.md"] = "copycat/web/runbooks.md"

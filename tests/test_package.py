@@ -1,7 +1,9 @@
 """Tests of the published package: its description suits a package index, and `make` works in the sdist."""
 
 import re
+import shutil
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 from hatchling.builders.sdist import SdistBuilder
@@ -31,20 +33,36 @@ def test_package_description_has_only_absolute_links(description: str) -> None:
 
 
 def test_package_description_matches_readme(description: str) -> None:
-    readme = re.sub(r"\]\([^)]*\)|\[", "", (ROOT / "README.md").read_text())
+    readme = re.sub(r"\]\([^)]*\)|\[", "", (ROOT / "README.md").read_text("utf-8"))
 
     assert re.sub(r"\]\([^)]*\)|\[", "", description).startswith(readme)
 
 
 def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
-    latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
+    latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
     assert earlier == ["0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0", "0.3.0", "0.2.0", "0.1.0"]
-    assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text()
+    assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text("utf-8")
 
 
 def test_sdist_includes_files_needed_by_make() -> None:
-    files = {file.relative_path for file in SdistBuilder(str(ROOT)).recurse_included_files()}
+    files = {Path(file.relative_path).as_posix() for file in SdistBuilder(str(ROOT)).recurse_included_files()}
 
     assert {"Makefile", "requirements-dev.lock", "README.md", "docs/README.md", "tests/test_package.py"} <= files
+
+
+def test_wheel_has_the_runbooks_when_git_checks_out_their_link_as_a_file(tmp_path: Path) -> None:
+    """Git for Windows does so, also for `pip install git+https://…`."""
+    page = "docs/how-to/runbooks.md"
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", "src/copycat/util/release.py", page):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    (tmp_path / "src/copycat/web").mkdir()
+    (tmp_path / "src/copycat/web/runbooks.md").write_text(f"../../../{page}")
+
+    (wheel,) = WheelBuilder(str(tmp_path)).build(directory=str(tmp_path / "dist"), versions=["standard"])
+
+    with ZipFile(wheel) as archive:
+        assert archive.namelist().count("copycat/web/runbooks.md") == 1
+        assert archive.read("copycat/web/runbooks.md") == (ROOT / page).read_bytes()
