@@ -43,6 +43,9 @@ test-long: $(STAMP)  ## Run the remaining tests: many seeds, real servers, old r
 versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
 
+windows: $(STAMP)  ## Run the tests on Windows Python, under Wine
+	@$(BIN)/python -m tools.windows $(ARGS)
+
 coverage: $(STAMP)  ## Report the branch coverage of the quick tests
 	@$(BIN)/coverage run -m pytest -q -m 'not long' $(ARGS) && $(BIN)/coverage report
 
@@ -101,5 +104,5 @@ $(STAMP): requirements-dev.lock pyproject.toml
 	    > .set-up.log 2>&1 || { echo failed; cat .set-up.log >&2; exit 1; }
 	@mv .set-up.log $(VENV)/set-up.log && touch $@ && echo done
 
-.PHONY: help run test check fix docs test-long versions coverage bench clean
+.PHONY: help run test check fix docs test-long versions windows coverage bench clean
 .PHONY: lint types contracts search soak canaries mutants fuzz judges calls release

@@ -115,7 +115,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if worker is None or session.config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
         return
     root = session.config.rootpath
-    paths = [path for path in sorted(root.glob("tests/**/test_*.py")) if path.name != "test_judges.py"]
+    found = [path for folder in session.config.args for path in sorted((root / folder).rglob("test_*.py"))]
+    paths = [path for path in found if path.name != "test_judges.py"]
     for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         # Collection imports such a module again, and reports the error.
         with suppress(Exception, pytest.skip.Exception):
