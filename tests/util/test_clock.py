@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from copycat.util.clock import Clock, SystemClock, find_boottime_clock
+from copycat.util.clock import Clock, SystemClock
 
 
 def test_the_system_clock_moves_forward() -> None:
@@ -16,7 +16,10 @@ def test_the_system_clock_moves_forward() -> None:
     assert one[2] > 1_600_000_000_000
 
 
+@pytest.mark.posix
 def test_suspend_aware_clock_is_chosen_per_platform(monkeypatch: pytest.MonkeyPatch) -> None:
+    from copycat.util.system.posix import find_boottime_clock
+
     monkeypatch.setattr(time, "clock_gettime_ns", lambda clock: clock)
     for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):  # Linux; macOS, where time.monotonic() stands still
         monkeypatch.setattr(time, name, 77, raising=False)

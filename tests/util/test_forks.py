@@ -24,6 +24,8 @@ from copycat.util.lazy_import import paused_collector
 from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
 from tests import forked
 
+pytestmark = pytest.mark.posix
+
 
 @contextmanager
 def child() -> Iterator[None]:

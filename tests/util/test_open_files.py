@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from copycat.io.storage.disk import OsDisk
-from copycat.util import open_files as hidden_files
-from copycat.util.open_files import OPEN_MAX, ThreadPrivateFile, raise_open_file_limit
+from copycat.util.system import private_file
+from copycat.util.system.posix import OPEN_MAX, raise_open_file_limit
+from copycat.util.system.private_file import ThreadPrivateFile
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,10 @@ def test_open_file_limit_is_raised_to_the_system_maximum(
 
 # -- files that no child gets, also if C has forked it -----------------------------------------------------------------
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="threads of other systems share all open files")
+pytestmark = [
+    pytest.mark.posix,
+    pytest.mark.skipif(sys.platform != "linux", reason="threads of other systems share all open files"),
+]
 
 OWNER = """
 import ctypes, sys, time
@@ -140,7 +144,7 @@ def test_directory_lock_is_freed_when_its_owner_is_killed_despite_a_living_child
 def test_directory_locking_works_without_per_thread_descriptor_tables(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hidden_files, "SYS_CLOSE_RANGE", -1)  # which no system has
+    monkeypatch.setattr(private_file, "SYS_CLOSE_RANGE", -1)  # which no system has
     with pytest.raises(OSError, match="cannot give a thread a private descriptor table"):
         ThreadPrivateFile(os.open(tmp_path, os.O_RDONLY))
     locked = OsDisk().lock_directory(str(tmp_path))

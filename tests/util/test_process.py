@@ -3,14 +3,15 @@
 import _socket
 import os
 import sys
-from pathlib import Path
 
 import pytest
 
 from copycat.util import process as boot
+from copycat.util import system
 from copycat.util.process import PROCESS_NAME_BYTES_MAX, boot_id, process_name
 
 
+@pytest.mark.posix
 def test_boot_id_is_stable() -> None:
     assert len(boot_id()) == 36
     assert boot_id() == boot_id()
@@ -20,9 +21,8 @@ def test_boot_id_falls_back_to_the_host_name(monkeypatch: pytest.MonkeyPatch) ->
     def refuse(*_: object, **__: object) -> str:
         raise FileNotFoundError(2, "No such file or directory")
 
-    monkeypatch.setattr(boot, "_sysctl", refuse)
-    monkeypatch.setattr(Path, "read_text", refuse)
-    assert boot_id() == boot.FALLBACK_BOOT_ID_PREFIX + os.uname().nodename
+    monkeypatch.setattr(system, "read_boot_id", refuse)
+    assert boot_id() == boot.FALLBACK_BOOT_ID_PREFIX + _socket.gethostname()
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from copycat.util import system
 from copycat.util.loop_thread import ManagedThread
 
 PAGE_BYTES: Final = 2 << 20
@@ -45,7 +46,7 @@ def use_large_pages() -> None:
     Only servers call this, because it affects the memory of the whole process.
     """
     try:
-        if "[never]" in HUGE_PAGE_SETTING_PATH.read_text():
+        if not system.HAS_PROC or "[never]" in HUGE_PAGE_SETTING_PATH.read_text():
             return
     except OSError:  # not Linux, or a kernel without transparent huge pages
         return

@@ -28,11 +28,6 @@ from typing import Final
 
 from copycat.util import system
 from copycat.util.clock import SystemClock
-from copycat.util.system import raise_open_file_limit as raise_open_file_limit
-from copycat.util.system.owners import drop_root_to_directory_owner as drop_root_to_directory_owner
-from copycat.util.system.owners import set_socket_owner as set_socket_owner
-from copycat.util.system.owners import owner_for_new_files as owner_for_new_files
-from copycat.util.system.private_file import ThreadPrivateFile as ThreadPrivateFile
 
 # uvloop imports this module. If that happened while a fork waits, its fork hook would release a lock that is not held.
 # It cannot be imported after the main thread has ended.

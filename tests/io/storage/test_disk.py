@@ -1,8 +1,8 @@
 """Tests of `OsDisk` and `OsFile`, which implement the disk interface with system calls."""
 
 import errno
-import fcntl
 import os
+import re
 import stat
 import sys
 import time
@@ -14,6 +14,8 @@ import pytest
 from copycat.errors import DirectoryInUseError
 from copycat.io.storage.disk import OsDisk, OsFile
 from copycat.io.storage.storage import ReadOnlyDisk, find_lock_holder
+from copycat.util import system
+from tests.platforms import WINDOWS
 
 
 @pytest.fixture
@@ -42,9 +44,9 @@ def test_file_reads_and_writes_at_offsets_with_short_reads_only_at_eof(file: OsF
 def test_partial_pread_and_pwrite_calls_are_continued_until_complete(
     file: OsFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write, read = os.pwrite, os.pread
-    monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: write(fd, bytes(data)[:4], offset))
-    monkeypatch.setattr(os, "pread", lambda fd, size, offset: read(fd, min(size, 3), offset))
+    write, read = system.write_at, system.read_at
+    monkeypatch.setattr(system, "write_at", lambda fd, data, offset: write(fd, bytes(data)[:4], offset))
+    monkeypatch.setattr(system, "read_at", lambda fd, size, offset: read(fd, min(size, 3), offset))
     data = bytes(range(1, 24))
     file.write_at(5, data)
     assert file.size() == 28
@@ -53,6 +55,7 @@ def test_partial_pread_and_pwrite_calls_are_continued_until_complete(
     assert file.read(9, 7) == data[4:11]
 
 
+@pytest.mark.posix
 def test_sync_calls_fdatasync_on_linux(file: OsFile, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[int] = []
     monkeypatch.setattr(sys, "platform", "linux")
@@ -61,11 +64,12 @@ def test_sync_calls_fdatasync_on_linux(file: OsFile, monkeypatch: pytest.MonkeyP
     assert synced == [file._descriptor]
 
 
+@pytest.mark.posix
 def test_sync_uses_f_fullfsync_on_macos(file: OsFile, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[tuple[int, int]] = []
     monkeypatch.setattr(sys, "platform", "darwin")
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
-    monkeypatch.setattr(fcntl, "fcntl", lambda descriptor, command: asked.append((descriptor, command)))
+    monkeypatch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr("fcntl.fcntl", lambda descriptor, command: asked.append((descriptor, command)))
     file.sync()
     assert asked == [(file._descriptor, 51)]
     OsDisk().sync_directory(str(tmp_path))
@@ -73,6 +77,7 @@ def test_sync_uses_f_fullfsync_on_macos(file: OsFile, tmp_path: Path, monkeypatc
 
 
 @pytest.mark.parametrize("number", [errno.ENOTSUP, errno.ENOTTY, errno.EINVAL, errno.EIO, errno.ENOSPC])
+@pytest.mark.posix
 def test_macos_sync_falls_back_to_fsync_only_if_fullfsync_is_unsupported(
     file: OsFile, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
@@ -81,8 +86,8 @@ def test_macos_sync_falls_back_to_fsync_only_if_fullfsync_is_unsupported(
 
     synced: list[int] = []
     monkeypatch.setattr(sys, "platform", "darwin")
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
-    monkeypatch.setattr(fcntl, "fcntl", refuse)
+    monkeypatch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr("fcntl.fcntl", refuse)
     monkeypatch.setattr(os, "fsync", synced.append)
     if number in (errno.EIO, errno.ENOSPC):
         with pytest.raises(OSError) as caught:
@@ -120,7 +125,7 @@ def test_missing_file_is_created_only_on_request_and_with_mode_0600(disk: OsDisk
     with pytest.raises(FileNotFoundError):
         disk.open(str(path))
     disk.open(str(path), create=True).close()
-    assert stat.S_IMODE(path.stat().st_mode) == 0o600
+    assert WINDOWS or stat.S_IMODE(path.stat().st_mode) == 0o600
     opened = disk.open(str(path))
     opened.write_at(0, b"kept")
     opened.close()
@@ -144,7 +149,8 @@ def test_make_directory_creates_parents_with_mode_0700(
     disk.make_directory(str(tmp_path / "a" / "b"))
     assert synced == [str(tmp_path), str(tmp_path / "a")]
     disk.make_directory(str(tmp_path / "a" / "b"))
-    assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "a", tmp_path / "a" / "b")} == {0o700}
+    modes = {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "a", tmp_path / "a" / "b")}
+    assert WINDOWS or modes == {0o700}
 
 
 def test_make_directory_on_an_existing_file_raises_not_a_directory_error(disk: OsDisk, tmp_path: Path) -> None:
@@ -187,6 +193,7 @@ def test_exists_returns_false_only_for_enoent_and_enotdir(
                 assert caught.value.errno == number
 
 
+@pytest.mark.posix
 def test_sync_directory_fsyncs_and_closes_the_directory_descriptor(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +208,7 @@ def test_sync_directory_fsyncs_and_closes_the_directory_descriptor(
         os.fstat(descriptor)
 
 
+@pytest.mark.posix
 def test_free_space_excludes_blocks_reserved_for_root(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,7 +230,8 @@ def test_lock_file_records_the_holder_and_is_released_on_close(disk: OsDisk, tmp
     assert path.read_text().count("\n") == 1
     assert path.read_text().endswith("\n")
     with pytest.raises(
-        DirectoryInUseError, match=rf"{tmp_path} is in use by pid {os.getpid()} \(.*\), started \d{{4}}-"
+        DirectoryInUseError,
+        match=rf"{re.escape(str(tmp_path))} is in use by pid {os.getpid()} \(.*\), started \d+-",
     ):
         disk.lock(str(path))
     held.close()
@@ -238,18 +247,19 @@ def test_empty_lock_file_reports_the_holder_as_unknown_process(disk: OsDisk, tmp
     held.close()
 
 
+@pytest.mark.posix
 def test_unsupported_flock_raises_os_error_instead_of_directory_in_use_error(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(descriptor: int, operation: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(fcntl, "flock", refuse)
+    monkeypatch.setattr("fcntl.flock", refuse)
     with pytest.raises(OSError, match="No locks available"):
         disk.lock(str(tmp_path / "lock"))
 
 
-@pytest.mark.parametrize("fails", ["ftruncate", "pwrite"])
+@pytest.mark.parametrize("fails", ["os.ftruncate", "copycat.util.system.write_at"])
 def test_lock_attempt_on_a_full_disk_leaves_the_file_unlocked(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: str
 ) -> None:
@@ -257,7 +267,7 @@ def test_lock_attempt_on_a_full_disk_leaves_the_file_unlocked(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as full:
-        full.setattr(os, fails, refuse)
+        full.setattr(fails, refuse)
         with pytest.raises(OSError, match="No space left"):
             disk.lock(str(tmp_path / "lock"))
     disk.lock(str(tmp_path / "lock")).close()

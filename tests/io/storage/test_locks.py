@@ -1,7 +1,7 @@
 """Tests of a locked data directory that is moved, emptied, replaced or accessed by root."""
 
-import fcntl
 import os
+import re
 import shutil
 import socket
 import stat
@@ -15,7 +15,9 @@ from copycat.io.storage import Storage
 from copycat.io.storage import locks as mounts
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import CHECKS_TO_CONFIRM_LOCK, FIRST_METADATA_FILE
-from copycat.util import open_files as owners
+from copycat.util import system
+from copycat.util.system import owners
+from tests.platforms import WINDOWS
 
 ANN = (12345, 12346)  # nobody's numbers here
 
@@ -38,6 +40,7 @@ def write(storage: Storage, name: str, data: bytes) -> None:
     file.close()
 
 
+@pytest.mark.posix
 def test_file_operations_follow_the_opened_directory_after_it_is_moved(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data").rename(tmp_path / "moved")
     (tmp_path / "data").mkdir()
@@ -50,7 +53,15 @@ def test_file_operations_follow_the_opened_directory_after_it_is_moved(storage: 
     assert os.listdir(tmp_path / "data") == []
 
 
-@pytest.mark.parametrize("what", ["moved", "deleted", "exchanged", "emptied", "restored", "restored in place"])
+@pytest.mark.parametrize(
+    "what",
+    [
+        "emptied",
+        "restored in place",
+        # Windows does not let anyone move or delete an open directory.
+        *(pytest.param(what, marks=pytest.mark.posix) for what in ("moved", "deleted", "exchanged", "restored")),
+    ],
+)
 def test_moved_or_deleted_data_directory_raises_directory_gone_error(
     storage: Storage, tmp_path: Path, what: str
 ) -> None:
@@ -70,11 +81,12 @@ def test_moved_or_deleted_data_directory_raises_directory_gone_error(
         if what == "restored":
             (data / FIRST_METADATA_FILE).write_text("data")
     with pytest.raises(
-        DirectoryGoneError, match=rf"{data}, or the data in it, was deleted, moved or exchanged.*put it"
+        DirectoryGoneError, match=rf"{re.escape(str(data))}, or the data in it, was deleted, moved or exchanged.*put it"
     ):
         storage.check_place()
 
 
+@pytest.mark.posix
 def test_data_directory_is_accepted_again_after_it_is_moved_back(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "data").rename(tmp_path / "moved")
     with pytest.raises(DirectoryGoneError):
@@ -109,7 +121,7 @@ def test_storage_yields_to_a_process_that_locked_the_recreated_lock_file(storage
 def test_later_process_gives_up_the_directory_when_flock_is_ineffective(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fcntl, "flock", lambda *_: None)  # as on a mount that keeps locks to itself
+    monkeypatch.setattr(system, "try_lock", lambda *_, **__: True)  # as on a mount that keeps locks to itself
     first, second = Storage(tmp_path), Storage(tmp_path)
     first.lock()
     for _ in range(CHECKS_TO_CONFIRM_LOCK):
@@ -146,6 +158,7 @@ def test_storage_gives_up_when_another_process_keeps_overwriting_the_lock_file(
     ("path", "kind"),
     [("/srv/a", None), ("/srv/far", "nfs4"), ("/srv/far/below", "nfs4"), ("/srv/with space", "fuse.x")],
 )
+@pytest.mark.posix
 def test_file_systems_with_unreliable_locks_are_detected_from_mountinfo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, kind: str | None
 ) -> None:
@@ -173,6 +186,7 @@ def test_relative_path_is_resolved_when_storage_is_constructed(tmp_path: Path, m
         Storage("data")
 
 
+@pytest.mark.posix
 def test_symlinks_in_the_data_directory_are_not_followed(storage: Storage, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("secret")
     (tmp_path / "elsewhere").mkdir()
@@ -185,7 +199,7 @@ def test_symlinks_in_the_data_directory_are_not_followed(storage: Storage, tmp_p
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root visits the directories of others")
+@pytest.mark.skipif(WINDOWS or os.geteuid() != 0, reason="only root visits the directories of others")
 def test_files_created_by_root_get_the_owner_of_the_parent_directory(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
@@ -207,7 +221,7 @@ def test_files_created_by_root_get_the_owner_of_the_parent_directory(tmp_path: P
     assert (data / "own").stat().st_uid == 0
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root visits the directories of others")
+@pytest.mark.skipif(WINDOWS or os.geteuid() != 0, reason="only root visits the directories of others")
 def test_root_does_not_chown_or_overwrite_symlink_targets(tmp_path: Path) -> None:
     data, secret = tmp_path / "data", tmp_path / "secret"
     data.mkdir()

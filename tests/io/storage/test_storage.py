@@ -18,6 +18,9 @@ from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import MEBIBYTE
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.storage.helpers import DIRECTORY, all_blocks, append, flush, newest_segment
+from tests.platforms import WINDOWS
+
+USER = "" if WINDOWS else f"{os.geteuid()} "
 
 
 def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
@@ -196,8 +199,8 @@ def test_open_metadata_creates_the_data_directory() -> None:
     [
         (errno.ENOTDIR, "a file is in the place of the directory"),
         (errno.EEXIST, "a file is in the place of the directory"),
-        (errno.EACCES, rf"user {os.geteuid()} may not write there"),
-        (errno.EPERM, rf"user {os.geteuid()} may not write there"),
+        (errno.EACCES, rf"user {USER}may not write there"),
+        (errno.EPERM, rf"user {USER}may not write there"),
         (errno.EROFS, "mounted read-only"),
         (errno.ENOSPC, "the disk is full"),
         (errno.EDQUOT, "the disk is full"),

@@ -26,6 +26,7 @@ from copycat.io.storage.locks import (
     lock_file,
 )
 from copycat.util import system
+from copycat.util.system import claims
 from copycat.util.system.directory import PinnedDirectory, make_directory
 from copycat.util.system.owners import resolve_group_id
 from copycat.util.system.unsupported import suppress_unsupported_errors
@@ -196,12 +197,14 @@ class OsDisk:
 
         Raises:
             OSError: If the directory cannot be created or opened.
+            OtherSystemError: If a system whose locks are invisible here has claimed the directory.
             ConfigurationError: If the directory cannot be shared with the configured group.
         """
         if self._pinned_directory is None:
             self.make_directory(path)
             with contextlib.ExitStack() as undo:
                 directory = undo.enter_context(contextlib.closing(PinnedDirectory(path, FIRST_METADATA_FILE)))
+                claims.Claim(directory).require_no_rival()
                 if self._group_id is not None:
                     directory.share_with_group(self._group_id, DATA_FILE_NAME_PATTERN.fullmatch)
                 undo.pop_all()

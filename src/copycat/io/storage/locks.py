@@ -9,6 +9,8 @@ writes a unique text, and a thread reads the file twice a second. If the process
 another process's text, it objects by writing its own text again. A new process waits for such an objection before it
 writes any data, and releases the lock if it sees one.
 
+Windows and Linux never see each other's locks. `copycat.util.system.claims` keeps them apart.
+
 Source: flock(2).
 """
 
@@ -24,13 +26,16 @@ from pathlib import Path
 
 from copycat.errors import ClosedError, DirectoryGoneError, DirectoryInUseError
 from copycat.util import system
+from copycat.util.clock import monotonic
 from copycat.util.loop_thread import Gate, ManagedThread
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
+from copycat.util.system import claims
+from copycat.util.system.claims import LOCK_FILE as LOCK_FILE
+from copycat.util.system.claims import LOCK_FILE_BYTES_MAX, OtherSystemError
 from copycat.util.system.directory import PinnedDirectory as PinnedDirectory
 from copycat.util.system.private_file import ThreadPrivateFile, reopen
 from copycat.util.system.unsupported import NOT_SUPPORTED_ERRNOS
 
-LOCK_FILE = "lock"
 FIRST_METADATA_FILE = "metadata-a"
 """The name of the first of the two metadata files, which is created when a member first starts.
 
@@ -38,11 +43,10 @@ The file is never replaced, so a change of its inode shows that the directory's 
 """
 
 DATA_FILE_NAME_PATTERN = re.compile(
-    r"lock|next|socket|keeper\.log|clients|metadata-[ab](\.tmp)?|copycat-\d+-\d+\.[a-z.]+"
+    r"lock(-windows)?|next|socket|keeper\.log|clients|metadata-[ab](\.tmp)?|copycat-\d+-\d+\.[a-z.]+"
 )
 """Matches the names of the files that Copycat creates in a data directory. Only these are shared with a group."""
 
-LOCK_FILE_BYTES_MAX = 4096
 CHECKS_TO_CONFIRM_LOCK = 3
 """How many times a new lock holder must find its own text still in the lock file before it uses the directory.
 
@@ -172,8 +176,13 @@ def _read_lock_text(descriptor: int) -> str:
     return system.read_at(descriptor, LOCK_FILE_BYTES_MAX, 0).decode("utf-8", "replace")
 
 
-def lock_file(path: str, open_file: Callable[[], int]) -> FileLock:
+def lock_file(path: str, open_file: Callable[[], int], *, wait_seconds: float = 0) -> FileLock:
     """Open the file at `path` by calling `open_file`, and lock it.
+
+    Args:
+        path: The file.
+        open_file: A function that opens the file and returns its descriptor.
+        wait_seconds: How long to wait for the system to release the lock of a process that has died.
 
     Raises:
         DirectoryInUseError: If another process holds the lock. The message names that process.
@@ -181,8 +190,11 @@ def lock_file(path: str, open_file: Callable[[], int]) -> FileLock:
     """
     lock = FileLock(open_file)
     try:
-        if not (lock.try_acquire_with_retries() if os.path.basename(path) == LOCK_FILE else lock.try_acquire()):
-            raise _in_use_error(os.path.dirname(path), lock.read())
+        deadline = monotonic() + wait_seconds
+        while not (lock.try_acquire_with_retries() if os.path.basename(path) == LOCK_FILE else lock.try_acquire()):
+            if monotonic() >= deadline:
+                raise _in_use_error(os.path.dirname(path), lock.read())
+            time.sleep(LOCK_RETRY_DELAY_SECONDS)
     except BaseException:
         lock.close()
         raise
@@ -211,7 +223,11 @@ class OsDirectoryLock:
         self._pinned_directory = directory
         self._on_close = on_close
         self._path = f"{directory.path}/{LOCK_FILE}"
-        self._lock_file_lines = [describe_process(), *notes, f"lock {os.urandom(8).hex()}"]
+        self._claim = claims.Claim(directory)
+        self._is_shared = bool(notes)  # notes are addressed to the other processes that share the directory
+        self._process_id = os.getpid()  # 0 once the claim is released
+        holder = describe_process()
+        self._lock_file_lines = [holder, *self._claim.lock_file_lines, *notes, f"lock {os.urandom(8).hex()}"]
         self._lines_kept_from_previous_holder = inherited
         self._file_mutex = threading.Lock()  # one thread checks the file while another may update it
         self._passed_check_count = 0  # checks that found this process's own text
@@ -227,6 +243,7 @@ class OsDirectoryLock:
         try:
             if not self._try_lock_directory():
                 raise _in_use_error(directory.path, self._read_lock_file() or "")
+            self._claim.acquire(holder)
             self._file_lock = self._acquire_file_lock()
             self._directory_lock.prevent_fork_inheritance()
             self._start_watcher()
@@ -289,12 +306,15 @@ class OsDirectoryLock:
 
     def _acquire_file_lock(self) -> FileLock:
         flags = os.O_RDWR | os.O_CREAT
-        file = lock_file(self._path, lambda: self._pinned_directory.open(self._path, flags))
+        file = lock_file(
+            self._path, lambda: self._pinned_directory.open(self._path, flags), wait_seconds=system.LOCK_RELEASE_SECONDS
+        )
         try:
             if self._file_lock is None:
                 left = file.read().splitlines()
                 self._lock_file_lines += [line for line in self._lines_kept_from_previous_holder if line in left]
             self._write_lock_file(file)
+            self._claim.confirm()
             file.prevent_fork_inheritance()
         except BaseException:
             file.close()
@@ -345,6 +365,7 @@ class OsDirectoryLock:
         if not self._pinned_directory.is_at_original_path:
             raise directory_gone_error(self._pinned_directory.path)
         with self._file_mutex:
+            self._claim.renew()
             self._check_lock_file()
 
     def _check_lock_file(self) -> None:
@@ -407,10 +428,26 @@ class OsDirectoryLock:
         self._closed.open()
         if self._watcher_thread is not None:
             self._watcher_thread.join()  # the thread must not use a closed descriptor
+        self._release_claim()
         if self._file_lock is not None:
             self._file_lock.close()
         self._directory_lock.close()
         self._on_close()
+
+    def _release_claim(self) -> None:
+        """Let the other system open the directory. If that fails, it treats this process as killed."""
+        if self._process_id == os.getpid():  # a forked child must not release its parent's claim
+            self._process_id = 0
+            with self._file_mutex, contextlib.suppress(OSError):
+                ending = self._claim.release(is_shared=self._is_shared)
+                file = self._file_lock
+                # After a recent conflict, the other process may still be using the directory.
+                is_disputed = (
+                    self._last_conflict_text is not None
+                    and self._passed_check_count - self._check_count_at_last_conflict <= CHECKS_TO_REMEMBER_CONFLICT
+                )
+                if ending and file is not None and not is_disputed and file.read() == self._lock_file_text:
+                    file.write(self._lock_file_text + ending)
 
 
 def directory_gone_error(directory: str) -> DirectoryGoneError:
@@ -444,20 +481,33 @@ def find_lock_holder(lock_file: str) -> str | None:
         OSError: If the file exists but cannot be read.
     """
     try:
+        require_no_other_system(os.path.dirname(lock_file) or os.curdir)
+    except OtherSystemError as error:
+        return error.holder
+    try:
         with open(lock_file, encoding="utf-8", errors="replace", opener=system.open_file) as file:
             text = file.read().partition("\n")[0]
-            inode = os.fstat(file.fileno()).st_ino
+        inode = os.stat(system.native_path(lock_file)).st_ino
     except (FileNotFoundError, NotADirectoryError):
         return None
-    try:
-        locks = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
-    except OSError:
-        locks = []
+    locks = []
+    if system.HAS_PROC:
+        with contextlib.suppress(OSError):
+            locks = Path("/proc/locks").read_text(encoding="ascii", errors="replace").splitlines()
     if locks:  # in sandboxes, the list is always empty
         is_held = any(field.endswith(f":{inode}") for line in locks for field in line.split() if "FLOCK" in line)
     else:
         is_held = _is_locked(lock_file)
     return (text or "an unknown process") if is_held else None
+
+
+def require_no_other_system(directory: str) -> None:
+    """Raise OtherSystemError if a system whose locks are invisible here has claimed the directory.
+
+    Other errors are ignored, because the caller's next access to the directory reports them.
+    """
+    with contextlib.suppress(OSError), contextlib.closing(PinnedDirectory(directory)) as pinned:
+        claims.Claim(pinned).require_no_rival()
 
 
 def _is_locked(path: str) -> bool:
@@ -485,7 +535,7 @@ def describe_process() -> str:
 def _process_start_time() -> str:
     """Return this process's start time as text, or the current time if the system does not report it."""
     started = time.time()
-    with contextlib.suppress(OSError, ValueError, IndexError):
+    with contextlib.suppress(OSError, ValueError, IndexError, AttributeError):  # Windows has no `os.sysconf`
         # Field 22 of stat, counted after the name, which may itself hold spaces and parentheses.
         ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19])
         lines = Path("/proc/stat").read_text().splitlines()
@@ -503,6 +553,10 @@ def detect_unreliable_file_system(path: str) -> str | None:
 
     Source: proc(5), "mountinfo"; flock(2); nfs(5), "local_lock"; mount.cifs(8), "nobrl".
     """
+    if system.is_network_drive(path):
+        return "a network drive"
+    if not system.HAS_PROC:
+        return None
     try:
         mounts = MOUNTINFO_PATH.read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:

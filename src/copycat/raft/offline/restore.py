@@ -25,7 +25,8 @@ import msgspec
 
 from copycat.errors import ConfigurationError, CopycatError, CorruptionError, StorageError
 from copycat.io.storage.base import LogBase
-from copycat.io.storage.disk import Disk
+from copycat.io.storage.disk import Disk, OsDisk
+from copycat.io.storage.locks import require_no_other_system
 from copycat.io.storage.metadata import Levels, Metadata, read_metadata_copies
 from copycat.io.storage.record import Block, encode_record
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, Segment, SegmentHeader
@@ -39,10 +40,11 @@ from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import decode_chunks, encode_chunks
 from copycat.raft.server.directory import state_digest
 from copycat.raft.server.machines import MakeMachines, new_executor
+from copycat.util.system.claims import WINDOWS_LOCK_FILE
 
 METADATA_FILE_PREFIX = "metadata-"
 RESTORED_FILE_PREFIXES = (METADATA_FILE_PREFIX, "copycat-")
-NON_DATA_FILES = (LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the latter
+NON_DATA_FILES = (LOCK_FILE, WINDOWS_LOCK_FILE, GITIGNORE_FILE)  # `rm data/*` leaves the last
 
 SKIPPED_INDICES_PER_MS: Final = 1000
 # The largest unit spans fewer than 2**32 indices, which is the limit of a block's count.
@@ -189,9 +191,12 @@ def require_empty_directory(storage: Storage, restored: RestoredState) -> None:
 
     Raises:
         ConfigurationError: When the directory contains anything else.
+        DirectoryInUseError: When a process on another system, such as Windows, is using the directory.
     """
     disk = storage.disk
     directory = storage.directory
+    if isinstance(disk, OsDisk):
+        require_no_other_system(directory)
     try:
         there = [name for name in disk.list(directory) if name not in NON_DATA_FILES] if disk.exists(directory) else []
         copies = read_metadata_copies(disk, directory).values() if there else []

@@ -18,19 +18,17 @@ from pathlib import Path
 from typing import Final
 
 __all__ = [
-    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_FORK", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
-    "HAS_UNIX_SOCKETS", "LOCK_FAMILY", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME",
-    "add_signal_handler", "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_process_alive",
-    "list_directory", "monotonic", "native_path", "open_file", "open_files_max", "path_of_url", "private_memory_bytes",
-    "raise_open_file_limit", "read_at", "read_boot_id", "release_free_pages", "remove", "remove_signal_handler",
-    "rename", "sync", "try_lock", "unlock", "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input",
-    "write_at", "yield_processor",
+    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
+    "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME", "add_signal_handler",
+    "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_network_drive", "list_directory", "monotonic",
+    "native_path", "open_file", "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at",
+    "read_boot_id", "release_free_pages", "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock",
+    "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
 ]  # fmt: skip
 
 SYSTEM_NAME: Final[str] = "macOS" if sys.platform == "darwin" else "Linux"
 """The name of this system, for messages only."""
 
-HAS_FORK: Final[bool] = True
 HAS_KEEPER: Final[bool] = True
 """Whether a detached process can keep a shared directory open."""
 HAS_GROUPS: Final[bool] = True
@@ -38,6 +36,8 @@ HAS_GROUPS: Final[bool] = True
 HAS_PROCESS_GROUPS: Final[bool] = True
 """Whether a program and its children can be signalled, paused and resumed together."""
 HAS_UNIX_SOCKETS: Final[bool] = True
+HAS_PROC: Final[bool] = True
+"""Whether /proc, if it exists, describes this system's processes. Under Wine, it describes the host's."""
 HAS_SHARED_MEMORY: Final[bool] = sys.platform == "linux" and sys.maxsize > 1 << 32
 """Whether there are sealed memory files and robust mutexes, which local reads need."""
 HAS_EVENTFD: Final[bool] = hasattr(os, "eventfd")
@@ -45,8 +45,6 @@ HAS_EVENTFD: Final[bool] = hasattr(os, "eventfd")
 SIGNALS_INTERRUPT_WAITS: Final[bool] = True
 """Whether Ctrl-C ends a wait for a lock or a queue. Otherwise such a wait needs `wait_interruptibly`."""
 
-LOCK_FAMILY: Final[str] = "posix"
-"""Processes see each other's file locks only if they have the same lock family."""
 LOCK_RELEASE_SECONDS: Final[float] = 0.0
 """How long a file may stay locked after the process that locked it has died."""
 
@@ -86,11 +84,6 @@ boottime_ns = find_boottime_clock()
 
 def native_path(path: str) -> str:
     """Return `path` in a form that the system's calls accept whatever its length."""
-    return path
-
-
-def path_of_url(path: str) -> str:
-    """Convert the path that follows the two slashes of a URL to a path of this system."""
     return path
 
 
@@ -141,6 +134,11 @@ def disk_space(directory: str | int) -> tuple[int, int]:
     return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
 
+def is_network_drive(path: str) -> bool:
+    """Return whether the path itself names another host. On POSIX, only the table of mounts can tell."""
+    return False
+
+
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock a file or directory without waiting, and return False if another lock is in the way.
 
@@ -158,15 +156,6 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 def unlock(descriptor: int) -> None:
     """Release the lock that `try_lock` acquired, if any."""
     fcntl.flock(descriptor, fcntl.LOCK_UN)
-
-
-def is_process_alive(process_id: int) -> bool:
-    """Return whether a process with this id exists, without disturbing it."""
-    try:
-        os.kill(process_id, 0)
-    except OSError as error:
-        return isinstance(error, PermissionError)  # it belongs to another user
-    return True
 
 
 def read_boot_id() -> str:

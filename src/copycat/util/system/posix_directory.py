@@ -149,8 +149,8 @@ class PinnedDirectory:
         """Return the available bytes and the total bytes of this directory's file system."""
         return disk_space(self.descriptor)
 
-    def remove_leftovers(self) -> None:
-        """Delete what is left of removed files. Only Windows leaves anything."""
+    def remove_leftovers(self, path: str) -> None:
+        """Delete what is left of removed files in this directory or in a subdirectory. Only Windows leaves anything."""
 
     def make_directory(self, path: str) -> None:
         """Create a subdirectory, unless it already exists."""

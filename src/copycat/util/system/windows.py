@@ -12,7 +12,6 @@ import ctypes
 import errno
 import msvcrt
 import os
-import re
 import signal
 import stat
 import sys
@@ -30,27 +29,25 @@ from typing import Any, Final
 assert sys.platform == "win32"  # makes mypy skip this module on other systems
 
 __all__ = [
-    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_FORK", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
-    "HAS_UNIX_SOCKETS", "LOCK_FAMILY", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME",
-    "add_signal_handler", "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_process_alive",
-    "list_directory", "monotonic", "native_path", "open_file", "open_files_max", "path_of_url", "private_memory_bytes",
-    "raise_open_file_limit", "read_at", "read_boot_id", "release_free_pages", "remove", "remove_signal_handler",
-    "rename", "sync", "try_lock", "unlock", "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input",
-    "write_at", "yield_processor",
+    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
+    "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME", "add_signal_handler",
+    "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_network_drive", "list_directory", "monotonic",
+    "native_path", "open_file", "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at",
+    "read_boot_id", "release_free_pages", "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock",
+    "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
 ]  # fmt: skip
 
 SYSTEM_NAME: Final[str] = "Windows"
 
-HAS_FORK: Final[bool] = False
 HAS_KEEPER: Final[bool] = False
 HAS_GROUPS: Final[bool] = False
 HAS_PROCESS_GROUPS: Final[bool] = False
 HAS_UNIX_SOCKETS: Final[bool] = False
+HAS_PROC: Final[bool] = False
 HAS_SHARED_MEMORY: Final[bool] = False
 HAS_EVENTFD: Final[bool] = False
 SIGNALS_INTERRUPT_WAITS: Final[bool] = False
 
-LOCK_FAMILY: Final[str] = "windows"
 LOCK_RELEASE_SECONDS: Final[float] = 2.0  # the documentation of LockFileEx says that there is a delay, but not how long
 DIRECTORY_FLAGS: Final[int] = 1 << 30  # not a flag of the C library
 
@@ -64,12 +61,13 @@ SHORT_PATH_LENGTH_MAX: Final = 247  # the limit for directories, which is the lo
 SELECT_SOCKETS_MAX: Final = 512
 SIGNAL_POLL_SECONDS: Final = 0.1
 
-GENERIC_READ, GENERIC_WRITE, FILE_ADD_SUBDIRECTORY, SYNCHRONIZE = 0x8000_0000, 0x4000_0000, 0x4, 0x10_0000
+GENERIC_READ, GENERIC_WRITE, FILE_ADD_SUBDIRECTORY = 0x8000_0000, 0x4000_0000, 0x4
 FILE_SHARE_READ_WRITE, FILE_SHARE_DELETE, FILE_FLAG_BACKUP_SEMANTICS = 0x3, 0x4, 0x0200_0000
 CREATE_NEW, OPEN_EXISTING, OPEN_ALWAYS = 1, 3, 4
 LOCKFILE_FAIL_IMMEDIATELY, LOCKFILE_EXCLUSIVE_LOCK = 0x1, 0x2
 ERROR_ACCESS_DENIED, ERROR_SHARING_VIOLATION, ERROR_LOCK_VIOLATION = 5, 32, 33
 ERROR_HANDLE_EOF, ERROR_ALREADY_EXISTS = 38, 183
+DRIVE_REMOTE = 4
 
 ERRNO_BY_IO_ERROR: Final = {
     1: errno.ENOTSUP,  # ERROR_INVALID_FUNCTION
@@ -110,8 +108,6 @@ _flush_file = _declare(_kernel.FlushFileBuffers, BOOL, HANDLE)
 _lock_file = _declare(_kernel.LockFileEx, BOOL, HANDLE, DWORD, DWORD, DWORD, DWORD, LPVOID)
 _unlock_file = _declare(_kernel.UnlockFileEx, BOOL, HANDLE, DWORD, DWORD, DWORD, LPVOID)
 _create_event = _declare(_kernel.CreateEventW, HANDLE, LPVOID, BOOL, BOOL, LPCWSTR)
-_open_process = _declare(_kernel.OpenProcess, HANDLE, DWORD, BOOL, DWORD)
-_wait_for_object = _declare(_kernel.WaitForSingleObject, DWORD, HANDLE, DWORD)
 _close_handle = _declare(_kernel.CloseHandle, BOOL, HANDLE)
 _get_handle = msvcrt.get_osfhandle
 
@@ -176,11 +172,6 @@ def native_path(path: str) -> str:
     if len(whole) <= SHORT_PATH_LENGTH_MAX:
         return path
     return "\\\\?\\UNC" + whole[1:] if whole.startswith("\\\\") else "\\\\?\\" + whole
-
-
-def path_of_url(path: str) -> str:
-    """Remove the slash before a drive letter."""
-    return path[1:] if re.match(r"/[A-Za-z](:|%3[Aa])", path) else path
 
 
 def create_private_directory(path: str) -> None:
@@ -282,6 +273,14 @@ def disk_space(directory: str) -> tuple[int, int]:
     return free.value, total.value
 
 
+def is_network_drive(path: str) -> bool:
+    """Return whether the path is a UNC path or is on a mapped drive, without contacting the host."""
+    drive = os.path.splitdrive(os.path.abspath(path))[0]
+    if drive.startswith(("\\\\?\\", "\\\\.\\")):
+        drive = drive[4:]
+    return drive.upper().startswith(("\\\\", "UNC")) or _kernel.GetDriveTypeW(f"{drive}\\") == DRIVE_REMOTE
+
+
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock one byte of a file. A directory has no bytes, so its lock is a named event, and is always exclusive."""
     status = os.fstat(descriptor)
@@ -311,16 +310,6 @@ def unlock(descriptor: int) -> None:
         _close_handle(event)
     else:
         _unlock_file(_get_handle(descriptor), 0, 1, 0, byref(_Overlapped(offset=LOCKED_BYTE)))
-
-
-def is_process_alive(process_id: int) -> bool:
-    """Return whether a process is running. `os.kill(process_id, 0)` would send it Ctrl-C."""
-    if not (process := _open_process(SYNCHRONIZE, False, process_id)):
-        return ctypes.get_last_error() == ERROR_ACCESS_DENIED
-    try:
-        return bool(_wait_for_object(process, 0))
-    finally:
-        _close_handle(process)
 
 
 def read_boot_id() -> str:

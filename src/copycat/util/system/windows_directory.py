@@ -68,13 +68,13 @@ class PinnedDirectory:
         """Create a subdirectory, unless it already exists."""
         windows.create_private_directory(self._resolve(path))
 
-    def remove_leftovers(self) -> None:
+    def remove_leftovers(self, path: str) -> None:
         """Delete the files that `remove` renamed but did not delete, because of a kill or a virus scanner."""
-        for folder, _, names in os.walk(windows.native_path(self._real_path)):
-            for name in names:
+        with contextlib.suppress(OSError):
+            for name in os.listdir(self._resolve(path)):
                 if name.startswith(windows.REMOVED_NAME_PREFIX):
                     with contextlib.suppress(OSError):  # it is still open
-                        os.unlink(windows.native_path(os.path.join(folder, name)))
+                        os.unlink(self._resolve(f"{path}/{name}"))
 
     def close(self) -> None:
         """Close the directory. It is safe to call this twice."""
