@@ -21,6 +21,8 @@ from copycat.io.storage import metadata, record, segment, snapshot_file
 from copycat.io.transport import frame
 from copycat.raft.protocol import entries, wire
 
+pytestmark = pytest.mark.posix  # one system suffices, and Wine shows the links in .venv as endless folders
+
 ROOT = Path(__file__).parent.parent
 SOURCE = ROOT / "src"
 PACKAGE = SOURCE / "copycat"
@@ -100,11 +102,11 @@ def relative_imports(name: str, text: str) -> list[str]:
 
 
 def asserts(name: str, text: str) -> list[str]:
-    """A safety check survives `python -O`."""
+    """A safety check survives `python -O`. An assertion about the platform checks nothing: it is a note for mypy."""
     return [
         f"{name}:{node.lineno}: assert vanishes under python -O; use copycat.errors.check"
         for node in nodes(text)
-        if isinstance(node, ast.Assert)
+        if isinstance(node, ast.Assert) and not ast.unparse(node.test).startswith("sys.platform ")
     ]
 
 
