@@ -48,7 +48,10 @@ from copycat.testing.processes import free_ports
 from tests.blocking.interrupts import interrupted_at
 from tests.certificates import Certificates
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "eventfd"), reason="threads talk to servers on Linux only")
+pytestmark = [
+    pytest.mark.posix,
+    pytest.mark.skipif(not hasattr(os, "eventfd"), reason="threads talk to servers on Linux only"),
+]
 
 PATIENCE_SECONDS = 150.0
 LONG: Any = {"session_timeout": 600.0, "timeout": PATIENCE_SECONDS}

@@ -69,6 +69,7 @@ def test_close_aborts_pending_calls_on_all_threads() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.posix
 def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handles(cc: blocking.Copycat) -> None:
     users, scope = cc.create("users", DistributedMap[str, int]), cc.create("lock", DistributedLock).hold()
     never: blocking.Pending[object] = cc._bridge.start(asyncio.Event().wait)

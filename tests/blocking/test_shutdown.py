@@ -52,7 +52,7 @@ else:
 
 @pytest.mark.long
 @pytest.mark.parametrize("outcome", ["finished", "interrupted"])
-@pytest.mark.parametrize("stop", ["SIGTERM", "exit"])
+@pytest.mark.parametrize("stop", [pytest.param("SIGTERM", marks=pytest.mark.posix), "exit"])
 @pytest.mark.parametrize("kind", ["queue", "periodic"])
 def test_stopping_process_completes_only_a_job_that_finishes_in_time(
     tmp_path: Path, kind: str, stop: str, outcome: str

@@ -14,9 +14,11 @@ import pytest
 
 import copycat
 from copycat.errors import ConfigurationError
-from copycat.io.storage import locks
 from copycat.io.storage.disk import OsDisk
-from copycat.util.open_files import set_socket_owner
+from copycat.util.system import owners, posix_directory
+from copycat.util.system.owners import set_socket_owner
+
+pytestmark = pytest.mark.posix
 
 GROUP = 12346 if os.geteuid() == 0 else os.getegid()
 NAMES = ("lock", "metadata-a", "copycat-00000001-00000000000000000001.log", "copycat-07-1.snapshot.bad", "clients/one")
@@ -58,7 +60,7 @@ def test_all_existing_and_new_files_get_the_group_and_its_permissions(before: st
     fill(data, None, ("next", "clients/two"))
     assert modes(data) == {0o2770, 0o660}
     assert {path.stat().st_gid for path in (data, *data.rglob("*"))} == {GROUP}
-    assert not list(tmp_path.rglob(f"{locks.TEMPORARY_NAME_PREFIX}*"))
+    assert not list(tmp_path.rglob(f"{owners.TEMPORARY_NAME_PREFIX}*"))
 
 
 def test_files_are_private_without_the_group_option_in_a_group_writable_directory(tmp_path: Path) -> None:
@@ -121,11 +123,11 @@ def test_concurrent_creators_end_up_using_the_same_directory(tmp_path: Path, mon
 def test_temporary_file_of_a_killed_process_is_removed_when_old(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    left = tmp_path / f"{locks.TEMPORARY_NAME_PREFIX}1"
+    left = tmp_path / f"{owners.TEMPORARY_NAME_PREFIX}1"
     left.touch()
     fill(tmp_path, GROUP)
     assert left.exists()  # its maker may live
-    monkeypatch.setattr(locks, "TEMPORARY_FILE_EXPIRY_SECONDS", -60)
+    monkeypatch.setattr(posix_directory, "TEMPORARY_FILE_EXPIRY_SECONDS", -60)
     fill(tmp_path, GROUP)
     assert not left.exists()
 

@@ -1,7 +1,6 @@
 """Tests of reads that a process of a shared directory answers by itself. Mostly in virtual time."""
 
 import asyncio
-import fcntl
 import os
 import signal
 import socket
@@ -42,7 +41,7 @@ from copycat.shared.local_reads import LocalReads
 from copycat.shared.publisher import ChangePublisher
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.util.lazy_import import paused_collector
-from copycat.util.open_files import ThreadPrivateFile
+from copycat.util.system.private_file import ThreadPrivateFile
 
 Entries = DistributedMap[str, int]
 Scenario = Callable[[SharedMachine, Entries, Entries], Coroutine[Any, Any, None]]
@@ -522,7 +521,7 @@ def test_local_reads_resume_after_the_lock_file_is_recreated_and_after_a_takeove
 def test_reads_are_local_on_a_python_without_memfd_create(
     cc: blocking.Copycat, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (os, fcntl):
+    for module in (os, pytest.importorskip("fcntl")):
         for name in [name for name in vars(module) if "MFD_" in name or "memfd" in name or "_SEAL" in name]:
             monkeypatch.delattr(module, name)
     assert read_until_local(cc, cc.create("counter", blocking.DistributedCounter).get) == 0

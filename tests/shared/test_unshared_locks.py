@@ -1,7 +1,6 @@
 """On a file system that does not share locks, every second opener is refused before it writes any data."""
 
 import asyncio
-import fcntl
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -15,6 +14,7 @@ from copycat.errors import ClosedError, DirectoryInUseError, NoLeaderError
 from copycat.io.storage import Storage, locks
 from copycat.io.transport.local import LocalTransport
 from copycat.raft.server.server import RaftServer
+from copycat.util import system
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Notebook
 from tests.threads import NewThreads
@@ -24,7 +24,7 @@ Opener = Callable[[Path], AbstractAsyncContextManager[Any]]
 
 @pytest.fixture
 def unshared(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fcntl, "flock", lambda *_: None)
+    monkeypatch.setattr(system, "try_lock", lambda *_, **__: True)
     monkeypatch.setattr(locks, "detect_unreliable_file_system", lambda _path: "nfs4")
     monkeypatch.setattr(locks, "LOCK_CHECK_INTERVAL_SECONDS", 0.1)
 

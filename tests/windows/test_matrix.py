@@ -35,24 +35,24 @@ time.sleep(600)
 
 def visit_blocking(target: tuple[Any, ...], disturb: Callable[[], object], **options: Any) -> int:
     with blocking.open(*target, **OPTIONS, **options) as cc:
-        fast = cc.create("fast", blocking.DistributedMap, durable=False)
-        fast.put("visits", fast.get("visits", 0) + 1)
-        fast.put("large", LARGE)
+        stored = cc.create("stored", blocking.DistributedMap)
+        stored.put("visits", stored.get("visits", 0) + 1)
+        stored.put("large", LARGE)
         disturb()
         with cc.create("lock", blocking.DistributedLock).hold():
-            assert fast.get("large") == LARGE
-            return fast.get("visits")
+            assert stored.get("large") == LARGE
+            return stored.get("visits")
 
 
 async def visit_on_loop(target: tuple[Any, ...], disturb: Callable[[], object], **options: Any) -> int:
     async with copycat.open(*target, **OPTIONS, **options) as cc:
-        fast = await cc.create("fast", DistributedMap, durable=False)
-        await fast.put("visits", await fast.get("visits", 0) + 1)
-        await fast.put("large", LARGE)
+        stored = await cc.create("stored", DistributedMap)
+        await stored.put("visits", await stored.get("visits", 0) + 1)
+        await stored.put("large", LARGE)
         await asyncio.to_thread(disturb)
         async with (await cc.create("lock", DistributedLock)).hold():
-            assert await fast.get("large") == LARGE
-            return await fast.get("visits")
+            assert await stored.get("large") == LARGE
+            return await stored.get("visits")
 
 
 @pytest.fixture(params=["blocking", *LOOPS])
@@ -84,6 +84,20 @@ def test_shared_directory_is_taken_over_with_the_lock_of_a_killed_process(
         process_id = int(serving.wait_for_line(lambda line: line.startswith("serving ")).split()[1])
         assert visit(tmp_path, shared=True, disturb=lambda: serving.kill(process_id)) == 1
     assert visit(tmp_path) == 2
+
+
+def test_resources_that_are_not_durable_survive_a_close_but_are_emptied_after_a_kill(tmp_path: Path) -> None:
+    """Without a boot id, a kill cannot be told from a power cut, after which such a resource could be outdated."""
+    with blocking.open(tmp_path, shared=True, **OPTIONS) as cc:
+        cc.create("fast", blocking.DistributedMap, durable=False).put("key", "old")
+    with Program("-c", SERVING, tmp_path) as serving:
+        process_id = int(serving.wait_for_line(lambda line: line.startswith("serving ")).split()[1])
+        with blocking.open(tmp_path, shared=True, **OPTIONS) as cc:
+            fast = cc.get("fast", blocking.DistributedMap)
+            assert fast.get("key") == "old"
+            fast.put("key", "new")
+            serving.kill(process_id)
+            assert fast.get("key") is None
 
 
 def test_client_of_servers_with_tls_continues_when_one_stops(visit: Callable[..., int], tmp_path: Path) -> None:

@@ -17,10 +17,17 @@ from copycat import blocking
 
 def press_ctrl_c():
     seen = None
-    while (frame := sys._current_frames()[threading.main_thread().ident]) is not seen:  # until it waits
+    while (frame := sys._current_frames()[threading.main_thread().ident].f_back) is not seen:  # until it waits
         seen = frame
         time.sleep(0.3)
     signal.raise_signal(signal.SIGINT)  # like the console, which also runs the C handler on another thread
+
+def wait_behind_a_thread():
+    shared = cc.create("other", blocking.DistributedMap).watch()
+    threading.Thread(target=next, args=[shared, None], daemon=True).start()
+    while not shared._has_started:
+        time.sleep(0.001)
+    next(shared)
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 with blocking.open("data", shared=True, timeout=None) as cc, blocking.open("data", shared=True) as other:
@@ -29,7 +36,7 @@ with blocking.open("data", shared=True, timeout=None) as cc, blocking.open("data
     queue = cc.create("queue", blocking.DistributedQueue)
     election = cc.create("job", blocking.DistributedLeaderElection)
     watch = cc.create("map", blocking.DistributedMap).watch()
-    waits = {"lock": lock.lock, "queue": queue.get, "watch": lambda: next(watch)}
+    waits = {"lock": lock.lock, "queue": queue.get, "watch": lambda: next(watch), "shared": wait_behind_a_thread}
     for name, wait in [*waits.items(), ("job", lambda: election.run(lambda term: term.wait()))]:
         try:
             threading.Thread(target=press_ctrl_c).start()
@@ -67,12 +74,12 @@ def test_first_program_of_the_readme_hands_its_job_over_after_a_kill(tmp_path: P
 
 def test_ctrl_c_interrupts_the_main_thread_while_it_waits(tmp_path: Path) -> None:
     with Program("-c", INTERRUPTED, directory=tmp_path) as program:
-        assert program.wait() == 0, program.lines
-    assert [line for line in program.lines if line.isalpha()] == ["lock", "queue", "watch", "job"]
+        assert program.wait() == 0, "\n".join(program.lines)
+    assert [line for line in program.lines if line.isalpha()] == ["lock", "queue", "watch", "shared", "job"]
 
 
 def test_spawned_processes_share_a_directory(tmp_path: Path) -> None:
     (tmp_path / "pool.py").write_text(POOL)
     with Program("pool.py", directory=tmp_path) as program:
-        assert program.wait() == 0, program.lines
+        assert program.wait() == 0, "\n".join(program.lines)
     assert "True" in program.lines

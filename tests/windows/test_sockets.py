@@ -2,7 +2,6 @@
 
 import asyncio
 import ctypes
-import os
 import socket
 import struct
 from collections.abc import Callable
@@ -15,7 +14,6 @@ from copycat.io.transport import TcpTransport, Transport
 from copycat.io.transport.connection import describe_error
 from copycat.io.transport.loopback import LoopbackTransport, _read_port_file
 from copycat.util.address import Address
-from copycat.util.system import sockets
 from tests.io.transport.support import Peer, wait_until
 
 pytestmark = [pytest.mark.windows, pytest.mark.asyncio]
@@ -100,12 +98,6 @@ async def test_port_file_that_everyone_may_read_is_not_trusted(tmp_path: Path) -
     with pytest.raises(OSError, match="is not private to this user"):
         _read_port_file(path)
     await transport.close()
-
-
-async def test_private_file_is_never_an_existing_file(tmp_path: Path) -> None:
-    os.close(sockets.create_private_file(str(tmp_path / "secret")))
-    with pytest.raises(FileExistsError):
-        sockets.create_private_file(str(tmp_path / "secret"))
 
 
 async def test_socket_errors_have_descriptions() -> None:

@@ -18,6 +18,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 
 HOLD_SECONDS = 0.02
+PAUSE_SECONDS = 0.005  # between writes, so that a starting worker gets the processor
 OPTIONS = {"shared": True, "session_timeout": 600, "timeout": None}
 """No session times out, so only the last will of a killed process can release its lock."""
 
@@ -51,6 +52,7 @@ def work(directory: str, name: str, is_locked: bool) -> None:
         for key in map(f"{name}-{{}}".format, itertools.count()):
             written.put(key, value_of(key))
             say(f"wrote {key}")
+            time.sleep(PAUSE_SECONDS)
 
 
 async def work_on_loop(directory: str, name: str, is_locked: bool) -> None:
@@ -66,6 +68,7 @@ async def work_on_loop(directory: str, name: str, is_locked: bool) -> None:
         for key in map(f"{name}-{{}}".format, itertools.count()):
             await written.put(key, value_of(key))
             say(f"wrote {key}")
+            await asyncio.sleep(PAUSE_SECONDS)
 
 
 def main(directory: str, kind: str, name: str, locking: str) -> None:

@@ -1,7 +1,6 @@
 """Tests of limits on a client's resources after the handshake: partial frames, unread echoes and file descriptors."""
 
 import asyncio
-import resource
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +16,7 @@ from copycat.io.transport.group import BYTES_TO_RESET_FRAME_TIMEOUT, FRAME_TIMEO
 from copycat.io.transport.tcp import ACCEPTS_PER_ITERATION_MAX, LISTEN_BACKLOG
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.open_files import is_short_of_descriptors
 from tests.certificates import Certificates
@@ -86,16 +86,18 @@ async def test_client_is_dropped_if_it_does_not_read_echo_replies() -> None:
     assert "does not read" in str(error)
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize(
     ("descriptor", "connections", "is_short"), [(799, 700, False), (800, 32, True), (1000, 31, False)]
 )
 def test_last_file_descriptors_are_reserved_for_ports_with_few_connections(
     descriptor: int, connections: int, is_short: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _which: (1024, 1024))
+    monkeypatch.setattr(system, "open_files_max", lambda: 1024)
     assert is_short_of_descriptors(descriptor, connections) is is_short
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize("kind", ["tcp", "unix", "tls"])
 async def test_listener_refuses_clients_when_file_descriptors_run_short(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -4,13 +4,14 @@ import asyncio
 import errno
 import logging
 import os
-import resource
+import re
 import socket
 import ssl
 import sys
 import threading
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from math import inf
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -26,9 +27,11 @@ from copycat.io.transport.tcp import (
     _set_socket_options,
     cap_by_file_descriptor_limit,
 )
+from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
 from tests.io.transport.support import Peer, wait_until
+from tests.platforms import WINDOWS
 
 pytestmark = pytest.mark.asyncio
 
@@ -333,24 +336,25 @@ async def test_open_file_limit_caps_connections_and_both_sides_report_the_reason
     transport: TcpTransport, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     there, here = Peer(), Peer()
-    monkeypatch.setattr(resource, "getrlimit", lambda _which: (6, 6))
+    monkeypatch.setattr(system, "open_files_max", lambda: 6)
     server = await transport.listen(ANY, there.accept, there.handle)
     for _ in range(3):
         await transport.connect(server.address, b"hello", here.handle)
 
-    with pytest.raises(HandshakeError, match=r"too many connections \(limit 3\): .*open more files \(ulimit -n\)"):
+    advice = "serve from Linux" if WINDOWS else "open more files (ulimit -n)"
+    with pytest.raises(HandshakeError, match=rf"too many connections \(limit 3\): .*{re.escape(advice)}"):
         await transport.connect(server.address, b"hello", here.handle)
-    assert "open more files (ulimit -n)" in caplog.text
+    assert advice in caplog.text
 
 
 @pytest.mark.parametrize(
     ("wanted", "openable", "granted"),
-    [(10_000, 1024, 768), (500, 1024, 500), (10_000, 100, 50), (10_000, resource.RLIM_INFINITY, 10_000)],
+    [(10_000, 1024, 768), (500, 1024, 500), (10_000, 100, 50), (10_000, inf, 10_000)],
 )
 async def test_connection_limit_is_derived_from_the_open_file_limit(
-    wanted: int, openable: int, granted: int, monkeypatch: pytest.MonkeyPatch
+    wanted: int, openable: float, granted: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resource, "getrlimit", lambda _which: (openable, openable))
+    monkeypatch.setattr(system, "open_files_max", lambda: openable)
 
     assert cap_by_file_descriptor_limit(wanted) == granted
 

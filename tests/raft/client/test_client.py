@@ -223,6 +223,7 @@ def test_call_from_another_event_loop_raises_thread_error() -> None:
 
 
 @virtual
+@pytest.mark.posix
 async def test_client_cannot_be_used_in_a_forked_child() -> None:
     async with Cluster() as cluster:
         client = await cluster.client()

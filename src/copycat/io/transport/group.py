@@ -16,6 +16,7 @@ from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, MAX_FRAME
 from copycat.io.transport.transport import Connection, TransportStatistics
 from copycat.util.address import Address
 from copycat.util.open_files import is_short_of_descriptors
+from copycat.util.system.sockets import CONNECTION_LIMIT_ADVICE
 
 _log = logging.getLogger(__name__)
 
@@ -27,9 +28,7 @@ FRAME_TIMEOUT_SECONDS = 30.0
 BYTES_TO_RESET_FRAME_TIMEOUT = 16 << 10
 """The timeout for receiving a whole frame restarts each time this many bytes of the frame have arrived."""
 
-OUT_OF_FILES_MESSAGE = (
-    "too many connections to all ports together: let the process that listens open more files (ulimit -n)"
-)
+OUT_OF_FILES_MESSAGE = f"too many connections to all ports together: {CONNECTION_LIMIT_ADVICE}"
 
 
 class GroupedConnection(Protocol):

@@ -538,7 +538,7 @@ def create_incoming_connection_group(limits: Limits) -> ConnectionGroup:
     within = cap_by_file_descriptor_limit(limits.max_connections)
     group = ConnectionGroup(replace(limits, max_connections=within))
     if within < limits.max_connections:
-        group.too_many_connections_message += ": let the process that listens open more files (ulimit -n)"
+        group.too_many_connections_message += f": {sockets.CONNECTION_LIMIT_ADVICE}"
     return group
 
 
@@ -549,7 +549,7 @@ def cap_by_file_descriptor_limit(wanted: int, share: float = 1.0) -> int:
 
 def _set_socket_options(sock: socket.socket) -> None:
     enable_keep_alive(sock)
-    if (option := sockets.TCP_OPTIONS.get("TCP_USER_TIMEOUT")) is not None:
+    if (option := sockets.find_tcp_option("TCP_USER_TIMEOUT")) is not None:
         with suppress(OSError):  # the peer has disconnected, which the event loop will report
             sock.setsockopt(socket.IPPROTO_TCP, option, TCP_USER_TIMEOUT_MS)
 
@@ -565,8 +565,8 @@ def enable_keep_alive(sock: socket.socket) -> None:
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_COUNT),
         ):
-            if name in sockets.TCP_OPTIONS:  # not every platform has all of them
-                sock.setsockopt(socket.IPPROTO_TCP, sockets.TCP_OPTIONS[name], value)
+            if (option := sockets.find_tcp_option(name)) is not None:  # not every platform has all of them
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
     except OSError:
         pass  # the peer has disconnected, which the event loop will report
 

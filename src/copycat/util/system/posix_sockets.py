@@ -7,14 +7,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
 __all__ = [
-    "TCP_OPTIONS", "Listener", "create_connection", "create_server", "describe_error_number", "is_private_file",
-    "receives_bytes", "reserve_port", "stop_accepting",
+    "CONNECTION_LIMIT_ADVICE", "Listener", "create_connection", "create_server", "describe_error_number",
+    "find_tcp_option", "is_private_file", "receives_bytes", "reserve_port", "stop_accepting",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
-TCP_OPTIONS: Final[dict[str, int]] = {name: number for name, number in vars(socket).items() if name.startswith("TCP_")}
-"""The number of each TCP socket option that this system has, by name."""
+CONNECTION_LIMIT_ADVICE: Final[str] = "let the process that listens open more files (ulimit -n)"
 
 Listener = asyncio.Server
 
@@ -37,6 +36,11 @@ def stop_accepting(loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
     """Stop accepting connections, but leave the listener's sockets open."""
     for each in listener.sockets or ():
         loop.remove_reader(each.fileno())
+
+
+def find_tcp_option(name: str) -> int | None:
+    """Return the number of a socket option such as "TCP_KEEPIDLE", or None if this system lacks it."""
+    return getattr(socket, name, None)
 
 
 def reserve_port(unbound: socket.socket) -> None:

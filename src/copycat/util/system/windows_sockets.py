@@ -25,13 +25,13 @@ from copycat.util.system.windows import _private_access
 assert sys.platform == "win32"  # makes mypy skip this module on other systems
 
 __all__ = [
-    "TCP_OPTIONS", "Listener", "create_connection", "create_server", "describe_error_number", "is_private_file",
-    "receives_bytes", "reserve_port", "stop_accepting",
+    "CONNECTION_LIMIT_ADVICE", "Listener", "create_connection", "create_server", "describe_error_number",
+    "find_tcp_option", "is_private_file", "receives_bytes", "reserve_port", "stop_accepting",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
-TCP_OPTIONS: Final[dict[str, int]] = {name: number for name, number in vars(socket).items() if name.startswith("TCP_")}
+CONNECTION_LIMIT_ADVICE: Final[str] = "Windows allows no more, so use fewer processes, or serve from Linux"
 
 SIO_TCP_INITIAL_RTO: Final = 0x9800_0011
 NO_SYN_RETRANSMISSIONS: Final = struct.pack("HBx", 0xFFFF, 0xFE)  # TCP_INITIAL_RTO_PARAMETERS, with the default RTT
@@ -126,6 +126,10 @@ def stop_accepting(loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
     if isinstance(listener, asyncio.Server):  # the other kind of listener loses no connection when it closes
         for each in listener.sockets or ():
             loop.remove_reader(each.fileno())
+
+
+def find_tcp_option(name: str) -> int | None:
+    return getattr(socket, name, None)
 
 
 def reserve_port(unbound: socket.socket) -> None:
