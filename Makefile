@@ -65,6 +65,7 @@ lint: $(STAMP)
 
 types: $(STAMP)
 	@$(BIN)/mypy
+	@$(BIN)/mypy --platform win32 --follow-imports silent --cache-dir .mypy_cache/windows src/copycat/util/system/windows*.py
 
 contracts: $(STAMP)
 	@$(BIN)/lint-imports --no-logo --no-cache

@@ -36,6 +36,11 @@ if not WINDOWS:
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
 
+if WINDOWS:
+    from tests.windows import strict
+
+    strict.install()
+
 # The same examples in each run, however long each takes: by itself hypothesis draws others, and fails those of 200 ms.
 settings.register_profile("same", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("same")

@@ -20,6 +20,7 @@ FOLDER_MARKERS: Final = {
     # These folders test development tools and deployments, which need Linux.
     "benchmarks": "posix",
     "canaries": "posix",
+    "chaos": "posix",
     "deploy": "posix",
     "fuzz": "posix",
     "site": "posix",

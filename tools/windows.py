@@ -153,7 +153,7 @@ def forwarding_library(name: str, function: str, target: str) -> bytes:
     name_at = tables + 10
     function_at = name_at + len(name) + 1
     target_at = function_at + len(function) + 1
-    exports = struct.pack("<12x6I", name_at, 1, 1, 1, tables, tables + 4, tables + 8)
+    exports = struct.pack("<12x7I", name_at, 1, 1, 1, tables, tables + 4, tables + 8)
     exports += struct.pack("<IIH", target_at, function_at, 0) + f"{name}\0{function}\0{target}\0".encode()
     headers = (
         struct.pack("<2s58xI", b"MZ", 64),
