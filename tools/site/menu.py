@@ -17,7 +17,7 @@ MENU: Final[Entries] = [
     {"Start": ["index.md", "how-to/run-on-one-worker.md", "tutorial.md", "when-to-use.md", "ways-to-run.md", "faq.md"]},
     {
         "Guides": [
-            *_pages("how-to", "share-a-directory", "use-copycat-without-async"),
+            *_pages("how-to", "share-a-directory", "use-copycat-without-async", "develop-on-windows"),
             *_pages("how-to", "use-celery", "use-django", "use-channels", "limit-rates", "run-postgresql-with-patroni"),
             *_pages("how-to", "cache-a-function"),
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
