@@ -10,6 +10,7 @@ from pathlib import Path
 
 from copycat.testing.processes import free_ports
 from tests import forked
+from tests.platforms import WINDOWS
 
 COPYCAT = [sys.executable, "-m", "copycat"]
 
@@ -40,6 +41,8 @@ def first_line(process: "subprocess.Popen[str]") -> str:
     """Wait for a process to print a line."""
     if process.stdout is None:
         return ""
+    if WINDOWS:  # where `select` takes only sockets; the test's own time limit ends the wait
+        return process.stdout.readline()
     ready, _, _ = select.select([process.stdout], [], [], 150)
     return process.stdout.readline() if ready else ""
 

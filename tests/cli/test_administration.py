@@ -17,6 +17,7 @@ from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedSemaphore
 from copycat.errors import AuthenticationError, LostError, PermissionDeniedError
+from copycat.io.transport.transport import Role
 from copycat.testing.processes import free_ports
 from copycat.web import Console
 from tests.certificates import Certificates
@@ -279,7 +280,7 @@ async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
 ) -> None:
     caplog.set_level("INFO", "copycat")
     name = "eve\nforged\x1b[31m"
-    Certificates(tmp_path, AUTHORITY).user(name).rename(tmp_path / "eve.pem")
+    (tmp_path / "eve.pem").write_bytes(AUTHORITY.issue(Role.USER, name, datetime.now(UTC)))
     steps: list[tuple[str, ...]] = [
         ("admin", "put", name, name, "1"),
         ("admin", "grant", name, "read", name),

@@ -1,6 +1,8 @@
 """`copycat certificates`: what it writes, and what it refuses to do."""
 
 import json
+import os
+import re
 import stat
 import sys
 from pathlib import Path
@@ -10,6 +12,7 @@ import pytest
 from copycat.cli.authority import read_certificate_host
 from copycat.cli.main import main
 from copycat.io.transport.tls import Credentials
+from tests.platforms import WINDOWS
 
 MEMBERS = ("--members", "a,b,c")
 
@@ -36,16 +39,17 @@ def test_each_member_and_user_gets_a_certificate_file_with_mode_600(
 
     told = json.loads(capsys.readouterr().out)["files"]
     assert told == {
-        "certificates/a.pem": "member a",
-        "certificates/b.pem": "member b",
-        "certificates/orders.pem": "user orders",
-        "certificates/admin.pem": "user admin",
+        str(Path("certificates/a.pem")): "member a",
+        str(Path("certificates/b.pem")): "member b",
+        str(Path("certificates/orders.pem")): "user orders",
+        str(Path("certificates/admin.pem")): "user admin",
     }
     for file, whose in told.items():
         role, name = whose.split()
         assert str(Credentials(file).contexts.principal) == f"{role} {name!r}"
-    assert {stat.S_IMODE(file.stat().st_mode) for file in directory.iterdir()} == {0o600}
-    assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+    if not WINDOWS:  # which has ACLs instead
+        assert {stat.S_IMODE(file.stat().st_mode) for file in directory.iterdir()} == {0o600}
+        assert stat.S_IMODE(directory.stat().st_mode) == 0o700
 
 
 def test_command_announces_when_it_creates_a_new_ca(capsys: pytest.CaptureFixture[str]) -> None:
@@ -71,9 +75,9 @@ def test_existing_certificate_is_overwritten_only_with_renew(
     before = {file: file.read_bytes() for file in directory.iterdir()}
 
     assert make("--members", "d,b") == 1
-    assert "certificates/b.pem is there already: leave it out, or give --renew" in capsys.readouterr().err
+    assert f"certificates{os.sep}b.pem is there already: leave it out, or give --renew" in capsys.readouterr().err
     assert make("--members", "a,d", "--renew") == 1
-    assert "certificates/d.pem does not exist: leave out --renew" in capsys.readouterr().err
+    assert f"certificates{os.sep}d.pem does not exist: leave out --renew" in capsys.readouterr().err
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
 
     assert make("--members", "b", "--renew") == 0
@@ -115,14 +119,18 @@ def test_damaged_certificate_is_reported_before_any_certificate_is_renewed(
     before = {file: file.read_bytes() for file in directory.iterdir()}
 
     assert make("--members", "a,b", "--renew") == 1
-    assert "certificates/b.pem is damaged: remove it, and create it again without --renew" in capsys.readouterr().err
+    assert (
+        f"certificates{os.sep}b.pem is damaged: remove it, and create it again without --renew"
+        in capsys.readouterr().err
+    )
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
 
 
 def test_failure_to_create_the_directory_is_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     directory.write_text("a file")
     assert make(*MEMBERS, "--directory", "certificates/new") == 1
-    assert "certificates/new cannot be created: Not a directory; name another" in capsys.readouterr().err
+    reason = ".+" if WINDOWS else "Not a directory"
+    assert re.search(rf"certificates.new cannot be created: {reason}; name another", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("arguments", [("--users", "orders"), (*MEMBERS, "--renew")], ids=["users alone", "renewal"])

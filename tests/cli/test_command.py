@@ -85,6 +85,7 @@ def test_boolean_settings_are_parsed_from_flags_environment_and_file(config: Pat
         ("say transport=TcpTransport(insecure=True)", "say --insecure"),
         ("copycat.open(directory, insecure=True) in each", "copycat.open(directory, insecure=True) in each"),
         ("write resources=host:port", "write resources=host:port"),
+        (r"C:\election_timeout is in use", r"C:\election_timeout is in use"),
         ("not_insecure=True, other=", "not_insecure=True, other="),
         ("keeps 128 MiB (election_timeout, and more): wait", "keeps 128 MiB (--election-timeout, and more): wait"),
         ("with election_timeout=0 it starts", "with --election-timeout 0 it starts"),
@@ -141,6 +142,7 @@ def test_invalid_value_is_reported_with_its_source(
         ("[server]\nelection-timeuot = 1\n", "there is no setting election_timeuot; it takes election-timeout, "),
         ("server = 1\n", "server is a value, not a table"),
         ("[server\n", "is not TOML"),
+        ('[server]\ndata = "C:\\data"\n', "write a path with backslashes in single quotes"),
     ],
 )
 def test_invalid_config_file_is_reported_with_its_path(tmp_path: Path, text: str, expected: str) -> None:
@@ -213,6 +215,7 @@ def test_carriage_returns_and_byte_order_marks_are_stripped_from_values(config: 
     assert resolved(environment=environment).election_timeout == 300
 
 
+@pytest.mark.posix
 def test_trailing_carriage_return_is_kept_if_that_directory_exists(tmp_path: Path) -> None:
     settings = (Setting(name="data", help=""),)
     given = f"{tmp_path}/data\r"

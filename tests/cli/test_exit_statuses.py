@@ -31,6 +31,7 @@ DOCS = Path(__file__).parents[2] / "docs"
         (CommandTimeoutError, False, "unknown"),
     ],
 )
+@pytest.mark.posix
 def test_documented_script_tells_a_refusal_from_an_outage(
     error: type[CopycatError],
     is_refused: bool,

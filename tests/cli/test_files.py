@@ -124,6 +124,7 @@ def test_input_may_come_from_a_file_or_stdin(command: str, folder: Path) -> None
     assert b"nothing" in missing.stderr
 
 
+@pytest.mark.posix
 def test_writing_to_a_fifo_without_a_reader_fails_and_keeps_the_fifo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,7 +159,7 @@ async def test_inspect_reports_a_diverged_member_and_its_quarantined_snapshot(tm
 
     (note,) = seen["notes"]
     assert note.startswith(f"at index {index} this member's state diverged from the other members")
-    assert "see `copycat inspect FILE`" in seen["leftovers"][str(aside)]
+    assert "see `copycat inspect FILE`" in seen["leftovers"][f"{tmp_path}/{aside.name}"]
     assert shown(aside, "--at", "end", "--resource", "limit")["state"]["value"] == 7
 
 
@@ -286,11 +286,11 @@ async def test_inspect_reports_corruption_with_file_and_offset_and_exits_with_1(
     path.write_bytes(content)
 
     (damage,) = shown(tmp_path, status=1)["damages"]
-    assert (damage["path"], damage["offset"]) == (str(path), 4096)
+    assert (Path(damage["path"]), damage["offset"]) == (path, 4096)
     assert "checksum" in damage["what"]
     assert "copycat repair" in damage["advice"]
     assert main(["inspect", str(tmp_path)]) == 1
-    assert f"DAMAGE {path} at byte 4096" in capsys.readouterr().out
+    assert f"DAMAGE {tmp_path}/{path.name} at byte 4096" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 from tests.cli.support import complaints, copycat, finish, first_line, start
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.posix, pytest.mark.process]
 
 
 @pytest.fixture

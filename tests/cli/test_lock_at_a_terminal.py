@@ -11,6 +11,7 @@ import pytest
 from tests.cli.support import COPYCAT, finish, first_line, one_member, start
 
 pytestmark = [
+    pytest.mark.posix,
     pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.long,

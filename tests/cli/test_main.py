@@ -77,7 +77,14 @@ def test_help_is_shown_when_no_command_is_given(capsys: pytest.CaptureFixture[st
     assert (said.out, said.err) == ("", help)
 
 
-@pytest.mark.parametrize("name", [name for name in LISTED if name not in ("demo", "bench", "simulate", "chaos")])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.posix] if name == "lock" else [])
+        for name in LISTED
+        if name not in ("demo", "bench", "simulate", "chaos")
+    ],
+)
 def test_command_without_arguments_shows_an_example_and_the_missing_argument(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

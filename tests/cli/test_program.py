@@ -15,6 +15,8 @@ import pytest
 from copycat.cli.lock import ChildProgram
 from tests.cli.support import wait_until
 
+pytestmark = pytest.mark.posix
+
 
 @contextmanager
 def running(script: str, patience: float = 30) -> Iterator[ChildProgram]:

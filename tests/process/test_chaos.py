@@ -9,7 +9,7 @@ import pytest
 from copycat.testing.history import read
 from tests.cli.support import copycat, finish, servers_in, start, wait_until
 
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
 def test_short_chaos_run_passes_and_writes_history_verdict_and_timeline(tmp_path: Path) -> None:

@@ -28,7 +28,12 @@ def why_no_strace() -> str:
 
 
 WHY_NOT = why_no_strace()
-pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)]
+pytestmark = [
+    pytest.mark.posix,
+    pytest.mark.process,
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT),
+]
 
 FEWEST = {"openat": 8, "pwrite64": 15, "fdatasync": 15, "fsync": 3, "renameat": 3, "ftruncate": 1}
 """How many there are at least, from an empty directory on, in one thread: strace counts each thread's by themselves."""

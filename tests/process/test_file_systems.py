@@ -18,7 +18,6 @@ import copycat
 from copycat.cli.command import suppress_logging
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError
-from copycat.io.storage import locks
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import find_lock_holder
 from copycat.io.storage.storage import Storage
@@ -26,6 +25,9 @@ from copycat.io.transport import unix
 from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
 from copycat.shared.files import LAST_WILL_PROVES_LIVENESS_LINE, HostEnvironment, LastWillFile, SessionLivenessCheck
 from copycat.util.place import parse_location, warn_if_unexpanded
+from copycat.util.system.owners import Owner
+
+pytestmark = pytest.mark.posix
 
 
 async def use(directory: Path, **options: Any) -> None:
@@ -112,7 +114,7 @@ async def test_root_skips_chown_on_mount_that_maps_all_files_to_one_owner(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if os.geteuid() == 0:  # a mapped owner is imitated by one that is the real user, while the process seems root
-        monkeypatch.setattr(locks, "owner_for_new_files", lambda _: locks.Owner(0, 0))
+        monkeypatch.setattr("copycat.util.system.posix_directory.owner_for_new_files", lambda _: Owner(0, 0))
     else:
         monkeypatch.setattr(os, "geteuid", lambda: 0)
     for name in ("chown", "fchown"):

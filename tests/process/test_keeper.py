@@ -25,7 +25,7 @@ from copycat.shared.keeping import KeeperSpawner
 from tests.forked import ROOT
 from tests.process.test_shared_directory import shared, sharer
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 
 
 async def keeper_of(cc: SharedCopycat) -> int:

@@ -41,7 +41,7 @@ from tests.process import short_of
 from tests.process.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
 from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 
 ROLES = ("holder", "guest", "keeper", "starter")
 """A holder has uvloop, if that is installed. A guest has not, and takes over on its way. A starter starts a keeper."""

@@ -4,7 +4,6 @@ No test measures time. A timeout is made short where a connection must close, an
 """
 
 import asyncio
-import resource
 import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -293,11 +292,12 @@ async def test_connection_limit_evicts_the_longest_idle_connection_but_never_a_w
 
 
 @pytest.mark.long
+@pytest.mark.posix
 async def test_the_open_file_limit_lowers_the_number_of_connections(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(resource, "getrlimit", lambda _which: (64, 64))
+        patch.setattr("resource.getrlimit", lambda _which: (64, 64))
         port.start()
     for _ in range(20):
         port.connect(shakes_hands=False)
@@ -306,11 +306,12 @@ async def test_the_open_file_limit_lowers_the_number_of_connections(
 
 
 @pytest.mark.long
+@pytest.mark.posix
 async def test_http_port_does_not_use_descriptors_reserved_for_files(
     port: Port, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     port.start()
-    monkeypatch.setattr(resource, "getrlimit", lambda _which: (6, 6))  # as if other ports had taken all the rest
+    monkeypatch.setattr("resource.getrlimit", lambda _which: (6, 6))  # as if other ports had taken all the rest
     for _ in range(20):
         port.connect(shakes_hands=False)
     read_until(port.connect(GET), b"done.")

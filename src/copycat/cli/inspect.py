@@ -50,6 +50,7 @@ from copycat.raft.protocol.state_machine import StateMachine
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.operations import CATALOG
 from copycat.resource.state import rows
+from copycat.util.system.claims import WINDOWS_LOCK_FILE
 from copycat.util.typedefs import JsonObject, JsonValue
 
 STATE_MACHINE_SETTINGS = (
@@ -86,7 +87,7 @@ JSON: metadata, configuration, first_index, last_index, faulty_from, segments, s
 exit status: 0 no damage; 1 something is damaged, or was not found; 2 usage error.
 """
 
-DATA_DIRECTORY_FILES = (LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
+DATA_DIRECTORY_FILES = (LOCK_FILE, WINDOWS_LOCK_FILE, GITIGNORE_FILE, *FILE_NAMES)
 """Files in a data directory that cannot be inspected on their own. The same applies to log segments."""
 
 

@@ -8,7 +8,7 @@ from copycat.cli.command import SettingError, import_resource_classes, suppress_
 from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.locks import find_lock_holder
+from copycat.io.storage.locks import find_lock_holder, require_no_other_system
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.opening import open
@@ -102,7 +102,9 @@ def find_serving_process(directory: str, network: Transport) -> ConnectionInfo:
 
     Raises:
         ConnectError: If no process has the directory open, or that process does not share it.
+        DirectoryInUseError: If a process of another operating system has the directory open.
     """
+    require_no_other_system(directory)
     lock = f"{directory}/{LOCK_FILE}"
     try:
         holder = find_lock_holder(lock)
