@@ -57,6 +57,7 @@ def test_requesting_large_pages_preserves_memory_contents() -> None:
 
 
 @pytest.mark.parametrize("missing", ["STATM_PATH", "SMAPS_PATH"])
+@pytest.mark.posix
 def test_large_page_scan_stops_when_proc_files_are_missing(
     missing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

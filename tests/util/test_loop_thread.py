@@ -40,6 +40,7 @@ async def test_loop_thread_runs_coroutines_until_closed(thread: LoopThread) -> N
         await thread.run(answer())
 
 
+@pytest.mark.posix
 def test_failed_thread_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
@@ -165,6 +166,7 @@ def test_gate_wait_returns_false_on_timeout() -> None:
     assert not gate.is_open
 
 
+@pytest.mark.posix
 def test_waiting_on_a_closed_gate_in_a_forked_child_raises_forked_error() -> None:
     closed, opened = Gate(), Gate()
     opened.open()

@@ -16,7 +16,7 @@ import pytest
 
 import copycat
 from copycat import blocking
-from copycat.errors import ConfigurationError
+from copycat.errors import ConfigurationError, DirectoryInUseError, StorageError
 from copycat.io.storage import Storage, locks
 from copycat.io.storage.disk import OsDisk, is_disk_full_error, is_transient_error
 from copycat.util import system
@@ -107,6 +107,27 @@ def test_locking_a_directory_deletes_the_leftovers_of_removed_files(tmp_path: Pa
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["clients", "lock"]
 
 
+def test_holder_recreates_a_lock_file_that_was_deleted_while_it_was_open(tmp_path: Path) -> None:
+    with closing(Storage(tmp_path)) as holder:
+        holder.lock()
+        text = (tmp_path / "lock").read_text()
+        (tmp_path / "lock").unlink()
+        with pytest.raises(DirectoryInUseError):
+            Storage(tmp_path).lock()
+        holder.check_place()
+        assert (tmp_path / "lock").read_text() == text
+
+
+def test_impossible_paths_are_explained(tmp_path: Path) -> None:
+    drive = next(
+        f"{letter}:\\" for letter in "QRSTUV" if not windows._kernel.GetLogicalDrives() >> ord(letter) - 65 & 1
+    )
+    with pytest.raises(StorageError, match="no such drive"):
+        Storage(f"{drive}data").lock()
+    with pytest.raises(StorageError, match="check its backslashes"):
+        Storage(f"{tmp_path}\temp").lock()
+
+
 def test_locked_directory_cannot_be_moved(tmp_path: Path) -> None:
     with closing(OsDisk().lock_directory(str(tmp_path / "data"))), pytest.raises(PermissionError):
         os.rename(tmp_path / "data", tmp_path / "moved")
@@ -159,7 +180,7 @@ def test_long_paths_work_although_windows_has_not_enabled_them(tmp_path: Path, l
         for expected in (1, 2):
             with blocking.open(path, shared=shared) as cc:
                 counter = cc.create("counter", blocking.DistributedCounter)
-                counter.increment()
+                counter.add()
                 assert counter.get() == expected
         assert ".gitignore" in OsDisk().list(path)
     finally:
@@ -206,5 +227,5 @@ def test_boot_id_is_unknown_so_that_unsynced_writes_are_assumed_lost() -> None:
 def test_directory_lock_does_not_depend_on_the_spelling_of_the_path(tmp_path: Path) -> None:
     with closing(Storage(tmp_path / "Data")) as storage:
         storage.lock()
-        with pytest.raises(copycat.errors.DirectoryInUseError):
+        with pytest.raises(DirectoryInUseError):
             Storage(str(tmp_path / "Data").upper().replace("\\", "/") + "/").lock()

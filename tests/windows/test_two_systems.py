@@ -29,7 +29,6 @@ COMMANDS = (
 PROGRAM = """
 import contextlib, io, sys
 from copycat import blocking, errors
-from copycat.cli.main import main
 print("ready", flush=True)
 for line in sys.stdin:
     verb, *arguments = line.rstrip("\\n").split("|")
@@ -37,12 +36,14 @@ for line in sys.stdin:
         if verb == "close":
             answer = cc.close()
         elif verb == "command":
-            with contextlib.redirect_stderr(io.StringIO()) as messages, contextlib.redirect_stdout(messages):
+            from copycat.cli.main import main
+            messages = io.StringIO()
+            with contextlib.redirect_stderr(messages), contextlib.redirect_stdout(messages):
                 answer = main(arguments), messages.getvalue()
         else:
             cc = blocking.open(arguments[0], shared=verb == "shared")
             counter = cc.create("opens", blocking.DistributedCounter)
-            counter.increment()
+            counter.add()
             answer = counter.get()
     except errors.DirectoryInUseError as error:
         answer = error
@@ -106,7 +107,7 @@ def test_systems_exclude_each_other_take_turns_and_exchange_directories(openers:
         assert contents(data) == before
         first.process.send_signal(signal.SIGCONT)
         first.ask("close")
-        moved = shutil.copytree(data, wine.directory / f"{mode} moved")
+        moved = shutil.copytree(data, wine.directory / f"{mode} moved", ignore=shutil.ignore_patterns("socket"))
         for directory in (data, moved):
             assert second.ask(mode, directory) == "2"
             second.ask("close")
@@ -116,6 +117,8 @@ def test_systems_exclude_each_other_take_turns_and_exchange_directories(openers:
     step = second.ask("shared", data).rpartition("delete ")[2]
     (data / step.replace("\\", "/").rpartition("/")[2]).unlink()
     assert second.ask("shared", data) == "4"
+    second.ask("close")
+    assert os.listdir(data / "clients") == [], "the killed client would keep the claim in force"
 
 
 @pytest.mark.long

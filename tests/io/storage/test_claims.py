@@ -77,7 +77,8 @@ def test_claim_of_a_killed_process_ends_by_the_step_that_the_error_names(
     lock: Lock, data: Path, tmp_path: Path, first: type, second: type
 ) -> None:
     lock(first)
-    left, other = (shutil.copytree(data, tmp_path / name) for name in ("left", "other"))  # as a kill leaves it
+    # A kill leaves what these copies contain.
+    left, other = (shutil.copytree(data, tmp_path / name, copy_function=shutil.copyfile) for name in ("left", "other"))
     with pytest.raises(OtherSystemError) as caught:
         lock(second, directory=left)
     assert str(caught.value).endswith(f"delete {left / CLAIM_FILES[first]}")
@@ -114,7 +115,7 @@ def test_claim_outlasts_a_handover_between_the_processes_of_a_shared_directory(
 @PAIRS
 def test_holder_restores_a_deleted_claim(lock: Lock, data: Path, first: type, second: type) -> None:
     holder = lock(first)
-    (data / CLAIM_FILES[first]).unlink()
+    system.remove(str(data / CLAIM_FILES[first]))
     holder.check_place()
     with pytest.raises(OtherSystemError):
         lock(second)

@@ -72,7 +72,9 @@ def test_moved_or_deleted_data_directory_raises_directory_gone_error(
         for file in data.iterdir():
             file.unlink()
     elif what == "restored in place":  # as `tar x` does
-        (data / FIRST_METADATA_FILE).unlink()
+        if WINDOWS:  # NTFS never reuses a file's id, but the file systems under Wine do
+            (data / FIRST_METADATA_FILE).rename(tmp_path / "old")
+        (data / FIRST_METADATA_FILE).unlink(missing_ok=True)
         (data / FIRST_METADATA_FILE).write_text("data")
     else:
         shutil.rmtree(data)
@@ -99,7 +101,7 @@ def test_directory_stays_locked_when_the_lock_file_is_removed_or_replaced(storag
     lock = tmp_path / "data" / "lock"
     text = lock.read_text()
     for replacement in (None, "pid 1 (another), started long ago\n"):
-        lock.unlink()
+        system.remove(str(lock))
         if replacement is not None:
             lock.write_text(replacement)
         with pytest.raises(DirectoryInUseError):
@@ -111,7 +113,7 @@ def test_directory_stays_locked_when_the_lock_file_is_removed_or_replaced(storag
 
 
 def test_storage_yields_to_a_process_that_locked_the_recreated_lock_file(storage: Storage, tmp_path: Path) -> None:
-    (tmp_path / "data" / "lock").unlink()
+    system.remove(f"{tmp_path}/data/lock")
     earlier = OsDisk().lock(f"{tmp_path}/data/lock")
     with pytest.raises(DirectoryInUseError, match=f"in use by pid {os.getpid()}"):
         storage.check_place()
@@ -181,6 +183,8 @@ def test_relative_path_is_resolved_when_storage_is_constructed(tmp_path: Path, m
     storage.lock()
     storage.close()
     assert (tmp_path / "data" / "lock").exists()
+    if WINDOWS:
+        return  # its working directory cannot be deleted
     gone.rmdir()
     with pytest.raises(ConfigurationError, match="'data' is relative to the working directory, which has been deleted"):
         Storage("data")

@@ -39,8 +39,9 @@ def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path) -> None:
     assert all_blocks(again) == blocks
     again.close()
     with_lock.close()
-    assert stat.S_IMODE((tmp_path / "deep" / "data").stat().st_mode) == 0o700
-    assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "deep" / "data").iterdir()} == {0o600}
+    if not WINDOWS:
+        assert stat.S_IMODE((tmp_path / "deep" / "data").stat().st_mode) == 0o700
+        assert {stat.S_IMODE(path.stat().st_mode) for path in (tmp_path / "deep" / "data").iterdir()} == {0o600}
 
 
 @pytest.mark.long
@@ -109,7 +110,7 @@ def test_storage_defaults_match_the_documented_values() -> None:
     assert (storage.max_segment_size, storage.max_entry_size, storage.cache_size) == (32 << 20, 1 << 20, 16 << 20)
     assert storage.free_space_min == 128 << 20
     assert isinstance(storage.disk, OsDisk)
-    assert repr(Storage("/d")) == "Storage('/d', level=StorageLevel.DISK)"
+    assert repr(Storage("/d")) == f"Storage({os.path.abspath('/d')!r}, level=StorageLevel.DISK)"
 
 
 @pytest.mark.parametrize(

@@ -258,6 +258,8 @@ class OsDisk:
         missing = Path(path)
         created: list[Path] = []
         while not self.exists(str(missing)):
+            if missing == missing.parent:
+                raise FileNotFoundError(errno.ENOENT, "there is no such drive or directory", str(missing))
             created.append(missing)
             missing = missing.parent
         for directory in reversed(created):

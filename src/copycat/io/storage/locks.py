@@ -156,6 +156,11 @@ class FileLock:
         """Return the text of the locked file."""
         return _read_lock_text(self._descriptor)
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has been called."""
+        return self._descriptor < 0
+
     def close(self) -> None:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
@@ -242,7 +247,7 @@ class OsDirectoryLock:
         self._directory_lock = FileLock(lambda: directory.open(directory.path, system.DIRECTORY_FLAGS))
         try:
             if not self._try_lock_directory():
-                raise _in_use_error(directory.path, self._read_lock_file() or "")
+                raise _in_use_error(directory.path, self._read_holder())
             self._claim.acquire(holder)
             self._file_lock = self._acquire_file_lock()
             self._directory_lock.prevent_fork_inheritance()
@@ -251,6 +256,14 @@ class OsDirectoryLock:
         except BaseException:
             self.close()
             raise
+
+    def _read_holder(self) -> str:
+        try:
+            return self._read_lock_file() or ""
+        except PermissionError:
+            if not system.DELETED_NAMES_LINGER:
+                raise
+            return ""
 
     def _start_watcher(self) -> None:
         """Start a thread that polls the lock file, if this file system may grant the same lock to two processes.
@@ -337,7 +350,7 @@ class OsDirectoryLock:
             OSError: If the lock file cannot be written.
         """
         with self._file_mutex:
-            if self._file_lock is not None and there != (line in self._lock_file_lines):
+            if self._process_id and self._file_lock is not None and there != (line in self._lock_file_lines):
                 self._lock_file_lines = [each for each in self._lock_file_lines if each != line] + [line] * there
                 self._write_lock_file(self._file_lock)
 
@@ -365,12 +378,19 @@ class OsDirectoryLock:
         if not self._pinned_directory.is_at_original_path:
             raise directory_gone_error(self._pinned_directory.path)
         with self._file_mutex:
-            self._claim.renew()
-            self._check_lock_file()
+            if self._process_id:  # another thread may be closing the lock
+                self._claim.renew()
+                self._check_lock_file()
 
     def _check_lock_file(self) -> None:
-        text = self._read_lock_file()
         file = self._file_lock
+        try:
+            text = None if file is not None and file.is_closed else self._read_lock_file()
+        except PermissionError:
+            if file is None or not system.DELETED_NAMES_LINGER:
+                raise
+            file.close()  # this frees the name, and the lock on the directory keeps other processes out
+            text = None
         if text == self._lock_file_text:
             self._passed_check_count += 1
         elif file is not None and text is not None and self._is_same_file(file, text):

@@ -200,7 +200,7 @@ def _set_owner_without_proc(name: str, directory: int, there: os.stat_result, ow
 def advise_on_denied_access(directory: str, error: OSError) -> str:
     """Return advice for a user who was denied access to a data directory or to a file in it."""
     if not system.HAS_GROUPS:
-        return "another program has it open, or this user may not write there: close it or choose another directory"
+        return "another program has it open, or this user may not write there: change its owner, or close that program"
     advice = f"user {os.geteuid()} may not write there: change its owner or choose another directory"
     with suppress(OSError):
         status = os.stat(directory)

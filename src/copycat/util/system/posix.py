@@ -18,12 +18,13 @@ from pathlib import Path
 from typing import Final
 
 __all__ = [
-    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
-    "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME", "add_signal_handler",
-    "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_network_drive", "list_directory", "monotonic",
-    "native_path", "open_file", "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at",
-    "read_boot_id", "release_free_pages", "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock",
-    "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
+    "DELETED_NAMES_LINGER", "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC",
+    "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY", "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS",
+    "SYSTEM_NAME", "add_signal_handler", "at_fork", "boottime_ns", "count_open_files", "disk_space",
+    "is_invalid_name_error", "is_network_drive", "list_directory", "monotonic", "native_path", "open_file",
+    "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at", "read_boot_id", "release_free_pages",
+    "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock", "wait_interruptibly", "wall_ns",
+    "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
 ]  # fmt: skip
 
 SYSTEM_NAME: Final[str] = "macOS" if sys.platform == "darwin" else "Linux"
@@ -44,6 +45,8 @@ HAS_EVENTFD: Final[bool] = hasattr(os, "eventfd")
 """Whether there are eventfd(2) and epoll(7), which direct mode needs."""
 SIGNALS_INTERRUPT_WAITS: Final[bool] = True
 """Whether Ctrl-C ends a wait for a lock or a queue. Otherwise such a wait needs `wait_interruptibly`."""
+DELETED_NAMES_LINGER: Final[bool] = False
+"""Whether an open file that another program has deleted may keep its name, and deny all access, until it is closed."""
 
 LOCK_RELEASE_SECONDS: Final[float] = 0.0
 """How long a file may stay locked after the process that locked it has died."""
@@ -85,6 +88,11 @@ boottime_ns = find_boottime_clock()
 def native_path(path: str) -> str:
     """Return `path` in a form that the system's calls accept whatever its length."""
     return path
+
+
+def is_invalid_name_error(error: OSError) -> bool:
+    """Return whether `error` means that a path contains a character that the system does not allow."""
+    return False
 
 
 def open_file(path: str, flags: int) -> int:

@@ -29,12 +29,13 @@ from typing import Any, Final
 assert sys.platform == "win32"  # makes mypy skip this module on other systems
 
 __all__ = [
-    "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC", "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY",
-    "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS", "SYSTEM_NAME", "add_signal_handler",
-    "at_fork", "boottime_ns", "count_open_files", "disk_space", "is_network_drive", "list_directory", "monotonic",
-    "native_path", "open_file", "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at",
-    "read_boot_id", "release_free_pages", "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock",
-    "wait_interruptibly", "wall_ns", "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
+    "DELETED_NAMES_LINGER", "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC",
+    "HAS_PROCESS_GROUPS", "HAS_SHARED_MEMORY", "HAS_UNIX_SOCKETS", "LOCK_RELEASE_SECONDS", "SIGNALS_INTERRUPT_WAITS",
+    "SYSTEM_NAME", "add_signal_handler", "at_fork", "boottime_ns", "count_open_files", "disk_space",
+    "is_invalid_name_error", "is_network_drive", "list_directory", "monotonic", "native_path", "open_file",
+    "open_files_max", "private_memory_bytes", "raise_open_file_limit", "read_at", "read_boot_id", "release_free_pages",
+    "remove", "remove_signal_handler", "rename", "sync", "try_lock", "unlock", "wait_interruptibly", "wall_ns",
+    "wall_seconds", "watch_end_of_input", "write_at", "yield_processor",
 ]  # fmt: skip
 
 SYSTEM_NAME: Final[str] = "Windows"
@@ -47,6 +48,7 @@ HAS_PROC: Final[bool] = False
 HAS_SHARED_MEMORY: Final[bool] = False
 HAS_EVENTFD: Final[bool] = False
 SIGNALS_INTERRUPT_WAITS: Final[bool] = False
+DELETED_NAMES_LINGER: Final[bool] = True
 
 LOCK_RELEASE_SECONDS: Final[float] = 2.0  # the documentation of LockFileEx says that there is a delay, but not how long
 DIRECTORY_FLAGS: Final[int] = 1 << 30  # not a flag of the C library
@@ -174,6 +176,11 @@ def native_path(path: str) -> str:
     return "\\\\?\\UNC" + whole[1:] if whole.startswith("\\\\") else "\\\\?\\" + whole
 
 
+def is_invalid_name_error(error: OSError) -> bool:
+    """Return whether `error` is ERROR_INVALID_NAME."""
+    return error.winerror == 123
+
+
 def create_private_directory(path: str) -> None:
     """Create a private directory, unless it exists. `os.mkdir` sets no ACL before Python 3.11.10 and 3.12.4."""
     is_created = _create_directory(native_path(path), byref(_private_access()))
@@ -194,13 +201,12 @@ def open_file(path: str, flags: int) -> int:
         share = FILE_SHARE_READ_WRITE | FILE_SHARE_DELETE
         options = 0
     creation = (CREATE_NEW if flags & os.O_EXCL else OPEN_ALWAYS) if flags & os.O_CREAT else OPEN_EXISTING
-    for delay in (*BUSY_RETRY_DELAYS_SECONDS, None):
-        handle = _create_file(native_path(path), access, share, byref(_private_access()), creation, options, None)
-        if handle != HANDLE(-1).value:
-            break
-        if delay is None or ctypes.get_last_error() != ERROR_SHARING_VIOLATION:
+    arguments = (native_path(path), access, share, byref(_private_access()), creation, options, None)
+    delays = list(BUSY_RETRY_DELAYS_SECONDS)
+    while (handle := _create_file(*arguments)) == HANDLE(-1).value:
+        if not delays or ctypes.get_last_error() != ERROR_SHARING_VIOLATION:
             raise _path_error(path)
-        time.sleep(delay)
+        time.sleep(delays.pop(0))
     try:
         if flags & os.O_TRUNC and not _kernel.SetEndOfFile(HANDLE(handle)):
             raise _io_error()
@@ -285,6 +291,8 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock one byte of a file. A directory has no bytes, so its lock is a named event, and is always exclusive."""
     status = os.fstat(descriptor)
     if stat.S_ISDIR(status.st_mode):
+        if not status.st_ino:
+            raise OSError(errno.ENOTSUP, "this file system cannot identify a directory")
         # Python 3.11 reports only these low bits.
         name = f"Global\\copycat-{status.st_dev % (1 << 32):x}-{status.st_ino % (1 << 64):x}"
         ctypes.set_last_error(0)

@@ -4,6 +4,7 @@ Windows has no paths relative to an open directory, but it does not let anyone m
 """
 
 import contextlib
+import errno
 import os
 import sys
 from collections.abc import Iterator
@@ -21,7 +22,9 @@ class PinnedDirectory:
     def __init__(self, path: str, identity_file: str = "") -> None:
         self.path = path
         self._stem = path.rstrip("/\\")
-        self._real_path = os.path.realpath(windows.native_path(path))
+        self._real_path = os.path.abspath(path)
+        with contextlib.suppress(OSError):  # some drivers cannot report the real path
+            self._real_path = os.path.realpath(windows.native_path(path))
         self._identity_path = identity_file and self._resolve(f"{self._stem}/{identity_file}")
         self._identity: os.stat_result | None = None
         self.descriptor = windows.open_file(self._real_path, windows.DIRECTORY_FLAGS)
@@ -85,4 +88,6 @@ class PinnedDirectory:
 
 def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = False) -> None:
     """Create a private directory in an existing parent, unless it already exists. There is never a group."""
+    if os.path.isfile(parent := os.path.dirname(path)):  # Windows would report that the parent is missing
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), parent)
     windows.create_private_directory(path)
