@@ -696,7 +696,8 @@ class Method:
         if "return" not in self.function.__annotations__:
             return "does not say what it returns: write -> int, say, or -> None"
         if changing := [name for name, each in self.defaults.items() if each.__class__.__hash__ is None]:
-            place = f"{code.co_filename.rpartition('/')[2]}:{code.co_firstlineno}"
+            file = code.co_filename.replace("\\", "/").rpartition("/")[2]
+            place = f"{file}:{code.co_firstlineno}"
             name = changing[0]
             return f"has one default of {name} for all calls, which may change it: write {name}=None, at {place}"
         if self.precheck is not None and _parameter_signature(self.precheck) != _parameter_signature(self.function):
