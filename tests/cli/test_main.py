@@ -130,7 +130,11 @@ def test_command_without_arguments_shows_an_example_and_the_missing_argument(
         (["member", "remove", "b", "--members", "h"], "member 'h' is not of the form id=host:port or host:port"),
         (["inspect", "data/a", "--records", "--at", "end"], "give either --records or --at"),
         (["put", "users", "ann", "1", "2"], "copycat put: error: unrecognized arguments: 2"),
-        (["lock", "invoices", "./nightly.sh"], "copycat lock: error: unrecognized arguments: ./nightly.sh"),
+        pytest.param(
+            ["lock", "invoices", "./nightly.sh"],
+            "copycat lock: error: unrecognized arguments: ./nightly.sh",
+            marks=pytest.mark.posix,
+        ),
         (["demo", "--seconds", "-1"], "--seconds: '-1' is not a duration"),
         (["demo", "--data", "."], "is not empty: name an empty directory"),
         (["simulate", "--seed", "first"], "--seed: 'first' is not an integer"),

@@ -45,6 +45,7 @@ def full_pipe() -> Iterator[Pipe]:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
+@pytest.mark.posix
 def test_background_writer_drops_and_counts_the_oldest_lines_when_full(
     full_pipe: Pipe, is_blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

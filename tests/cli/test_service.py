@@ -13,6 +13,8 @@ from copycat.cli.service import notify_systemd, ping_watchdog_periodically
 from copycat.testing.processes import free_ports
 from tests.cli.support import finish, start
 
+pytestmark = pytest.mark.posix
+
 
 def listen(path: str) -> socket.socket:
     """A socket that systemd could have made."""
