@@ -1,6 +1,7 @@
 """Django's session engine. Sessions have their own map without a size limit, so cache eviction logs no user out."""
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final, cast
@@ -16,6 +17,8 @@ from copycat.plugins import TROUBLE
 _log = logging.getLogger(__name__)
 
 SESSIONS_PATH: Final = "django/sessions"
+_PLACEHOLDER_LOCATION: Final = os.path.abspath(os.sep)
+"""A location for the constructor of `Cache`. It is never opened, but must be absolute, and on Windows "/" is not."""
 
 SessionMap = DistributedMap[str, StoredValue]
 SessionData = dict[str, Any]
@@ -76,7 +79,7 @@ class SessionCache(Cache):
     _splits_large_values = False
 
     def __init__(self) -> None:
-        super().__init__("/", {"TIMEOUT": None})
+        super().__init__(_PLACEHOLDER_LOCATION, {"TIMEOUT": None})
         self._location = sessions_and_locks_location(is_for_requests=True)
         self._handle_key = self._location.identity, SESSIONS_PATH
 
