@@ -4,6 +4,7 @@ Two places would be two locks of one name.
 """
 
 import json
+import os
 from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +20,7 @@ from copycat.cli.command import MEMBERS_SETTING, Setting, resolve_settings
 from copycat.cli.servers import parse_cluster_location, parse_member_addresses
 from copycat.errors import ConfigurationError
 from copycat.plugins import Location
-from copycat.util.place import DataDirectory, Servers, parse_directory
+from copycat.util.place import DataDirectory, Servers, parse_directory, parse_location
 
 celery = pytest.importorskip("celery")
 channels = pytest.importorskip("copycat.channels")
@@ -131,6 +132,7 @@ def spellings(path: str, home: Path) -> dict[str, str]:
 
 
 @pytest.mark.long
+@pytest.mark.posix
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("is_there", [False, True], ids=["new", "there"])
 def test_directory_spellings_resolve_identically_at_every_entry_point(
@@ -162,12 +164,17 @@ def test_relative_path_is_accepted_by_open_but_rejected_in_framework_settings(
 
 @pytest.mark.parametrize(
     ("text", "name", "usual"),
-    [("~/data", "~/data", "home/data"), ("data\n", "data\n", "data"), ("data ", "data ", "data")],
+    [
+        ("~/data", "~/data", "home/data"),
+        pytest.param("data\n", "data\n", "data", marks=pytest.mark.posix),  # Windows has no such names
+        pytest.param("data ", "data ", "data", marks=pytest.mark.posix),
+    ],
 )
 def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
     text: str, name: str, usual: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for variable in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(variable, str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     (tmp_path / name).mkdir(parents=True)
 
@@ -187,6 +194,14 @@ def test_unescaped_url_path_resolves_to_existing_directory(tmp_path: Path) -> No
     (tmp_path / "job%2Fmain").mkdir()
 
     assert parse_directory(f"copycat://{tmp_path}/job%2Fmain/data") == f"{tmp_path}/job%2Fmain/data"
+
+
+@pytest.mark.posix
+def test_drive_letters_have_no_meaning_on_posix() -> None:
+    assert parse_location("copycat:///C:/data") == DataDirectory("/C:/data", is_shared=True)
+    for text in ("copycat://C:/data", "copycat://C:\\data", "copycat://C%3A%5Cdata"):
+        with pytest.raises(ConfigurationError, match="names no port"):
+            parse_location(text)
 
 
 # -- servers -----------------------------------------------------------------------------------------------------------
@@ -264,7 +279,7 @@ def test_address_without_scheme_is_rejected_as_ambiguous(
     for door, read in FOR_ALL.items():
         with pytest.raises(ConfigurationError) as refused:
             read(text, monkeypatch)
-        assert f"write {servers!r}, for a directory {str(tmp_path / directory)!r}" in str(refused.value), door
+        assert f"write {servers!r}, for a directory {os.path.abspath(directory)!r}" in str(refused.value), door
 
 
 def test_unescaped_semicolon_in_celery_url_is_rejected(tmp_path: Path) -> None:

@@ -241,6 +241,7 @@ def test_consumer_keeps_receiving_after_prefetch_count_is_set(connect: Connect) 
     assert worker.wait(2) == [0, 1]
 
 
+@pytest.mark.posix  # on Windows, Celery does not use kombu's event loop
 def test_worker_acks_each_task_before_receiving_the_next(connect: Connect) -> None:
     """Celery does so in the next turn of its loop. Else all that it had fetched were done again if it were killed."""
     queue, connection, hub, happened = kombu.Queue("in turn"), connect(), Hub(), []

@@ -206,6 +206,7 @@ def test_outage_timeout_is_measured_from_start_of_outage_not_start_of_get(url, m
     assert app.AsyncResult("slow").get() == 1
 
 
+@pytest.mark.posix
 @pytest.mark.process
 def test_timed_out_forget_still_removes_parts_of_large_result(server):
     place = Location(server.url, setting="TEST")

@@ -10,6 +10,7 @@ import pytest
 
 from copycat.plugins import Location
 from copycat.testing.processes import free_ports
+from tests.platforms import WINDOWS
 
 celery = pytest.importorskip("celery")
 kombu = pytest.importorskip("kombu")
@@ -23,8 +24,8 @@ each_spelling = pytest.mark.parametrize(
         "copycat://h1:5001",
         "copycat://h1:5001,h2:5001,h3:5001",
         "copycat://h1:5001,h2:5001/shop?leader&tls=/etc/shop/a.pem",
-        "copycat:///srv/shop/data",
-        "copycat:///srv/my%20shop/data",
+        "copycat://C:\\shop\\data" if WINDOWS else "copycat:///srv/shop/data",
+        "copycat:///C:/my%20shop/data" if WINDOWS else "copycat:///srv/my%20shop/data",
     ],
 )
 

@@ -109,6 +109,7 @@ async def types_until_direct(receive):
 
 
 @pytest.mark.long
+@pytest.mark.posix
 async def test_worker_keeps_groups_and_applies_missed_changes_after_session_expiry(tmp_path):
     """A server has the data, because the paused worker could be the process that serves a shared directory."""
     with running_server(tmp_path / "a") as server, running_worker(HERE, server.url, session_timeout=2) as worker:

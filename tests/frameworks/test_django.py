@@ -397,7 +397,7 @@ def test_locked_command_is_skipped_while_already_running_elsewhere() -> None:
     ("location", "others", "id_"),
     [
         ("data", {}, "E001"),
-        ("/proc/1/data", {}, "E002"),
+        pytest.param("/proc/1/data", {}, "E002", marks=pytest.mark.posix),
         ("{media}/data", {"MEDIA_ROOT": "{media}"}, "E003"),
         ("copycat://h1:5001", {}, None),
         ("{media}/data", {}, None),

@@ -797,6 +797,7 @@ print(cache._target.copycat.paths()[0])
 
 @pytest.mark.long
 @pytest.mark.process
+@pytest.mark.posix
 def test_forked_workers_compute_once_more_after_the_computing_process_dies(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(WORKERS_PROGRAM)
 

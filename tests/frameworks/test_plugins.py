@@ -59,6 +59,7 @@ def test_call_can_be_awaited_or_cancelled_from_another_event_loop(place: Locatio
 
 
 @pytest.mark.long
+@pytest.mark.posix
 def test_location_reopens_in_forked_child(place: Location) -> None:
     counter = place.handle("children", DistributedCounter)
     counter.add()
@@ -82,8 +83,8 @@ def test_location_reopens_in_forked_child(place: Location) -> None:
         ("redis://h1:5001", {}, "WHERE: 'redis://h1:5001' is not a directory"),
         ("", {}, "WHERE: '' is empty: write a directory as "),
         (None, {}, "WHERE: .* takes a directory or a copycat:// URL, not None"),
-        ("/proc/nowhere", {}, "WHERE: "),
-        ("/tmp/data", {"colour": 1}, "WHERE: .*colour"),
+        pytest.param("/proc/nowhere", {}, "WHERE: ", marks=pytest.mark.posix),
+        ("~/data", {"colour": 1}, "WHERE: .*colour"),
         ("copycat://127.0.0.1:1", {"members": "a=127.0.0.1:1"}, "WHERE: members= is for a replica"),
     ],
 )
@@ -94,11 +95,11 @@ def test_open_error_names_the_responsible_setting(where: str, options: dict[str,
 
 @pytest.mark.parametrize("name", PLUGINS)
 def test_check_framework_rejects_unsupported_old_version(name: str) -> None:
-    needed = tomllib.loads(PROJECT.read_text())["project"]["optional-dependencies"]["examples"]
+    needed = tomllib.loads(PROJECT.read_text(encoding="utf-8"))["project"]["optional-dependencies"]["examples"]
     (least,) = (each.removeprefix(f"{name}>=") for each in needed if each.startswith(f"{name}>="))
     (module,) = (path for path in (FOLDER / f"{name}.py", FOLDER / name / "__init__.py") if path.exists())
 
-    assert f'check_framework({name}, "{least}")' in module.read_text()
+    assert f'check_framework({name}, "{least}")' in module.read_text(encoding="utf-8")
     check_framework(SimpleNamespace(__name__=name, __version__=f"{least}.dev1"), least)
     with pytest.raises(ConfigurationError, match=f"needs {name} {least} or later, and 1.10rc2 is installed"):
         check_framework(SimpleNamespace(__name__=name, __version__="1.10rc2"), least)
@@ -110,7 +111,7 @@ def test_plugins_use_only_public_api(name: str) -> None:
     """So a plug-in for another framework can do what these do."""
     public = {"copycat", f"copycat.{name}", *MODULES}
     for path in [FOLDER / f"{name}.py"] if name == "limits" else (FOLDER / name).glob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             match node:
                 case ast.ImportFrom(module=str(module), names=names) if module.startswith("copycat"):
                     is_tool = module.startswith("copycat.util.")  # which knows nothing of Copycat

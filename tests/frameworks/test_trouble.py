@@ -228,6 +228,7 @@ def test_threads_do_not_queue_behind_slow_open_attempt(
 
 
 @pytest.mark.long
+@pytest.mark.posix
 def test_calls_fail_fast_once_stalled_server_is_detected(tmp_path: Path) -> None:
     """The client notices that only after a second of silence, and that second counts."""
     shop = Shop(tmp_path / "a")
