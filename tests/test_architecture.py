@@ -71,6 +71,7 @@ def files_named(heading: str) -> set[str]:
     return named
 
 
+@pytest.mark.posix  # the page describes the path on Linux
 def test_put_walkthrough_lists_exactly_the_files_that_put_executes() -> None:
     named, entered = files_named("A put"), files_entered_by_a_put()
 

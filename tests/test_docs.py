@@ -61,7 +61,7 @@ def commands(text: str) -> list[str]:
 
 
 def name(page: Path) -> str:
-    return str(page.relative_to(ROOT))
+    return page.relative_to(ROOT).as_posix()
 
 
 TESTS = [

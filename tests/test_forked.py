@@ -10,6 +10,8 @@ import pytest
 
 from tests import forked
 
+pytestmark = pytest.mark.posix
+
 PROGRAM = """
 import os, sys
 print(sys.argv, __name__, os.getcwd(), os.environ["WORD"], os.getsid(0) == os.getpid(), sys.stdin.read(), flush=True)

@@ -18,6 +18,7 @@ from copycat import CopycatReplica, Storage, StorageLevel
 from copycat.cli.main import main
 from copycat.testing.processes import free_ports
 from copycat.util.loop_thread import LoopThread
+from tests.platforms import WINDOWS
 from tests.test_docs import INTERNAL, PAGES, name
 
 ELSEWHERE: Final = {
@@ -59,6 +60,7 @@ NOT_HERE: Final = {
     "copycat simulate": "takes a minute; tests/cli/test_simulate.py",
     "copycat chaos": "takes a minute; tests/process/test_chaos.py",
     "copycat replay": "needs two releases of a program; tests/cli/test_replay.py",
+    **({"copycat lock ": "does not work on Windows"} if WINDOWS else {}),
 }
 """How lines begin that are not run here, and why."""
 

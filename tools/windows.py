@@ -66,8 +66,9 @@ def wine_environment() -> dict[str, str]:
         "LC_ALL": "C.UTF-8",  # Wine derives the code page and the encoding of file names from the locale
         "WINEPREFIX": str(PREFIX),
         "WINEDEBUG": "-all",
-        # Otherwise Wine offers downloads, edits the user's menus, and waits in a dialog after a crash.
-        "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",
+        # Otherwise Wine offers downloads, edits the user's menus, and waits in a dialog after a crash. The mount
+        # manager only adds the volume's serial number to os.stat(), and makes that call five times slower.
+        "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys=",
         "WINEPATH": r"C:\python;C:\python\Library\bin",
         "WINE_PYTHON": PYTHON,  # for tests/wine.py
     }
@@ -121,7 +122,9 @@ def install_python() -> None:
         *("--target", SITE_PACKAGES, "--platform", "win_amd64", "--python-version", PYTHON_VERSION),
         *("--only-binary", ":all:", *windows_requirements()),
     )
-    (PYTHON_HOME / "DLLs" / "_wmi.pyd").unlink()  # optional; with it, platform.system() crashes Wine 8
+    # Both of these crash Wine 8, in platform.system() and in shutil.copy2(). Python has a fallback for each.
+    (PYTHON_HOME / "DLLs" / "_wmi.pyd").unlink()
+    (SITE_PACKAGES / "sitecustomize.py").write_text("import _winapi\n\ndel _winapi.CopyFile2\n")
 
 
 def install_copycat() -> None:
