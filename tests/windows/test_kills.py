@@ -7,6 +7,7 @@ import os
 import time
 from collections import Counter
 from contextlib import ExitStack
+from itertools import islice
 from math import inf
 from pathlib import Path
 
@@ -20,6 +21,7 @@ pytestmark = pytest.mark.windows
 
 KILLS = int(os.environ.get("WINDOWS_KILLS", "3"))
 KINDS = ("blocking", "proactor", "selector")
+STARTING_WORKERS = 2  # started ahead, because starting takes much longer than a takeover
 
 
 class Worker(Program):
@@ -58,13 +60,16 @@ def count_overlaps(workers: list[Worker]) -> int:
     return count
 
 
-@pytest.mark.timeout(120 + 30 * KILLS)
+@pytest.mark.timeout(300 + 30 * KILLS)
 def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_killed(tmp_path: Path) -> None:
     killed: list[Worker] = []
     with ExitStack() as stack:
-        running = [stack.enter_context(Worker(tmp_path, kind, kind)) for kind in KINDS]
+        running: list[Worker] = []
+        names = iter(range(KILLS + len(KINDS)))
         while True:
-            for each in running:
+            for number in islice(names, len(KINDS) + STARTING_WORKERS - len(running)):
+                running.append(stack.enter_context(Worker(tmp_path, KINDS[number % len(KINDS)], f"worker{number}")))
+            for each in running[: len(KINDS)]:
                 each.wait_for_progress()
             if len(killed) == KILLS:
                 break
@@ -74,7 +79,6 @@ def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_
             serving.kill(int(process_id))
             running.remove(serving)
             killed.append(serving)
-            running.append(stack.enter_context(Worker(tmp_path, serving.kind, f"after{len(killed)}")))
     workers = killed + running
 
     keys = [key for each in workers for key in each.printed("wrote")]

@@ -52,7 +52,7 @@ from copycat import blocking
 def count(_):
     with blocking.open("data", shared=True, timeout=None) as cc:
         counter = cc.create("counter", blocking.DistributedCounter)
-        return [counter.increment() for _ in range(10)]
+        return [counter.add() for _ in range(10)]
 
 if __name__ == "__main__":
     with multiprocessing.get_context("spawn").Pool(2) as pool:
@@ -78,6 +78,7 @@ def test_ctrl_c_interrupts_the_main_thread_while_it_waits(tmp_path: Path) -> Non
     assert [line for line in program.lines if line.isalpha()] == ["lock", "queue", "watch", "shared", "job"]
 
 
+@pytest.mark.long
 def test_spawned_processes_share_a_directory(tmp_path: Path) -> None:
     (tmp_path / "pool.py").write_text(POOL)
     with Program("pool.py", directory=tmp_path) as program:

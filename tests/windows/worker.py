@@ -18,7 +18,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 
 HOLD_SECONDS = 0.02
-PAUSE_SECONDS = 0.005  # between writes, so that a starting worker gets the processor
+PAUSE_SECONDS = 0.02  # between writes, so that a starting worker gets the processor
 OPTIONS = {"shared": True, "session_timeout": 600, "timeout": None}
 """No session times out, so only the last will of a killed process can release its lock."""
 

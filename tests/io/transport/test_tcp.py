@@ -7,6 +7,7 @@ import os
 import re
 import socket
 import ssl
+import struct
 import sys
 import threading
 from collections.abc import AsyncIterator
@@ -283,6 +284,7 @@ async def test_listen_on_a_non_local_address_raises_configuration_error(
         await transport.listen(ANY, Peer().accept, Peer().handle)
 
 
+@pytest.mark.posix  # tests/windows/test_sockets.py tests the messages of Windows
 async def test_dial_error_uses_the_os_error_message(transport: TcpTransport, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object, **__: object) -> None:
         raise OSError(errno.EHOSTUNREACH, "Connect call failed ('127.0.0.1', 1)")  # as asyncio does
@@ -312,6 +314,7 @@ async def test_transport_works_while_the_default_executor_is_saturated(transport
         await busy
 
 
+@pytest.mark.posix
 @pytest.mark.parametrize(("known", "idle"), [("TCP_KEEPIDLE", 4), ("TCP_KEEPALIVE", 16)], ids=["linux", "macos"])
 async def test_keepalive_idle_time_uses_the_platform_specific_socket_option(
     monkeypatch: pytest.MonkeyPatch, known: str, idle: int
@@ -381,12 +384,10 @@ async def test_sockets_have_nodelay_keepalive_and_user_timeout_set(transport: Tc
 async def test_connection_reset_is_reported_as_transport_error(transport: TcpTransport) -> None:
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
-    reader, writer = await asyncio.open_connection(server.address.host, server.address.port)
-    writer.write(PREAMBLE + encode_frame(b"hello"))
-    await reader.readexactly(len(PREAMBLE))
-    sock = writer.get_extra_info("socket")
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\x00\x00\x00\x00\x00\x00\x00")
-    writer.transport.abort()
+    with socket.create_connection((server.address.host, server.address.port)) as sock:
+        sock.sendall(PREAMBLE + encode_frame(b"hello"))
+        await wait_until(lambda: there.hellos)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("HH" if WINDOWS else "ii", 1, 0))
     await wait_until(lambda: there.closed)
     assert isinstance(there.closed[0], TransportError)
     assert "connection reset" in str(there.closed[0])
@@ -563,6 +564,7 @@ async def test_connects_racing_with_server_close_do_not_hang() -> None:
         await dialler.close()
 
 
+@pytest.mark.posix  # the proactor reuses one buffer
 async def test_socket_read_size_is_capped_at_read_bytes_constant(transport: TcpTransport) -> None:
     """From 128 KiB on, memory would be mapped for each read, and asyncio asks for 256."""
     here, there = Peer(), Peer()

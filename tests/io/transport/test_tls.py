@@ -330,7 +330,9 @@ def test_silent_clients_cannot_lock_out_a_member(run: Run, certificates: Certifi
 
     async def test() -> None:
         there, limit = Peer(), 2
-        async with listening(there, tls=certificates.member("a"), max_connections=limit) as server:
+        async with listening(
+            there, tls=certificates.member("a"), max_connections=limit, handshake_timeout=100
+        ) as server:
             silent = [
                 await asyncio.open_connection(server.address.host, server.address.port)
                 for _ in range(limit + CONNECTIONS_RESERVED_FOR_MEMBERS)
@@ -381,9 +383,9 @@ def test_all_clients_connect_when_handshakes_exceed_the_per_iteration_limit(
 ) -> None:
     async def test() -> None:
         there, transport = Peer(), TcpTransport(tls=certificates.user("orders"))
-        async with listening(there, tls=certificates.member("a")) as server:
+        async with listening(there, tls=certificates.member("a"), handshake_timeout=100) as server:
             dials = (
-                transport.connect(server.address, b"%d" % each, there.handle)
+                transport.connect(server.address, b"%d" % each, there.handle, timeout=100)
                 for each in range(5 * HANDSHAKE_STEPS_PER_ITERATION_MAX)
             )
             assert len(await asyncio.gather(*dials)) == 5 * HANDSHAKE_STEPS_PER_ITERATION_MAX

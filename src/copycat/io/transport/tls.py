@@ -167,14 +167,14 @@ def _read_trusted_certificates(path: Path) -> str:
         OSError: If a file cannot be read.
     """
     if not path.is_dir():
-        certificates = _PEM_CERTIFICATE_PATTERN.findall(path.read_text())[1:]
+        certificates = _PEM_CERTIFICATE_PATTERN.findall(path.read_text("utf-8"))[1:]
     elif missing := [name for name in (CERTIFICATE_FILE, KEY_FILE, CA_CERTIFICATE_FILE) if not (path / name).exists()]:
         raise ConfigurationError(
             f"{path} cannot be read for TLS: it is a directory without {', '.join(missing)}; name a file in it, "
             "such as admin.pem"
         )
     else:
-        certificates = _PEM_CERTIFICATE_PATTERN.findall((path / CA_CERTIFICATE_FILE).read_text())
+        certificates = _PEM_CERTIFICATE_PATTERN.findall((path / CA_CERTIFICATE_FILE).read_text("utf-8"))
     if not certificates:
         raise ConfigurationError(
             f"{path} has no CA certificate: "
