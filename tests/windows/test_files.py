@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import copycat
+import copycat_trials
 from copycat import blocking
 from copycat.errors import ConfigurationError, DirectoryInUseError, StorageError
 from copycat.io.storage import Storage, locks
@@ -53,14 +54,12 @@ def fail_with(monkeypatch: pytest.MonkeyPatch, function: str, number: int) -> No
 
 
 def test_every_module_imports() -> None:
-    from django.conf import settings
-
-    names = [module.name for module in pkgutil.walk_packages(copycat.__path__, "copycat.")]
+    packages = (copycat, copycat_trials)
+    names = [found.name for each in packages for found in pkgutil.walk_packages(each.__path__, f"{each.__name__}.")]
     assert len(names) > 200
     for name in names:
-        # These need a program that is not Copycat: mypy, or a configured Django project.
-        needs_host = name == "copycat.mypy" or (name.startswith("copycat.django.") and not settings.configured)
-        if not (needs_host or name.endswith("__main__") or name.startswith("copycat.util.system.posix")):
+        # Only mypy loads its plugin.
+        if not (name == "copycat.mypy" or name.endswith("__main__") or name.startswith("copycat.util.system.posix")):
             importlib.import_module(name)
 
 
@@ -119,9 +118,8 @@ def test_holder_recreates_a_lock_file_that_was_deleted_while_it_was_open(tmp_pat
 
 
 def test_impossible_paths_are_explained(tmp_path: Path) -> None:
-    drive = next(
-        f"{letter}:\\" for letter in "QRSTUV" if not windows._kernel.GetLogicalDrives() >> ord(letter) - 65 & 1
-    )
+    drives = windows._kernel.GetLogicalDrives()
+    drive = next(f"{letter}:\\" for letter in "QRSTUV" if not drives & 1 << ord(letter) - ord("A"))
     with pytest.raises(StorageError, match="no such drive"):
         Storage(f"{drive}data").lock()
     with pytest.raises(StorageError, match="check its backslashes"):

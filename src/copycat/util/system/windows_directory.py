@@ -16,7 +16,7 @@ assert sys.platform == "win32"  # makes mypy skip this module on other systems
 __all__ = ["PinnedDirectory", "make_directory"]
 
 
-class PinnedDirectory:
+class WindowsPinnedDirectory:
     """An open directory that is accessed by its real path, so that it stays the same if a link to it is switched."""
 
     def __init__(self, path: str, identity_file: str = "") -> None:
@@ -84,6 +84,9 @@ class PinnedDirectory:
         descriptor, self.descriptor = self.descriptor, -1
         if descriptor >= 0:
             os.close(descriptor)
+
+
+PinnedDirectory = WindowsPinnedDirectory
 
 
 def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = False) -> None:
