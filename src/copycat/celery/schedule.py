@@ -77,7 +77,8 @@ class Scheduler(beat.Scheduler):
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep."""
-        if self._parent_worker_pid not in (None, os.getppid()):
+        # Ask for the parent only if it matters: in Wine 8, `getppid` stops the process in the debugger.
+        if self._parent_worker_pid is not None and self._parent_worker_pid != os.getppid():
             raise SystemExit("the worker that started this beat was killed")
         try:
             if self._lock_grant is None or self._lock_grant.lost:
