@@ -205,7 +205,7 @@ def test_bare_address_is_rejected_as_ambiguous_with_suggested_spellings(target: 
         copycat.open(target)
     assert str(caught.value) == (
         f"{target!r} is ambiguous: to connect to servers write 'copycat://{target}', for a directory "
-        f"'{Path.cwd()}/{target}'"
+        f"{str(Path.cwd() / target)!r}"
     )
 
 
