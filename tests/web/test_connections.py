@@ -126,7 +126,8 @@ async def port(
     parser, loop, security = request.param.split()
     pytest.importorskip(parser)
     monkeypatch.setitem(uvicorn.config.HTTP_PROTOCOLS, "auto", uvicorn.config.HTTP_PROTOCOLS[parser])
-    monkeypatch.setattr("copycat.util.loop_thread.new_event_loop", pytest.importorskip(loop).new_event_loop)
+    new_loop = asyncio.SelectorEventLoop if loop == "asyncio" else pytest.importorskip(loop).new_event_loop
+    monkeypatch.setattr("copycat.util.loop_thread.new_event_loop", new_loop)
     monkeypatch.setattr(connections, "TIMEOUT_CHECK_SECONDS", 0.01)
     port = Port(tls if security == "tls" else None)
     with port.sockets:

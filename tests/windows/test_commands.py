@@ -217,8 +217,8 @@ def test_restore_refuses_members_that_would_share_a_directory(
 def test_a_missing_directory_is_not_taken_for_a_host_and_a_port(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert call("get", "users", "--members", tmp_path / "missing") != 0
-    assert "port" not in capsys.readouterr().err.replace(str(tmp_path), "")
+    assert call("get", "users", "--members", tmp_path / "missing") == 2
+    assert "is not an address, and there is no such directory" in capsys.readouterr().err
     assert not (tmp_path / "missing").exists()
 
 

@@ -102,7 +102,7 @@ def parse_member_addresses(target: str, error_suffix: str = "") -> tuple[Member,
 def parse_cluster_location(target: str) -> DataDirectory | Servers:
     """Parse a location as `copycat.open` does, but also accept server addresses without `copycat://`.
 
-    Text without a scheme means a directory if that directory exists or has a drive, and server addresses otherwise.
+    Text without a scheme means a directory if that directory exists, and server addresses otherwise.
     """
     try:
         if "://" in target:
@@ -110,4 +110,8 @@ def parse_cluster_location(target: str) -> DataDirectory | Servers:
         directory = parse_directory(target)
     except ConfigurationError as error:
         raise SettingError(str(error)) from None
-    return DataDirectory(directory) if has_drive(directory) or os.path.isdir(directory) else Servers(target)
+    if os.path.isdir(directory):
+        return DataDirectory(directory)
+    if has_drive(directory):
+        raise SettingError(f"{target} is not an address, and there is no such directory")
+    return Servers(target)
