@@ -408,9 +408,11 @@ async def test_lock_is_released_despite_cancellation_during_release(
     assert_nothing_is_left(replicas, lock)
 
 
+@virtual
 async def test_hold_exits_after_timeout_if_release_gets_no_response(
-    lock: DistributedLock, replicas: Replicas, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    (lock,) = await handles(Replicas(DistributedLock), DistributedLock, 1)
     caplog.set_level("INFO", "copycat")
     hurried = lock.with_timeout(0.01)
     async with hurried.hold():

@@ -29,6 +29,7 @@ from copycat.opening import open as open_copycat
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.raft.protocol.wire import encode_results
 from tests.coordination.support import PATH, client, handles, machine, stopped, turns
+from tests.raft.client.loops import virtual
 from tests.resource.harness import LocalClient, Replicas, connect
 
 NOTHING = encode_results([None], with_outcomes=True)
@@ -178,6 +179,7 @@ async def test_clear_removes_all_items_except_those_in_progress(
     assert await bob.get(timeout=0) == "later"
 
 
+@virtual
 async def test_worker_holds_failed_item_during_backoff_on_older_release() -> None:
     """As it did then."""
     replicas = Replicas(DistributedQueue, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 1})
