@@ -221,9 +221,10 @@ def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> 
 
     try:
         text = _decode_config_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
-        content = tomllib.loads(text)
     except OSError as error:
         raise SettingError(f"{file} cannot be read: {error.strerror}") from error
+    try:
+        content = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         advice = "; write a path with backslashes in single quotes" if "\\" in text else ""
         raise SettingError(f"{file} is not TOML: {error}{advice}") from error
