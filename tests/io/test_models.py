@@ -274,8 +274,12 @@ def test_stored_form_is_a_plain_map_of_field_names() -> None:
     stored = decode_value(encode_value(make_rich()))
 
     assert list(stored) == list(Rich.model_fields)
-    assert (stored["password"], stored["paths"], stored["hidden"]) == ("hunter2", {"red": "/a"}, 7)
+    assert (stored["password"], stored["paths"], stored["hidden"]) == ("hunter2", {"red": str(Path("/a"))}, 7)
     assert decode_value(encode_value(Account("a", 5))) == {"name": "@a", "_balance": 5, "title": "@A"}
+
+
+def test_path_has_the_same_bytes_on_every_system() -> None:
+    assert encode_value(Path("a", "b")) == encode_value(PurePosixPath("a/b"))
 
 
 def test_equal_models_have_equal_bytes() -> None:
@@ -379,10 +383,10 @@ def test_pydantic_dataclass_is_written_and_read_without_validation_as_in_earlier
             Path("/a"),
             r"declare it as PurePosixPath.*register\(Path, ",
             PurePosixPath,
-            Path("/a"),
+            PurePosixPath("/a"),
             (Path, AsText()),
         ),
-        (list[Path], [Path("/a")], "declare it as Pure", list[PurePosixPath], [Path("/a")], (Path, AsText())),
+        (list[Path], [Path("/a")], "declare it as Pure", list[PurePosixPath], [PurePosixPath("/a")], (Path, AsText())),
         (HttpUrl, HttpUrl("http://a"), r"convert it, or .*register\(HttpUrl, ", str, "http://a", (HttpUrl, AsText())),
         (set[Tag], {Tag(name="a")}, "use a list .* or register", list[Tag], [Tag(name="a")], (Tag,)),
         (Order | Twin, Twin(id=1), "a field such as kind: Literal", Cat | Dog, Dog(), (Twin,)),

@@ -5,6 +5,7 @@ all processes that share data must register the same types with the same ids.
 """
 
 import enum
+from pathlib import PurePosixPath, WindowsPath
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 import msgspec
@@ -104,7 +105,8 @@ class TypeRegistry:
         found = self._by_type.get(cls)
         if found is not None or cls in self._inherited_lookup_cache:
             return found or self._inherited_lookup_cache[cls]
-        for ancestor in cls.__mro__[1:]:
+        # A Path is a PurePosixPath on Linux. It is stored as one on Windows too, so that both accept the same values.
+        for ancestor in (*cls.__mro__[1:], PurePosixPath) if issubclass(cls, WindowsPath) else cls.__mro__[1:]:
             candidate = self._by_type.get(ancestor)
             if candidate is not None and candidate.serializer is not None:
                 found = candidate

@@ -68,7 +68,7 @@ class StdlibTypeResolver(PrimitiveTypeResolver):
             179,
             _ConvertingSerializer(lambda value: [value.start, value.stop, value.step], lambda parts: range(*parts)),
         ),
-        (PurePosixPath, 180, _ConvertingSerializer(str, PurePosixPath)),
+        (PurePosixPath, 180, _ConvertingSerializer(lambda path: path.as_posix(), PurePosixPath)),
         (ipaddress.IPv4Address, 181, _ConvertingSerializer(str, ipaddress.IPv4Address)),
         (ipaddress.IPv6Address, 182, _ConvertingSerializer(str, ipaddress.IPv6Address)),
     )
