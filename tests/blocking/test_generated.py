@@ -39,6 +39,7 @@ def public(kind: type) -> set[str]:
 
 
 @pytest.mark.long
+@pytest.mark.posix  # needs ruff
 @pytest.mark.parametrize("name", generator.MODULES)
 def test_generated_module_is_up_to_date(name: str) -> None:
     assert (BLOCKING / f"{name}.py").read_text("utf-8") == generator.generate_module(name), (
@@ -46,6 +47,7 @@ def test_generated_module_is_up_to_date(name: str) -> None:
     )
 
 
+@pytest.mark.posix  # needs ruff
 def test_generated_package_init_is_up_to_date() -> None:
     assert (BLOCKING / "__init__.py").read_text("utf-8") == generator.generate_package_init(), (
         "blocking/__init__.py: make fix"

@@ -198,6 +198,7 @@ def test_last_will_file_does_not_confirm_a_session_ended_under_an_older_release(
     assert client.certain_until(1000) == -inf
 
 
+@pytest.mark.posix  # no older release runs on Windows
 def test_session_validity_falls_back_to_the_clock_while_an_older_release_serves(client: Client, tmp_path: Path) -> None:
     client.storage.lock()
     client.witness().publish_live_sessions([7])
@@ -224,6 +225,7 @@ def test_last_will_file_stops_confirming_a_session_on_expiry_or_resignation(clie
     assert client.certain_until(1001) == -inf
 
 
+@pytest.mark.posix  # Windows cannot move a directory that is in use
 def test_last_will_file_in_a_moved_directory_does_not_confirm_the_session(client: Client, tmp_path: Path) -> None:
     client.storage.lock()
     client.witness().publish_live_sessions([7])

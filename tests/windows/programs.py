@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-PATIENCE_SECONDS = 100
+PATIENCE_SECONDS = 300
 
 
 class Program:

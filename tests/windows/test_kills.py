@@ -68,7 +68,8 @@ def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_
         names = iter(range(KILLS + len(KINDS)))
         while True:
             for number in islice(names, len(KINDS) + STARTING_WORKERS - len(running)):
-                running.append(stack.enter_context(Worker(tmp_path, KINDS[number % len(KINDS)], f"worker{number}")))
+                started = Worker(tmp_path, KINDS[number % len(KINDS)], f"worker{number}")
+                running.append(stack.enter_context(started))
             for each in running[: len(KINDS)]:
                 each.wait_for_progress()
             if len(killed) == KILLS:

@@ -100,5 +100,24 @@ async def test_port_file_that_everyone_may_read_is_not_trusted(tmp_path: Path) -
     await transport.close()
 
 
+async def test_cancelled_listen_does_not_break_a_selector_loop(tmp_path: Path) -> None:
+    async def cancel_at_each_step() -> None:
+        for steps in range(1, 5):
+            transport = LoopbackTransport(str(tmp_path / "socket.port"))
+            listening = asyncio.create_task(transport.listen(ANY, Peer().accept, Peer().handle))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            listening.cancel()
+            await asyncio.wait([listening])
+            await transport.close()
+
+    def run() -> int:
+        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
+            runner.run(cancel_at_each_step())
+            return len(runner.get_loop()._selector.get_map())
+
+    assert await asyncio.to_thread(run) == 1  # the loop's own socket for wakeups
+
+
 async def test_socket_errors_have_descriptions() -> None:
     assert "unknown" not in describe_error(OSError(10065, "Connect call failed"))

@@ -117,9 +117,15 @@ async def create_connection(
 async def create_server(
     loop: asyncio.AbstractEventLoop, make_protocol: Callable[[], asyncio.Protocol], *address: Any, **options: Any
 ) -> Listener:
-    is_proactor = isinstance(loop, asyncio.ProactorEventLoop)
-    server = await loop.create_server(make_protocol, *address, start_serving=not is_proactor, **options)
-    return _ProactorListener(server, make_protocol, options["backlog"]) if is_proactor else server
+    server = await loop.create_server(make_protocol, *address, start_serving=False, **options)
+    if isinstance(loop, asyncio.ProactorEventLoop):
+        return _ProactorListener(server, make_protocol, options["backlog"])
+    try:
+        await server.start_serving()
+    except BaseException:
+        server.close()  # if the caller closed a socket that is still watched, `select` would fail and end the loop
+        raise
+    return server
 
 
 def stop_accepting(loop: asyncio.AbstractEventLoop, listener: Listener) -> None:
