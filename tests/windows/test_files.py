@@ -168,21 +168,32 @@ def test_failed_write_is_a_disk_failure_unless_the_disk_is_full(
     assert is_full or caught.value.errno == errno.EIO
 
 
+@pytest.fixture
+def top(tmp_path: Path) -> Iterator[str]:
+    """A directory whose contents may have paths that are too long for pytest to delete."""
+    yield str(tmp_path / "top")
+    shutil.rmtree(f"\\\\?\\{tmp_path / 'top'}")
+
+
 @pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("length", [235, 400])  # only the files' paths are too long; the directory's is too
-def test_long_paths_work_although_windows_has_not_enabled_them(tmp_path: Path, length: int, shared: bool) -> None:
-    path = str(tmp_path / "top")
-    while len(path) < length:
-        path += "\\" + "d" * min(50, max(1, length - len(path) - 1))
-    try:
-        for expected in (1, 2):
-            with blocking.open(path, shared=shared) as cc:
-                counter = cc.create("counter", blocking.DistributedCounter)
-                counter.add()
-                assert counter.get() == expected
-        assert ".gitignore" in OsDisk().list(path)
-    finally:
-        shutil.rmtree(f"\\\\?\\{tmp_path / 'top'}", ignore_errors=True)
+def test_directory_works_if_the_paths_of_its_files_are_long(top: str, shared: bool) -> None:
+    path = f"{top}\\".ljust(240, "d")
+    for expected in (1, 2):
+        with blocking.open(path, shared=shared) as cc:
+            counter = cc.create("counter", blocking.DistributedCounter)
+            counter.add()
+            assert counter.get() == expected
+
+
+def test_storage_works_if_its_own_path_is_long(top: str) -> None:
+    """`copycat.open` cannot be tested here, because `os.path.realpath` fails for such a path under Wine 8."""
+    with closing(Storage(top + f"\\{'d' * 50}" * 8)) as storage:
+        storage.lock()
+        storage.write_gitignore()
+        storage.open_log().close()
+        storage.check_place()
+        assert storage.disk.free_space(storage.directory) > 0
+        assert {".gitignore", "lock"} < set(storage.disk.list(storage.directory))
 
 
 def describe_access(descriptor: object) -> str:

@@ -27,6 +27,7 @@ from tests.io.storage.helpers import (
     snapshot_header,
     take,
 )
+from tests.platforms import WINDOWS
 
 
 def path_of(index: int, term: int = 1) -> str:
@@ -538,7 +539,7 @@ def test_snapshots_can_be_written_and_received_concurrently_on_a_real_disk(tmp_p
     assert found is not None
     assert (again.last_indices, found.header.index) == ((8, 9), 9)
     older = next(path for path in tmp_path.iterdir() if "08-1" in path.name)
-    assert older.stat().st_mode & 0o777 == 0o600
+    assert WINDOWS or older.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize("complains", [True, False], ids=["which the reader notices first", "which only the end shows"])
