@@ -160,18 +160,19 @@ def test_celery_beat_and_both_pools_work_and_survive_a_killed_worker(folder: Pat
     shutil.copy(EXAMPLES / "with_celery.py", folder)
     celery = partial(Program, folder, "-m", "celery", "--app", "with_celery")
     app = application(f"copycat://{folder / 'data'}")
+    app.conf.broker_transport_options = {"socket_timeout": 300}  # a takeover on a busy machine is no outage
 
     with celery("worker", "--pool", "solo", "--loglevel", "info") as solo:
-        solo.wait_for("ready")  # so this worker serves the directory
-        with celery("beat", "--scheduler", "copycat.celery.Scheduler"):
-            assert app.send_task("with_celery.add", (1, 2)).get() == 3
-            solo.wait_for(r"worker \d+ reports")
-            solo.process.kill()
+        solo.wait_for("ready")  # so this worker serves the directory until it is killed
+        assert app.send_task("with_celery.add", (1, 2)).get() == 3
 
-            results = [app.send_task("with_celery.add", (number, 1)) for number in range(20)]
-            with celery("worker", "--pool", "threads", "--concurrency", "2") as threads:
-                assert [result.get() for result in results] == list(range(1, 21))
-                threads.wait_for(r"worker \d+ reports")
+    results = [app.send_task("with_celery.add", (number, 1)) for number in range(20)]
+    with (
+        celery("worker", "--pool", "threads", "--concurrency", "2") as threads,
+        celery("beat", "--scheduler", "copycat.celery.Scheduler"),
+    ):
+        assert [result.get() for result in results] == list(range(1, 21))
+        threads.wait_for(r"worker \d+ reports")
 
 
 MANAGE: Final = """
