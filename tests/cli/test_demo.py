@@ -45,7 +45,8 @@ def test_demo_detects_a_sabotaged_value_and_keeps_its_data_directory(
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), signal.SIGKILL]
+@pytest.mark.posix
+    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), 9]  # 9 is SIGKILL, which Windows lacks
 )
 def test_demo_servers_exit_when_the_demo_is_interrupted_or_killed(number: signal.Signals, tmp_path: Path) -> None:
     process = start("demo", "--seconds", "30", TMPDIR=str(tmp_path))

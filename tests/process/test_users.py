@@ -19,6 +19,7 @@ from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.forked import Popen
 
 pytestmark = [
+    pytest.mark.posix,
     pytest.mark.process,
     pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="only root can be several users"),
