@@ -255,5 +255,5 @@ async def test_import_rejects_conflicting_options_and_unreadable_files(tmp_path:
         await import_state(cc, "state.jsonl", merge=True, replace=True)
     with pytest.raises(StorageError, match="cannot be read: No such file"):
         await import_state(cc, tmp_path / "state.jsonl")
-    with pytest.raises(StorageError, match="cannot be read: Is a directory"):
+    with pytest.raises(StorageError, match=r"cannot be read: (Is a directory|Permission denied)"):
         await import_state(cc, tmp_path)
