@@ -20,7 +20,7 @@ def test_listener_receives_events_in_order_and_can_call_other_resources(cc: bloc
     with users.on_add(add):
         for number in range(10):
             users.put(str(number), number)
-        cc._bridge.callbacks.drain()
+        cc._bridge.callbacks.drain(60)
 
     assert heard == [(str(number), sum(range(number + 1))) for number in range(10)]
     users.put("after", 1)

@@ -33,12 +33,6 @@ class Worker(Program):
     def printed(self, word: str) -> list[str]:
         return [line.split()[1] for line in self.lines if line.startswith(f"{word} ")]
 
-    def wait_for_progress(self) -> None:
-        """Wait until the worker has written, and has held the lock, after this call began."""
-        start = len(self.lines)
-        self.wait_for_line(lambda line: line.startswith("wrote "), start)
-        self.wait_for_line(lambda line: line.startswith("leave "), start)
-
     def holds(self) -> list[tuple[float, float]]:
         """Return the periods in which the worker had the lock. A kill ends the last one."""
         return list(
@@ -48,6 +42,13 @@ class Worker(Program):
     def __exit__(self, *_: object) -> None:
         self.killed_at = min(self.killed_at, time.perf_counter_ns())
         super().__exit__()
+
+
+def wait_for_progress(workers: list[Worker]) -> None:
+    """Wait until each worker has written, and has held the lock, after this call began."""
+    for each, start in [(each, len(each.lines)) for each in workers]:
+        each.wait_for_line(lambda line: line.startswith("wrote "), start)
+        each.wait_for_line(lambda line: line.startswith("leave "), start)
 
 
 def count_overlaps(workers: list[Worker]) -> int:
@@ -70,8 +71,7 @@ def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_
             for number in islice(names, len(KINDS) + STARTING_WORKERS - len(running)):
                 started = Worker(tmp_path, KINDS[number % len(KINDS)], f"worker{number}")
                 running.append(stack.enter_context(started))
-            for each in running[: len(KINDS)]:
-                each.wait_for_progress()
+            wait_for_progress(running[: len(KINDS)])
             if len(killed) == KILLS:
                 break
             process_id = (tmp_path / "lock").read_text().split()[1]
@@ -97,6 +97,6 @@ def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_
 
 def test_witness_detects_workers_that_ignore_the_lock(tmp_path: Path) -> None:
     with Worker(tmp_path, "blocking", "a", "unlocked") as one, Worker(tmp_path, "proactor", "b", "unlocked") as two:
-        for each in (one, two) * 3:
-            each.wait_for_progress()
+        for _ in range(5):
+            wait_for_progress([one, two])
     assert count_overlaps([one, two]) > 0

@@ -58,7 +58,7 @@ class LoopbackServer(SocketFileServer):
         unproven: dict[_Authentication, None] = {}  # oldest first
         try:
             with ExitStack() as cleanup:
-                cleanup.callback(lambda: [each.abort() for each in list(unproven)])
+                cleanup.callback(_abort_all, unproven)
                 bound = cleanup.enter_context(socket.socket())
                 sockets.reserve_port(bound)
                 bound.bind((HOST, 0))
@@ -175,6 +175,11 @@ class _Authentication(asyncio.Protocol):
     def _next_proof(self, nonce: bytes) -> bytes:
         message = b"".join([SENDERS[len(self.proofs)], self._port.to_bytes(2), *self.proofs, nonce])
         return nonce + hmac.digest(self._secret, message, "sha256")
+
+
+def _abort_all(clients: dict[_Authentication, None]) -> None:
+    for each in list(clients):
+        each.abort()
 
 
 def _write_port_file(path: str, contents: bytes, cleanup: ExitStack) -> int:
