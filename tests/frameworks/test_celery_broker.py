@@ -366,7 +366,7 @@ def test_cancelled_consumer_stops_receiving_but_can_still_ack_delivered_messages
 def test_task_with_eta_stays_in_queue_until_due(connect: Connect) -> None:
     queue, connection = kombu.Queue("later"), connect()
     now = datetime.now(UTC)
-    for body, seconds in (("in a month", 2_600_000), ("soon", 0.2), ("late already", -5)):
+    for body, seconds in (("in a month", 2_600_000), ("late already", -5), ("soon", 0.2)):
         send(connection, queue, body, headers={"eta": (now + timedelta(seconds=seconds)).isoformat()})
     worker = Worker(connection, queue)
 
