@@ -44,11 +44,10 @@ def test_demo_detects_a_sabotaged_value_and_keeps_its_data_directory(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
 @pytest.mark.posix
-    "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.long), 9]  # 9 is SIGKILL, which Windows lacks
-)
-def test_demo_servers_exit_when_the_demo_is_interrupted_or_killed(number: signal.Signals, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGKILL"])
+def test_demo_servers_exit_when_the_demo_is_interrupted_or_killed(name: str, tmp_path: Path) -> None:
+    number = signal.Signals[name]
     process = start("demo", "--seconds", "30", TMPDIR=str(tmp_path))
     try:
         wait_until(lambda: len(servers_in(tmp_path)) == 3)
