@@ -95,6 +95,7 @@ def test_no_write_is_lost_and_no_lock_is_held_twice_when_the_serving_process_is_
     assert [line for each in workers for line in each.lines if line.startswith("Traceback")] == []
 
 
+@pytest.mark.long
 def test_witness_detects_workers_that_ignore_the_lock(tmp_path: Path) -> None:
     with Worker(tmp_path, "blocking", "a", "unlocked") as one, Worker(tmp_path, "proactor", "b", "unlocked") as two:
         for _ in range(5):

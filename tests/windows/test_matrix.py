@@ -86,6 +86,7 @@ def test_shared_directory_is_taken_over_with_the_lock_of_a_killed_process(
     assert visit(tmp_path) == 2
 
 
+@pytest.mark.long
 def test_resources_that_are_not_durable_survive_a_close_but_are_emptied_after_a_kill(tmp_path: Path) -> None:
     """Without a boot id, a kill cannot be told from a power cut, after which such a resource could be outdated."""
     with blocking.open(tmp_path, shared=True, **OPTIONS) as cc:

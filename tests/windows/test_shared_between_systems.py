@@ -42,6 +42,7 @@ def names(directory: Path) -> dict[Path, int]:
     }
 
 
+@pytest.mark.long
 def test_windows_is_refused_while_linux_serves_and_opens_what_a_crash_has_left(wine: Wine) -> None:
     on_windows = wine.command("-c", SERVE, wine.path(wine.directory))
     with start([sys.executable, "-c", SERVE, str(wine.directory)]) as linux:
