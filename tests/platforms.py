@@ -13,7 +13,7 @@ from typing import Final
 WINDOWS: Final = sys.platform == "win32"
 TESTS: Final = Path(__file__).parent
 
-ABSENT: Final = {"posix" if WINDOWS else "windows"} | (set() if "WINE_PYTHON" in os.environ else {"wine"})
+ABSENT: Final = {"posix", "wine"} if WINDOWS else {"windows"} if "WINE_PYTHON" in os.environ else {"windows", "wine"}
 """The markers of the tests that do not apply here."""
 
 FOLDER_MARKERS: Final = {

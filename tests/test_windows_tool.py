@@ -18,7 +18,9 @@ def test_requirements_are_those_of_windows_and_not_of_this_host() -> None:
 
 
 def test_quick_tests_exist() -> None:
-    assert [each for each in windows.QUICK_TESTS if not (windows.ROOT / "tests" / each).exists()] == []
+    named = (*windows.QUICK_TESTS, *windows.SLOW_TESTS)
+
+    assert [each for each in named if not (windows.ROOT / "tests" / each).exists()] == []
 
 
 @pytest.mark.parametrize(

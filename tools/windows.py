@@ -44,6 +44,9 @@ LINTERS: Final = frozenset({"ast_serialize", "grimp", "import-linter", "librt", 
 QUICK_TESTS: Final = ("windows", "io/storage", "io/transport", "test_places.py")
 """The tests that CI runs, except those marked `long`. None of them may depend on the machine's speed."""
 
+SLOW_TESTS: Final = ("windows/test_kills.py", "io/storage/test_model.py", "io/storage/test_model_snapshots.py")
+"""The files among those that CI skips, because they take long."""
+
 STEP_SECONDS_MAX: Final = 300
 """The time limit of each command of the set-up."""
 
@@ -246,6 +249,7 @@ def run_tests(arguments: Sequence[str], *, is_quick: bool) -> bool:
     on_windows = [
         *("-o", f"testpaths={paths}", "-o", r"cache_dir=C:\pytest-cache"),
         *("-m", "not long" if is_quick else "not long or windows"),
+        *(f"--ignore=tests/{each}" for each in SLOW_TESTS if is_quick),
         # On Windows a timeout ends the whole process. With workers, only that test fails.
         *("--numprocesses", "2" if is_quick else "4", "--dist", "worksteal", *arguments),
     ]
@@ -265,7 +269,7 @@ def have_passed(*statuses: int) -> bool:
 
 def main() -> int:
     parser = ArgumentParser(description=__doc__, epilog="Other arguments are for pytest.", allow_abbrev=False)
-    parser.add_argument("--quick", action="store_true", help="run only the tests that CI runs, in about a minute")
+    parser.add_argument("--quick", action="store_true", help="run only the tests that CI runs")
     parser.add_argument("--set-up", action="store_true", help="install Wine and Windows Python, and run no tests")
     options, arguments = parser.parse_known_args()
     for number in (signal.SIGTERM, signal.SIGHUP):
