@@ -20,9 +20,9 @@ from functools import wraps
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
-from copycat.util.system.windows import _private_access
-
 assert sys.platform == "win32"  # makes mypy skip this module on other systems
+
+from copycat.util.system.windows import _private_access  # noqa: E402
 
 __all__ = [
     "CONNECTION_LIMIT_ADVICE", "Listener", "create_connection", "create_server", "describe_error_number",
