@@ -50,3 +50,24 @@ jobs:
         run: brew install etcd redis
       - run: make test
       - run: make test-long
+
+  # Experimental: these tests have passed under Wine (`make windows`), but have not yet run on Windows itself.
+  windows:
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.14"]
+    runs-on: windows-latest
+    timeout-minutes: 60
+    steps:
+      - run: git config --global core.symlinks true  # the package links to the runbooks in the manual
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          cache: pip
+          cache-dependency-path: requirements-dev.lock
+      # One command per step, because PowerShell reports only the exit status of a step's last command.
+      - run: python -m pip install -r requirements-dev.lock
+      - run: python -m pip install --no-deps --no-build-isolation -e .
+      - run: python -m pytest -q --numprocesses 4 --dist worksteal -m "not long or windows"
