@@ -1,7 +1,7 @@
 """Every act, by every door, for users in six situations: who is let in, and what who is refused gets to read.
 
-`.venv/bin/python -m tests.doors.grid` writes what it finds into docs/reference/refusals.md; a test fails while that
-page says something else.
+`python -m tools.generate.refusals` writes the results to docs/reference/refusals.md, and a test fails if that page is
+out of date.
 
 Three members run in this process. The doors are those of a follower. The end of the page, about members that are
 behind, comes from `behind`.
@@ -13,7 +13,6 @@ import os
 import select
 import ssl
 import sys
-import tempfile
 from argparse import ArgumentParser, Namespace
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -59,7 +58,7 @@ answer a user. "done": nothing is refused.
 - **command**: the exit status of [`copycat`](command-line.md).
 - **metrics**: the status at the [port for Prometheus](../how-to/watch-a-cluster.md#let-prometheus-scrape-over-tls).
 
-<!-- .venv/bin/python -m tests.doors.grid writes this page -->
+<!-- .venv/bin/python -m tools.generate.refusals writes this page -->
 """
 
 DOORS: Final = ("Python", "gRPC", "JSON", "console", "command", "metrics")
@@ -433,16 +432,3 @@ def page(found: Found) -> str:
             rows.append(f"| {act} | {' | '.join('' if each is None else each.shown for each in answers)} |")
         parts += [f"## {title}", "\n".join(rows)]
     return "\n\n".join(parts) + "\n"
-
-
-def main() -> None:
-    """Write the page."""
-    with tempfile.TemporaryDirectory() as folder:
-        found = asyncio.run(look(Path(folder)))
-    with tempfile.TemporaryDirectory() as folder:
-        found_behind = asyncio.run(behind.look(Path(folder)))
-    PAGE.write_text(f"{page(found)}\n{behind.tables(found_behind)}", encoding="utf-8")
-
-
-if __name__ == "__main__":
-    main()

@@ -23,7 +23,7 @@ async def test_all_endpoints_enforce_same_permissions_and_explain_denials(
     assert disagreements(found) == [], [each for each in found.items() if each[0][:2] in disagreements(found)]
     assert without_reason(found) == []
     before, _, _ = PAGE.read_text(encoding="utf-8").partition(f"\n{behind.HEAD}")
-    assert page(found) == before, "run .venv/bin/python -m tests.doors.grid"
+    assert page(found) == before, "run .venv/bin/python -m tools.generate.refusals"
 
 
 @pytest.mark.long
@@ -35,7 +35,7 @@ async def test_lagging_member_rejects_revoked_certificate_except_on_health_endpo
     served = [place for place, answer in found.items() if place[1] == "gone" and answer == "done"]
     assert [place for place in served if place[2] != "health"] == []
     _, head, rest = PAGE.read_text(encoding="utf-8").partition(behind.HEAD)
-    assert behind.tables(found) == head + rest, "run .venv/bin/python -m tests.doors.grid"
+    assert behind.tables(found) == head + rest, "run .venv/bin/python -m tools.generate.refusals"
 
 
 def disagreements(found: Found) -> list[tuple[str, str]]:

@@ -1,7 +1,6 @@
-"""What people type who know other libraries, or are in a hurry, and what whatever `copycat` is at hand answers.
+"""Common mistakes of people who know other libraries or are in a hurry, and the error that each one gets.
 
-python -m tests.releases.mistakes   the answers of the last release, and of today
-python mistakes.py --json           those of the package that is found
+Run as a script, this module prints the errors of the importable `copycat` package as JSON.
 """
 
 import ast
@@ -176,22 +175,5 @@ def answers() -> dict[str, str]:
     return found
 
 
-def compare() -> None:
-    """Print the answers of the last release and of today."""
-    from tools.release.keep import run_python
-
-    from tests.releases.commits import COMMITS
-    from tests.releases.released import HERE, ROOT, released
-
-    before, after = (
-        json.loads(run_python(each, ROOT, __file__, "--json")) for each in (released([*COMMITS][-1]), HERE)
-    )
-    for line in after:
-        sys.stdout.write(f"{line}\n    before: {before[line]}\n    now:    {after[line]}\n")
-
-
 if __name__ == "__main__":
-    if "--json" in sys.argv:
-        sys.stdout.write(json.dumps(answers()))
-    else:
-        compare()
+    sys.stdout.write(json.dumps(answers()))

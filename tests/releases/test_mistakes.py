@@ -12,7 +12,7 @@ from tests.releases.released import HERE, ROOT
 
 @cache
 def answers() -> dict[str, str]:
-    found: dict[str, str] = json.loads(run_python(HERE, ROOT, mistakes.__file__, "--json"))
+    found: dict[str, str] = json.loads(run_python(HERE, ROOT, mistakes.__file__))
     return found
 
 

@@ -1,7 +1,7 @@
 """Mistakes made on purpose, and whether `make search` finds them.
 
 A mistake is a canary (tests/canaries). Each search is a process of its own, where the mistake stays for good.
-`python -m tests.testing.search.mistakes` searches for all of them, which takes about half an hour.
+`python -m tools.search.canaries` searches for all of them.
 """
 
 import json
@@ -172,7 +172,7 @@ def find(
     others. seconds: of CPU."""
     asked = json.dumps([canary.name, where, mishaps, kinds, plan, first_fault, seconds])
     child = subprocess.run(
-        [sys.executable, "-m", "tests.testing.search.mistakes", "--find", asked],
+        [sys.executable, "-m", "tests.testing.search.mistakes", asked],
         cwd=SOURCE.parent,
         env={**os.environ, "PYTHONPATH": f"{SOURCE}{os.pathsep}{SOURCE.parent}"},
         capture_output=True,
@@ -231,26 +231,5 @@ def _spent() -> float:
     return round(sum(os.times()[:4]), 1)
 
 
-def _find_all(grounds: list[str]) -> None:
-    """Print a line for each mistake about the core, and about directories (`members`), or on one of these grounds."""
-    in_core = [each for each in CANARIES if ".raft.core." in each.module and each.simulation == "cluster"]
-    searches = [(each, ("core", "writes", "change", "growth"), "") for each in (*CORE, *in_core)]
-    for each in DIRECTORIES:  # what is found where `also` is taken out, too, may be a consequence of that alone
-        workload = "change" if each.module.endswith("leader") else "growth"
-        searches.append(
-            (each, ("members", workload), "empty" if each.module.endswith(("identity", "strays")) else "old,away")
-        )
-    for canary, where, kinds in searches:
-        if grounds and where[0] not in grounds:
-            continue
-        found = find(canary, *where, mishaps=2, kinds=kinds, seconds=120)
-        mishaps = "not found" if found.mishaps is None else f"{found.mishaps} mishaps"
-        sys.stdout.write(f"{mishaps:>9} {found.schedules:>6} schedules  {canary.name}\n")
-        sys.stdout.flush()
-
-
 if __name__ == "__main__":
-    if sys.argv[1:2] == ["--find"]:
-        sys.stdout.write(json.dumps(asdict(_find(*json.loads(sys.argv[2])))))
-    else:
-        _find_all(sys.argv[1:])
+    sys.stdout.write(json.dumps(asdict(_find(*json.loads(sys.argv[1])))))

@@ -1,12 +1,12 @@
-"""Three services in four processes, on three servers of which one is killed again and again.
+"""Run three services in four processes on three servers, and kill one server at regular intervals.
 
-    python -m tests.examples.three_services --seconds 300 --every 20
+    python -m tools.services_campaign --seconds 300 --every 20
 
-A scheduler with workers, feature flags with a live copy in each process, and seats with holds that end. In the end no
-job is lost or done twice, no copy differs, and no seat was sold twice; or the exit status is 1.
+The services are a job scheduler, feature flags that each process mirrors, and seat reservations that expire. The exit
+status is 1 if a job was lost or done twice, a mirror differs, or a seat was sold twice.
 """
 
-# ruff: noqa: T201  # it speaks to a person, and its processes to it
+# the report and the messages of the child processes go to stdout
 
 import argparse
 import asyncio
@@ -146,7 +146,10 @@ async def serve(url: str, number: int) -> None:
     logging.basicConfig(level=logging.CRITICAL)
     name, bought, dead = f"process {number}", list[int](), list[int]()
     async with copycat.open(url, name=name) as cc:
-        flags = await cc.create("flags", DistributedMap[str, Flag if number % 2 else OldFlag])
+        map_type: type[DistributedMap[str, Any]] = (
+            DistributedMap[str, Flag] if number % 2 else DistributedMap[str, OldFlag]
+        )
+        flags = await cc.create("flags", map_type)
         await (await cc.create("jobs", DistributedQueue[int])).on_dead(lambda each: dead.append(each.item))
         async with flags.mirror() as local, asyncio.TaskGroup() as tasks:
             writers = [tasks.create_task(each) for each in (schedule(cc), turn_flags(flags), sell(cc, name, bought))]
@@ -211,7 +214,7 @@ async def run(servers: LocalCluster, seconds: float, every: float) -> list[str]:
         flags = await cc.create("flags", DistributedMap[str, Flag])
         await asyncio.gather(*(flags.put(f"flag {number}", Flag(0, "ann")) for number in range(FLAGS)))
         pipe = asyncio.subprocess.PIPE
-        command = sys.executable, "-m", "tests.examples.three_services", "--serve", url
+        command = sys.executable, "-m", "tools.services_campaign", "--serve", url
         processes: list[Any] = [
             await asyncio.create_subprocess_exec(*command, str(number), stdin=pipe, stdout=pipe)
             for number in range(PROCESSES)
