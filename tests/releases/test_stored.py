@@ -113,8 +113,9 @@ def test_a_shared_directory_and_the_keys_of_etcd_s_clients_have_everything_and_t
 
 
 def lines(export: Path) -> list[str]:
-    """Those of resources, without the time that is left until an item may be taken."""
-    _, *found, _ = re.sub(r'(?<="delay_ms":)\d+', "0", export.read_text()).splitlines()
+    """Return the lines about resources, without the remaining delays. A delay of seconds may end during the test."""
+    text = re.sub(r',"delay_ms":\d{1,4}\b', "", export.read_text())
+    _, *found, _ = re.sub(r'(?<="delay_ms":)\d+', "0", text).splitlines()
     return found
 
 

@@ -1,6 +1,6 @@
 """Tests that record and check client histories of a real cluster under leader stops and partitions.
 
-A seed determines the operations and the faults, but not the scheduling of tasks on the event loop.
+The tests run in virtual time, so that a busy host cannot make calls time out.
 """
 
 import asyncio
@@ -24,7 +24,10 @@ from copycat.testing.history import OK
 from copycat.testing.linearizability import check
 from copycat.testing.models import LockModel, MapModel
 from copycat.testing.recorder import Caller, Recorder
+from copycat.testing.simulator.disk import FaultyDisk, SimulatedWorker
+from copycat.testing.simulator.loop import Host, SimulatedClock
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
 from tests.seeds import seeds
 
@@ -57,7 +60,8 @@ class Scene:
         """A handle in a program of its own."""
         name = f"client {len(self.names)}"
         self.names.append(name)
-        client = self.cluster.new_client(name, to=to, random=random.Random(self.chooser.random()))
+        clock = SimulatedClock(asyncio.get_running_loop().time)
+        client = self.cluster.new_client(name, to=to, random=random.Random(self.chooser.random()), clock=clock)
         return await (await Copycat(client, timeout=PATIENCE_SECONDS).open()).create(path, kind)
 
     async def play(self, *parts: Work) -> None:
@@ -119,7 +123,13 @@ class Scene:
 
 
 def new_cluster() -> Cluster:
-    return Cluster(3, faulty=True, make=make_server)
+    loop = asyncio.get_running_loop()
+
+    def new_worker(name, _loop):
+        return SimulatedWorker(Host(loop, name), FaultyDisk(), lambda: 0.001, lambda: None)
+
+    clock = SimulatedClock(loop.time)
+    return Cluster(3, faulty=True, make=make_server, clock=clock, worker=new_worker, random=random.Random(0))
 
 
 # -- what is linearizable ----------------------------------------------------------------------------------------------
@@ -155,6 +165,7 @@ async def read_map(caller: Caller, users: DistributedMap[str, int], chooser: ran
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
+@virtual
 async def test_map_is_linearizable_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed)
@@ -183,6 +194,7 @@ async def use_lock(caller: Caller, lock: DistributedLock) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
+@virtual
 async def test_lock_is_exclusive_with_increasing_tokens_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed, calls_behind=0)  # one that is cut off may hold it
@@ -195,6 +207,7 @@ async def test_lock_is_exclusive_with_increasing_tokens_under_leader_stops_and_p
 
 
 @pytest.mark.long
+@virtual
 async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
     async with new_cluster() as cluster:
         scene = Scene(cluster, seed=0)
@@ -206,7 +219,7 @@ async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
         writing, reading = scene.recorder.caller(), scene.recorder.caller()
         await writing.record("put", partial(writer.put, "x", 1), key="x", value=1)
         while await reader.get("x") is None:  # noqa: ASYNC110 – virtual time
-            await asyncio.sleep(0)  # a follower hears of a commit a little later
+            await asyncio.sleep(0.001)  # a follower hears of a commit a little later
         await reading.record("get", partial(reader.get, "x"), key="x")
 
         cluster.network.separate([old], cluster.others(old))
@@ -241,6 +254,7 @@ async def listen(caller: Caller, topic: DistributedTopic[str], is_ready: asyncio
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1))
+@virtual
 async def test_topic_delivers_exactly_once_in_order_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster, asyncio.TaskGroup() as listeners:
         scene = Scene(cluster, seed)
