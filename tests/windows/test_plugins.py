@@ -45,7 +45,8 @@ def test_path_with_drive_names_one_directory_in_every_setting(
     urls = [f"copycat://{slash}{write(each)}" for slash in ("", "/") for each in paths for write in (str, quote)]
 
     for text in [*paths, *urls, f"{urls[0]}\r\n", f"{path}\\", f"~\\shop\\{name}"]:
-        doors = FOR_ALL | (FOR_URLS if "://" in text else {}) | {"COPYCAT_MEMBERS": commanded}
+        doors = FOR_ALL | (FOR_URLS if "://" in text else {})
+        doors |= {"COPYCAT_MEMBERS": commanded} if exists else {}  # commands refuse a missing directory, as on Linux
         found = {door: read(text, monkeypatch) for door, read in doors.items()}
         found["COPYCAT_DATA"] = (str(Path(set_for(DATA, text, monkeypatch))),)
         assert found == dict.fromkeys(found, (str(path),)), text
