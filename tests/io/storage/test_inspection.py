@@ -329,7 +329,7 @@ def test_read_only_disk_rejects_all_modifications(tmp_path: Path) -> None:
 def test_holder_of_returns_the_pid_only_while_the_lock_is_held(tmp_path: Path) -> None:
     path = str(tmp_path / "lock")
     assert find_lock_holder(path) is None
-    lock = OsDisk().lock(path)
+    lock = OsDisk().lock_directory(str(tmp_path))
     assert (find_lock_holder(path) or "").startswith("pid ")
     lock.close()
     assert find_lock_holder(path) is None
