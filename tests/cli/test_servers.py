@@ -52,6 +52,17 @@ async def test_commands_open_a_shared_directory_that_is_not_in_use(
     assert capfd.readouterr().out.endswith("ann\t41\nbob\t42\n")
 
 
+async def test_commands_open_a_directory_whose_lock_file_was_deleted(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    async with open_copycat(tmp_path) as cc:
+        await (await cc.create("users", DistributedMap[str, int])).put("ann", 41)
+    (tmp_path / "lock").unlink()  # as Windows advises if Linux did not close the directory
+
+    assert await run("get", "users", "ann", "--members", tmp_path) == 0
+    assert capfd.readouterr().out == "41\n"
+
+
 async def test_directory_without_copycat_data_is_rejected_and_left_unchanged(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -9,6 +9,7 @@ from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import find_lock_holder, require_no_other_system
+from copycat.io.storage.metadata import FILE_NAMES
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.opening import open
@@ -90,7 +91,9 @@ async def open_shared_directory(
 def _require_data_directory(directory: str) -> None:
     """Raise SettingError unless the directory is empty or is a Copycat data directory."""
     try:
-        is_other = not os.path.exists(f"{directory}/{LOCK_FILE}") and set(os.listdir(directory)) - {GITIGNORE_FILE}
+        # A user may have deleted the lock file to move the directory to another system.
+        is_ours = any(os.path.exists(f"{directory}/{name}") for name in (LOCK_FILE, *FILE_NAMES))
+        is_other = not is_ours and set(os.listdir(directory)) - {GITIGNORE_FILE}
     except OSError as error:
         raise to_storage_error(directory, error) from error
     if is_other:
