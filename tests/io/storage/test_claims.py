@@ -11,7 +11,10 @@ import pytest
 import copycat
 from copycat.errors import DirectoryInUseError
 from copycat.io.storage import Storage
+from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.storage import find_lock_holder, require_not_in_use
+from copycat.raft.protocol.wire import HEADER_UNREGISTER, Tag
+from copycat.shared.files import LastWillFile, LastWillRegistry
 from copycat.util import system
 from copycat.util.system import claims
 from copycat.util.system.claims import OtherSystemError, PosixClaim, WindowsClaim
@@ -97,8 +100,9 @@ def test_windows_respects_release_0_9(lock: Lock, data: Path) -> None:
 
 @PAIRS
 def test_claim_outlasts_a_handover_between_the_processes_of_a_shared_directory(
-    lock: Lock, data: Path, first: type, second: type
+    lock: Lock, data: Path, monkeypatch: pytest.MonkeyPatch, first: type, second: type
 ) -> None:
+    monkeypatch.setattr(claims, "_is_locked", lambda _: True)
     serving = lock(first, "shared")
     (data / "clients").mkdir()
     (data / "clients" / "one").touch()
@@ -110,6 +114,30 @@ def test_claim_outlasts_a_handover_between_the_processes_of_a_shared_directory(
     lock(second, "shared")
     (data / "clients" / "two").touch()
     lock(second, "shared")  # its own clients do not revive the other system's claim
+
+
+@PAIRS
+@pytest.mark.parametrize("ending", ["is killed before the handover", "closes after the handover"])
+def test_last_will_of_a_client_that_has_ended_does_not_keep_the_claim(
+    data: Path, monkeypatch: pytest.MonkeyPatch, first: type, second: type, ending: str
+) -> None:
+    monkeypatch.setattr(claims, "Claim", first)
+    registry = LastWillRegistry(disk=OsDisk(), directory=f"{data}/clients", boot_id="boot")
+    will = LastWillFile(registry, lambda: "one")
+    frame = bytes([Tag.UNREGISTER]).ljust(HEADER_UNREGISTER.size, b"\0")
+    with closing(Storage(data)) as serving:
+        serving.lock(["shared"])
+        will.write(frame)
+        if ending.startswith("is killed"):
+            will._lock.close()
+    monkeypatch.setattr(claims, "Claim", second)
+    with closing(Storage(data)) as other:
+        if ending.startswith("closes"):
+            with pytest.raises(OtherSystemError, match="the clients of"):
+                other.lock()
+            will.unlock()
+        assert registry.read_close_session_frame(registry.paths()[0]) == frame
+        other.lock()
 
 
 @PAIRS

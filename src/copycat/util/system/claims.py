@@ -18,7 +18,8 @@ claim over, and the other system names the file to delete.
 import os
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from copycat.errors import DirectoryInUseError
@@ -32,6 +33,7 @@ LOCK_FILE_BYTES_MAX: Final = 4096
 
 WINDOWS_LINE: Final = "on Windows"
 RELEASED_LINE: Final = "released"
+"""The last line of a claim that has ended, and the first line of the last-will file of a client that has closed."""
 HANDED_OVER_LINE: Final = "released to its clients"
 """The last line of a claim that stays in force while the directory has clients, because one of them will take over."""
 
@@ -47,6 +49,17 @@ class OtherSystemError(DirectoryInUseError):
     """
 
     holder = ""
+
+
+def _is_locked(descriptor: int) -> bool:
+    if not system.try_lock(descriptor, shared=True):
+        return True
+    system.unlock(descriptor)
+    return False
+
+
+def _is_not_released(descriptor: int) -> bool:
+    return not system.read_at(descriptor, LOCK_FILE_BYTES_MAX, 0).startswith(RELEASED_LINE.encode())
 
 
 class _Claim:
@@ -78,15 +91,22 @@ class _Claim:
         with suppress(OSError), self._directory.resolve_path(f"{self._directory.path}/{name}") as (found, dir_fd):
             system.remove(found, dir_fd)
 
-    def _has_clients(self) -> bool:
+    def _has_clients(self, is_in_use: Callable[[int], bool]) -> bool:
+        """Return whether `is_in_use` accepts the descriptor of any client's last-will file."""
+        folder = f"{self._directory.path}/{CLIENTS_DIRECTORY}"
         with suppress(FileNotFoundError, NotADirectoryError):
-            names = self._directory.list(f"{self._directory.path}/{CLIENTS_DIRECTORY}")
-            return any(not name.startswith("copycat-") for name in names)  # those are temporary or removed files
+            for name in self._directory.list(folder):
+                if not name.startswith("copycat-"):  # those are temporary or removed files
+                    with suppress(FileNotFoundError), ExitStack() as stack:
+                        descriptor = self._directory.open(f"{folder}/{name}", os.O_RDONLY)
+                        stack.callback(os.close, descriptor)
+                        if is_in_use(descriptor):
+                            return True
         return False
 
     def _require_released(self, text: str, where: str, file: str) -> None:
         first, *notes = text.splitlines() or ["a process that is starting"]
-        if RELEASED_LINE in notes or (HANDED_OVER_LINE in notes and not self._has_clients()):
+        if RELEASED_LINE in notes or (HANDED_OVER_LINE in notes and not self._has_clients(_is_not_released)):
             return
         holder = f"the clients of {first} on {where}" if HANDED_OVER_LINE in notes else f"{first} on {where}"
         error = OtherSystemError(
@@ -130,7 +150,7 @@ class PosixClaim(_Claim):
 
     def release(self, *, is_shared: bool) -> str:
         """End the claim, and return the text that the caller must append to the lock file."""
-        return f"{HANDED_OVER_LINE if is_shared and self._has_clients() else RELEASED_LINE}\n"
+        return f"{HANDED_OVER_LINE if is_shared and self._has_clients(_is_locked) else RELEASED_LINE}\n"
 
 
 class WindowsClaim(_Claim):
@@ -174,7 +194,7 @@ class WindowsClaim(_Claim):
 
     def release(self, *, is_shared: bool) -> str:
         holder, self._holder = self._holder, ""
-        if holder and is_shared and self._has_clients():
+        if holder and is_shared and self._has_clients(_is_locked):
             self._write(f"{holder}\n{HANDED_OVER_LINE}\n")
         elif holder:
             self._remove(WINDOWS_LOCK_FILE)
