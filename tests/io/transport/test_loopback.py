@@ -203,6 +203,25 @@ async def test_each_listener_has_a_new_secret_and_a_private_file_on_loopback(sta
     assert (await stage.listen())[1] != secret
 
 
+async def test_listener_closes_its_port_file_before_it_replaces_it(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On Windows, a deleted file may keep its name, and deny all access, until it is closed."""
+    server = await stage.transport.listen(HERE, stage.peer.accept, stage.peer.handle)
+    remove = system.remove
+
+    def remove_if_closed(path: str) -> None:
+        with pytest.raises(ConnectionRefusedError):
+            loopback._read_port_file(path)
+        remove(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(system, "remove", remove_if_closed)
+        await server.rebind_socket()
+    await stage.connect()
+    assert stage.peer.hellos == [b"private"]
+
+
 @pytest.mark.parametrize("left", ["nothing", "an empty file", "an unlocked file"])
 async def test_client_does_not_dial_unless_the_port_file_is_locked(stage: Stage, left: str) -> None:
     port, secret = await stage.listen()

@@ -69,8 +69,8 @@ class LoopbackServer(SocketFileServer):
                 )
                 cleanup.callback(listener.close)
                 raise_listen_backlog(listener)
+                self.stop_listening()  # first, because a deleted port file may keep its name until it is closed
                 self._socket_inode = _write_port_file(self._path, PORT_FILE.pack(port, secret), cleanup)
-                self.stop_listening()
                 self._listening = cleanup.pop_all()
         except OSError as error:
             raise ConfigurationError(f"cannot listen on {self._path}: {describe_error(error)}") from error
