@@ -61,6 +61,12 @@ def test_server_command_does_not_import_testing_or_chaos_modules() -> None:
     assert not [name for name in modules if name.startswith(("copycat.testing", "copycat.cli.chaos"))]
 
 
+@pytest.mark.posix
+def test_entry_point_does_not_import_asyncio() -> None:
+    program = "import sys, copycat.cli.main; sys.exit('asyncio' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
 @pytest.mark.parametrize("asked", ["--version", "version"])
 def test_version_output_matches_the_package_version(asked: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(asked) == 0

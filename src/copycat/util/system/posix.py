@@ -9,13 +9,15 @@ import os
 import resource
 import sys
 import time
-from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:  # `copycat --version` imports this module, and asyncio would slow it down
+    from asyncio import AbstractEventLoop
 
 __all__ = [
     "DELETED_NAMES_LINGER", "DIRECTORY_FLAGS", "HAS_EVENTFD", "HAS_GROUPS", "HAS_KEEPER", "HAS_PROC",
@@ -245,17 +247,17 @@ def wait_interruptibly(wait: Callable[[float | None], bool], seconds: float | No
     return wait(seconds)
 
 
-def add_signal_handler(loop: AbstractEventLoop, number: int, callback: Callable[[], object]) -> None:
+def add_signal_handler(loop: "AbstractEventLoop", number: int, callback: Callable[[], object]) -> None:
     """Make `loop`, which must run in the main thread, call `callback` whenever the signal arrives."""
     loop.add_signal_handler(number, callback)
 
 
-def remove_signal_handler(loop: AbstractEventLoop, number: int) -> None:
+def remove_signal_handler(loop: "AbstractEventLoop", number: int) -> None:
     """Restore the default handling of a signal. It is safe to call this twice."""
     loop.remove_signal_handler(number)
 
 
-def watch_end_of_input(loop: AbstractEventLoop, callback: Callable[[], object]) -> Callable[[], object]:
+def watch_end_of_input(loop: "AbstractEventLoop", callback: Callable[[], object]) -> Callable[[], object]:
     """Discard standard input, make `loop` call `callback` when it ends, and return a function that stops watching."""
     descriptor = sys.stdin.fileno()
 
