@@ -8,8 +8,7 @@ from copycat.cli.command import SettingError, import_resource_classes, suppress_
 from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.locks import find_lock_holder, require_no_other_system
-from copycat.io.storage.metadata import FILE_NAMES
+from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.opening import open
@@ -92,7 +91,7 @@ def _require_data_directory(directory: str) -> None:
     """Raise SettingError unless the directory is empty or is a Copycat data directory."""
     try:
         # A user may have deleted the lock file to move the directory to another system.
-        is_ours = any(os.path.exists(f"{directory}/{name}") for name in (LOCK_FILE, *FILE_NAMES))
+        is_ours = any(os.path.exists(f"{directory}/{name}") for name in (LOCK_FILE, FIRST_METADATA_FILE))
         is_other = not is_ours and set(os.listdir(directory)) - {GITIGNORE_FILE}
     except OSError as error:
         raise to_storage_error(directory, error) from error
