@@ -36,6 +36,13 @@ FAULT_COUNT = int(os.environ.get("LOCAL_READ_FAULTS", 0))
 PROGRESS_BYTES = 4000  # about five writes
 
 
+def is_stopped(pid: int) -> bool:
+    with suppress(OSError):  # a thread has just ended
+        threads = Path(f"/proc/{pid}/task").iterdir()
+        return all((each / "stat").read_text().rpartition(")")[2].split()[0] == "T" for each in threads)
+    return False
+
+
 class Workers:
     """The processes that use one directory. A worker that is killed is replaced by one of the same kind."""
 
@@ -91,6 +98,8 @@ class Workers:
         paused = [each for each, (_, other, _) in self._running.items() if old and other != OLD]
         for each in paused:
             os.kill(each, signal.SIGSTOP)
+        # A process stops only when it next runs. Until then, one of its threads could still take the directory's lock.
+        self.wait_until(lambda: all(map(is_stopped, paused)))
         os.kill(pid, signal.SIGKILL)
         self.faults[f"killed {kind}"] += 1
         self.wait_until(lambda: self.serving_pid() not in (0, pid))
