@@ -29,7 +29,7 @@ class ReadmeHook(MetadataHookInterface):
         metadata["readme"] = {"content-type": "text/markdown", "text": strip_relative_links(text) + SOURCE_ARCHIVE_NOTE}
 
 
-class RunbooksHook(BuildHookInterface):
+class RunbooksHook(BuildHookInterface):  # type: ignore[type-arg]  # so that any version of hatchling can load it
     """The build hook that copies the runbooks from the manual.
 
     The package has a symbolic link to them, but Git for Windows checks out a link as a file that holds only its path.
