@@ -129,8 +129,9 @@ class Program:
     def __init__(self, folder: Path, *arguments: str) -> None:
         with NamedTemporaryFile(dir=folder, suffix=".log", delete=False) as log:
             self._log = Path(log.name)
-            command = [sys.executable, "-u", *arguments]
-            self.process = subprocess.Popen(command, cwd=folder, env=clean_environment(), stdout=log, stderr=log)
+            environment = clean_environment() | {"PYTHONUNBUFFERED": "1"}  # unlike -u, this reaches its children too
+            command = [sys.executable, *arguments]
+            self.process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
 
     def __enter__(self) -> Self:
         return self
