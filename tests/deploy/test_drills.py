@@ -125,7 +125,7 @@ async def left_behind(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await write(cluster, 60)
     assert "b lacks" in (await begun(cluster, "left_behind")).text
     before = server_of(cluster, "b").status().applied_index
-    runbook.follow("the network to it. `applied` in `copycat status`")
+    runbook.follow("processor and network. `applied` in `copycat status`")
     mend()
     await over(cluster, "left_behind")
     assert server_of(cluster, "b").status().applied_index >= before + 60
@@ -228,7 +228,7 @@ async def sessions_lost(cluster: SimulatedCluster, runbook: Runbook) -> None:
         await cluster.client(name)
     cluster.crash(*names)
     await begun(cluster, "sessions_lost")
-    runbook.follow("that still run")
+    runbook.follow("Running clients reconnect")
     await running.create("users", DistributedMap[str, int])
 
 

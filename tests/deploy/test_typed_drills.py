@@ -233,7 +233,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
         waiting = asyncio.ensure_future((await other.create("invoices", DistributedLock)).lock())
         assert "night-job" in await scene.type(runbook.command("locks"))
         runbook.follow("whether it uses the processor")
-        runbook.follow("end that process first. Its lock is free once its session has timed out")
+        runbook.follow("end that process first. Its lock is free once its session times out")
         holder._client._engine._shut_down("killed")  # type: ignore[attr-defined, union-attr]  # without a farewell
         await waiting
         assert "is ended: 'invoices', token" in await scene.type(runbook.command("release"))
@@ -262,7 +262,7 @@ async def _(scene: Scene, runbook: Runbook) -> None:
         await (await client.create("users", DistributedMap[str, int])).put("ann", 41)
     scene.kill()
     shutil.rmtree(scene.home / "data" / "c")
-    runbook.follow("Stop all members, and copy the directories that are left")
+    runbook.follow("Stop all members, and copy the remaining directories")
     for name in "ab":
         shutil.copytree(scene.home / "data" / name, scene.home / "copies" / name)
     assert "nothing that was acknowledged is lost" in await scene.type(runbook.command("repair"))

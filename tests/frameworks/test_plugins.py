@@ -114,7 +114,7 @@ def test_plugins_use_only_public_api(name: str) -> None:
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             match node:
                 case ast.ImportFrom(module=str(module), names=names) if module.startswith("copycat"):
-                    is_tool = module.startswith("copycat.util.")  # which knows nothing of Copycat
+                    is_tool = f"{module}.".startswith("copycat.util.")  # which knows nothing of Copycat
                     assert is_tool or module.startswith(f"copycat.{name}") or module in public, (path, module)
                     assert not [each.name for each in names if each.name.startswith("_") and each.name[1] != "_"]
                 case ast.Attribute(value=owner, attr=attribute) if attribute.startswith("_") and attribute[1] != "_":
