@@ -480,7 +480,7 @@ def at_each_line(cc: blocking.Copycat, work: Callable[[], object], *handler: Cal
         yield
 
 
-@pytest.mark.parametrize("place", ["tcp", "tls"], indirect=True)
+@pytest.mark.parametrize("place", ["tcp", pytest.param("tls", marks=pytest.mark.long)], indirect=True)
 def test_ctrl_c_during_direct_call_preserves_session_and_command_order(
     place: Place, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -275,6 +275,7 @@ async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Ru
     assert page["quotas"] == [{"team": "path shop", "shares": {"bytes": [0, 2048]}, "refusals": 0}]
 
 
+@pytest.mark.long
 async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     run: Run, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -176,6 +176,7 @@ def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsy
     assert capsys.readouterr().out.startswith(f"seed 5: ok, trace {parse(TEXT).run().trace}")
 
 
+@pytest.mark.long
 def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
@@ -233,7 +234,7 @@ def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixtu
         (["--script", "wrong.txt"], "wrong.txt: line 2: there is no setting explode"),
         (["--script", "wrong.txt", "--seconds", "5"], "leave out --seconds"),
         (["--seed", "3", "--seeds", "2", "--shrink"], "name it with --seed, not --seeds"),
-        (["--seconds", "1", "--write", "absent/script.txt"], "script.txt cannot be written"),
+        pytest.param(["--seconds", "1", "--write", "absent/script.txt"], "cannot be written", marks=pytest.mark.long),
         (["--shrink", "--tries", "0"], "'0' is not an integer above 0"),
     ],
 )

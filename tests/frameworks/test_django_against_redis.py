@@ -461,6 +461,7 @@ def call_in_an_outage(name: str) -> Call:
     return Call(name, () if name.endswith("clear") else (first, *IN_AN_OUTAGE[name][0]))
 
 
+@pytest.mark.long
 def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tmp_path, redis_server, runner):
     pauses = Backoff(0.02)
     with Server(tmp_path) as server, session_settings(redis_server.url(), server.url, 3):

@@ -92,6 +92,7 @@ def test_a_single_result_becomes_too_large_at_the_same_byte(level: int) -> None:
     pair.check_states()
 
 
+@pytest.mark.long
 def test_a_batch_exceeds_its_limit_at_the_same_byte() -> None:
     pair = Pair()
     first = pair.new.returning("list", MIB, 12)

@@ -65,6 +65,7 @@ OPENERS: dict[str, Opener] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("unshared")
 @pytest.mark.parametrize("first", OPENERS)
 async def test_later_openers_are_refused_before_they_open_any_data(

@@ -378,6 +378,7 @@ def test_tls_handshake_steps_are_limited_per_loop_iteration(run: Run) -> None:
     run(test())
 
 
+@pytest.mark.long
 def test_all_clients_connect_when_handshakes_exceed_the_per_iteration_limit(
     run: Run, certificates: Certificates
 ) -> None:

@@ -302,6 +302,7 @@ async def refused(cluster: Cluster) -> str:
     return " | ".join(map(str, outcomes))
 
 
+@pytest.mark.long
 async def test_members_with_different_restored_states_do_not_form_a_cluster(tmp_path: Path) -> None:
     await backed_up(tmp_path / "one")
     await backed_up(tmp_path / "other", total=4)

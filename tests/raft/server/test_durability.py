@@ -221,6 +221,7 @@ async def test_leader_catches_up_follower_after_transient_log_read_error() -> No
         assert not cluster.fatal[leader]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOENT])
 async def test_single_member_survives_being_temporarily_unable_to_open_files(
     number: int,

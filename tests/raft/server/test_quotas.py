@@ -135,6 +135,7 @@ async def test_callers_without_certificate_share_one_session_quota(cluster: Clus
     await cluster.user("three", is_plain=True)
 
 
+@pytest.mark.long
 async def test_client_gets_new_session_once_session_quota_allows_it(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     ann, other = await cluster.user("ann", timeout=30.0), await cluster.user("ann")

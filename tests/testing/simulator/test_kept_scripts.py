@@ -11,7 +11,7 @@ from copycat_trials.seeds.script import parse
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 
-QUICK = {"removed_before_it_heard_that_it_was_let_in", "removed_while_it_asks_for_its_vote"}
+QUICK = {"removed_while_it_asks_for_its_vote"}
 
 pytestmark = pytest.mark.simulation
 
