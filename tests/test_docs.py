@@ -151,7 +151,7 @@ def test_machine_sizing_table_matches_benchmark_results() -> None:
     )
     page = (ROOT / "docs" / "how-to" / "deploy.md").read_text(encoding="utf-8")
 
-    shown = re.findall(r"^\| \d+ [MG]B \| ([\d.]+) GiB \| (\d+) GiB \| \d+ GB \| (\d+) s \|$", page, re.M)
+    shown = re.findall(r"^\| \d+ [MG]B \| ([\d.]+) GiB \| ([\d.]+) GiB \| \d+ GB \| (\d+) s \|$", page, re.M)
 
     assert shown == [
         (f"{gibibytes * times:g}", f"{gibibytes * times * 2 / 0.8:g}", f"{seconds * times:g}") for times in (1, 10, 100)
