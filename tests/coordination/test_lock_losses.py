@@ -14,7 +14,8 @@ from copycat.errors import (
     NotHeldError,
     UnknownResourceError,
 )
-from tests.coordination.support import PATH, assert_nothing_is_left, client, holder, turns, waiting
+from tests.coordination.support import PATH, assert_nothing_is_left, client, handles, holder, turns, waiting
+from tests.raft.client.loops import virtual
 from tests.resource.harness import Replicas
 
 
@@ -115,9 +116,9 @@ async def test_lock_is_released_if_unlock_detects_loss_before_client_timer(
     assert_nothing_is_left(replicas, *locks)
 
 
-async def test_grant_event_is_discarded_while_session_may_have_expired(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+@virtual  # the request is sent again after a delay
+async def test_grant_event_is_discarded_while_session_may_have_expired(replicas: Replicas) -> None:
+    locks = await handles(replicas, DistributedLock, 2)
     await locks[0].lock()
     waits = locks[1].lock()
     client(locks[1]).lose()
@@ -131,9 +132,9 @@ async def test_grant_event_is_discarded_while_session_may_have_expired(
     assert holder(replicas) == client(locks[1]).session
 
 
-async def test_lock_response_is_discarded_while_session_may_have_expired(
-    locks: list[DistributedLock], replicas: Replicas
-) -> None:
+@virtual
+async def test_lock_response_is_discarded_while_session_may_have_expired(replicas: Replicas) -> None:
+    locks = await handles(replicas, DistributedLock, 1)
     waits = locks[0].lock()
     client(locks[0]).lose()
     await turns()
