@@ -24,7 +24,7 @@ from copycat.errors import (
 )
 from copycat.io.transport.local import LocalTransport
 from copycat.io.transport.tcp import TcpTransport
-from copycat.io.transport.transport import Connection, Transport
+from copycat.io.transport.transport import Connection, DialError, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
 from copycat.raft.inquiry import (
@@ -162,6 +162,21 @@ async def test_authentication_failure_is_raised_immediately(
     with pytest.raises(AuthenticationError, match="takes nobody without a certificate"):
         await asked(Unwelcoming(), tmp_path)
     assert now() == started
+
+
+class SlowToRefuse:
+    """A transport on which a host takes 0.15 s to refuse each connection."""
+
+    async def connect(self, address: Address, *_: object, **__: object) -> Connection:
+        await asyncio.sleep(0.15)
+        raise DialError(address, "connection refused", refused=True)
+
+
+@pytest.mark.parametrize(("timeout", "reason"), [(0.1, "no answer within 0.1 s"), (0.3, "connection refused")])
+@virtual
+async def test_attempt_that_the_deadline_cuts_short_does_not_hide_an_earlier_error(timeout: float, reason: str) -> None:
+    with pytest.raises(NoLeaderError, match=f"a:1: {reason}$"):
+        await change_members(SlowToRefuse(), [Address("a", 1)], ChangeRequest(Change.REMOVE, "c"), timeout)
 
 
 SILENT, NEVER = None, inf

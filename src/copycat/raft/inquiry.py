@@ -349,7 +349,11 @@ async def _retry_until_final_outcome(
             try:
                 outcome = await send(address, left)
             except (DialError, HandshakeError) as error:
-                silent[str(address)] = connection_error_reason(error, address)
+                reason = connection_error_reason(error, address)
+                if left < attempt_timeout and reason.startswith("no answer"):
+                    # The deadline cut this attempt short, so an earlier error says more.
+                    reason = silent.get(str(address), reason)
+                silent[str(address)] = reason
                 authentication_error = error if isinstance(error, AuthenticationError) else authentication_error
                 continue
             except (CopycatError, OSError) as error:
