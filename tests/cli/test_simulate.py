@@ -234,7 +234,9 @@ def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixtu
         (["--script", "wrong.txt"], "wrong.txt: line 2: there is no setting explode"),
         (["--script", "wrong.txt", "--seconds", "5"], "leave out --seconds"),
         (["--seed", "3", "--seeds", "2", "--shrink"], "name it with --seed, not --seeds"),
-        pytest.param(["--seconds", "1", "--write", "absent/script.txt"], "cannot be written", marks=pytest.mark.long),
+        pytest.param(
+            ["--seconds", "1", "--write", "absent/script.txt"], "script.txt cannot be written", marks=pytest.mark.long
+        ),
         (["--shrink", "--tries", "0"], "'0' is not an integer above 0"),
     ],
 )

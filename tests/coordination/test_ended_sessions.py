@@ -49,7 +49,7 @@ async def end_session(administrator: CopycatClient, session_id: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.simulation
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
 def test_holder_stops_before_next_holder_starts_when_admin_ends_its_session(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> list[str]:
         desk, clients = Desk(), {}

@@ -27,9 +27,9 @@ def test_cluster_recovers_from_random_faults_without_losing_acknowledged_writes(
 
 @pytest.mark.long
 def test_different_seeds_produce_different_traces_and_settings() -> None:
-    reports = [run_seed(seed, seconds=2) for seed in (1, 2)]
+    reports = [run_seed(seed, seconds=5) for seed in (33, 34, 35)]
 
-    assert [report.problems for report in reports] == [[], []]
+    assert [report.problems for report in reports] == [[], [], []]
     assert len({report.trace for report in reports}) == len(reports)
     assert len({report.settings for report in reports}) == len(reports)
 
