@@ -17,19 +17,18 @@ Source: protocol §7.1.
 """
 
 import logging
-import signal
 import struct
 from collections.abc import Callable, Iterable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache
 from operator import eq
-from traceback import walk_tb
 from typing import Any, Final
 from uuid import UUID
 
 import msgspec
 
+from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import Decoder, Encoder
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
@@ -231,13 +230,4 @@ def _scan_exceeds_depth(data: bytes, depth: int) -> bool:
     return False
 
 
-def is_from_signal_handler(error: BaseException) -> bool:
-    """Return whether `error` was raised by a signal handler, such as a timeout, rather than by the interrupted code.
-
-    Decoders use this to avoid reporting such an error as invalid data. The traceback is searched for a handler's frame.
-    The exception's class proves nothing, because a user's deserializer may raise any exception on invalid bytes.
-    """
-    handlers = [getattr(each, "func", each) for each in map(signal.getsignal, signal.valid_signals()) if callable(each)]
-    codes = {getattr(getattr(each, "__call__", None), "__code__", None) for each in handlers}  # noqa: B004  # objects
-    codes.update(getattr(each, "__code__", None) for each in handlers)
-    return any(frame.f_code in codes for frame, _ in walk_tb(error.__traceback__))
+is_from_signal_handler = is_interruption
