@@ -161,7 +161,7 @@ def write_backup(
             index=best.log_end.index,
             term=best.log_end.term,
             chain=best.log_end.chain,
-            time=executor.context.time,
+            time=executor.context.log_time,
             cluster_id=best.cluster_id,
             configuration=best.configuration.encode(),
             configuration_index=best.configuration_index,
