@@ -19,6 +19,7 @@ Source: protocol §7.1.
 import logging
 import struct
 from collections.abc import Callable, Iterable
+from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import cache
@@ -51,10 +52,14 @@ SCALAR_OR_NONE_TYPES: Final = frozenset({*SCALAR_TYPES, type(None)})
 
 _log = logging.getLogger(__name__)
 
+keeps_zone_names: Final = ContextVar("copycat_keeps_zone_names", default=False)
+"""Whether the caller of the encoder stores the name of each ZoneInfo itself, so that a warning would be wrong."""
+
 
 def _encode_iso_with_offset(moment: datetime | time) -> bytes:
     zone = moment.tzinfo.__class__
-    if moment.tzinfo is not None and zone is not timezone and zone.__name__ != "TzInfo":  # pydantic's fixed offset
+    is_fixed = moment.tzinfo is None or zone is timezone or zone.__name__ == "TzInfo"  # pydantic's fixed offset
+    if not (is_fixed or (zone.__name__ == "ZoneInfo" and keeps_zone_names.get())):
         warn_time_zone_lost(zone.__name__)
     return moment.isoformat().encode()
 
