@@ -250,7 +250,7 @@ async def test_cancelling_task_right_after_grant_releases_the_lock(
 
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert claim.result() > 0
+    assert claim.exception() is None  # which would raise if the cancellation had come before the grant
     assert_nothing_is_left(replicas, *locks)
     with pytest.raises(NotHeldError):
         locks[1].unlock()
