@@ -1,4 +1,4 @@
-"""Tests of the limits of an HTTP port, with both uvicorn parsers, on both event loops, with and without TLS.
+"""Tests of the limits of an HTTP port, on both event loops, with and without TLS.
 
 No test measures time. A timeout is made short where a connection must close, and long where it must not.
 """
@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import uvicorn.config
 
 from copycat.etcd.grpc import HTTP2_PREFACE, GrpcRefusal
 from copycat.io.http import (
@@ -116,16 +115,14 @@ def tls(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, ssl.SSLContext]
     return certificates.member("a"), certificates.context()
 
 
-@pytest.fixture(params=["httptools uvloop plain", "httptools uvloop tls", "h11 asyncio plain", "h11 asyncio tls"])
+@pytest.fixture(params=["uvloop plain", "uvloop tls", "asyncio plain", "asyncio tls"])
 async def port(
     request: pytest.FixtureRequest,
     tls: tuple[Path, ssl.SSLContext],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> AsyncIterator[Port]:
-    parser, loop, security = request.param.split()
-    pytest.importorskip(parser)
-    monkeypatch.setitem(uvicorn.config.HTTP_PROTOCOLS, "auto", uvicorn.config.HTTP_PROTOCOLS[parser])
+    loop, security = request.param.split()
     new_loop = asyncio.SelectorEventLoop if loop == "asyncio" else pytest.importorskip(loop).new_event_loop
     monkeypatch.setattr("copycat.util.loop_thread.new_event_loop", new_loop)
     monkeypatch.setattr(connections, "TIMEOUT_CHECK_SECONDS", 0.01)
@@ -242,7 +239,7 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(p
     await wait_until(lambda: any(each.waiting_since() < inf for each in port.connections if each._is_reading_paused))
     (connection,) = port.connections
     assert port.large_answers < 50
-    assert len(connection._pending_uvicorn_requests) <= connections.PARSE_CHUNK_BYTES // len(LARGE) + 1
+    assert len(connection.protocol.conn.trailing_data[0]) <= connections.PARSE_CHUNK_BYTES
     shorten("SEND_TIMEOUT_SECONDS")
     await wait_until(lambda: not port.connections)
 

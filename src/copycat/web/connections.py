@@ -12,16 +12,18 @@ Source: RFC 9112, "HTTP/1.1", §7.1, §9.3 and §9.5; RFC 6585, §5.
 """
 
 import asyncio
+import inspect
 import logging
 import socket
 import ssl
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from copycat.errors import ConfigurationError
 from copycat.io.http import (
     BYTES_TO_RESET_REQUEST_TIMEOUT,
     HEADER_BYTES_MAX,
@@ -38,17 +40,17 @@ from copycat.io.transport.connection import describe_error
 from copycat.io.transport.group import DROPPED_CONNECTION_LOG_INTERVAL_SECONDS
 from copycat.io.transport.tcp import enable_keep_alive
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal, principal_from_certificate
+from copycat.util.extras import missing_package_message
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.tasks import TaskOwner
 
 if TYPE_CHECKING:
     import uvicorn
-    from uvicorn.protocols.http import h11_impl, httptools_impl
-
-    RequestCycle = h11_impl.RequestResponseCycle | httptools_impl.RequestResponseCycle
-    """uvicorn's state for one request and its response."""
+    from uvicorn.protocols.http.h11_impl import RequestResponseCycle
 
 _log = logging.getLogger(__name__)
+
+TESTED_UVICORN_VERSIONS: Final = "uvicorn>=0.30,<0.59"
 
 TIMEOUT_CHECK_SECONDS: Final = 1.0
 """How often the time limits of all connections are checked. A timer for each request would slow every request."""
@@ -59,7 +61,7 @@ ACCEPTS_PER_ITERATION_MAX: Final = 16
 PARSE_CHUNK_BYTES: Final = 4 << 10
 """The maximum number of bytes passed to the HTTP parser at a time.
 
-The parser queues every request that it finds, and each queued request takes about 2 KiB.
+Input that the parser has buffered behind a complete request does not count towards the next request's header limit.
 """
 
 UNPARSED_BYTES_MAX: Final = 64 << 10
@@ -239,8 +241,6 @@ class HttpConnection(asyncio.Protocol):
         self._is_receiving_body = False
         self._requests_received = 0  # counts only complete requests
         self._responses_completed = 0
-        # uvicorn's state for each request whose response is not complete yet.
-        self._pending_uvicorn_requests: deque[RequestCycle] = deque()
         self._counters_at_last_timeout_check = (0, 0, 0)  # at the last timeout check
         self._stalled_since = inf
 
@@ -279,7 +279,8 @@ class HttpConnection(asyncio.Protocol):
 
     @property
     def _is_responding(self) -> bool:
-        return bool(self._pending_uvicorn_requests and self._pending_uvicorn_requests[0].response_started)
+        cycle: RequestResponseCycle | None = None if self.protocol is None else self.protocol.cycle
+        return cycle is not None and cycle.response_started and not cycle.response_complete
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if its client has exceeded a time limit."""
@@ -332,11 +333,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
         self._unparsed_input.clear()
-        for cycle in self._pending_uvicorn_requests:  # uvicorn notifies only the last of several pipelined requests
-            cycle.disconnected = True
-            cycle.message_event.set()
         # Break reference cycles so that the buffers are freed now, because a server rarely collects garbage.
-        self._pending_uvicorn_requests.clear()
         protocol, self.protocol = self.protocol, None
         if protocol is not None:
             protocol.connection_lost(error)
@@ -433,10 +430,6 @@ class HttpConnection(asyncio.Protocol):
         self._header_bytes = 0
         self._is_receiving_body = True
 
-    def on_uvicorn_request_created(self, cycle: "RequestCycle") -> None:
-        """Track uvicorn's `RequestResponseCycle` for the request whose headers were just parsed."""
-        self._pending_uvicorn_requests.append(cycle)
-
     def on_body(self, size: int) -> None:
         """Record that `size` bytes of a request body have arrived."""
         self._header_bytes = 0
@@ -453,8 +446,6 @@ class HttpConnection(asyncio.Protocol):
 
     def on_response_complete(self) -> None:
         """Record that a response is complete, which may happen before its request has fully arrived."""
-        if self._pending_uvicorn_requests:  # empty if the connection was lost
-            self._pending_uvicorn_requests.popleft()
         self._responses_completed += 1
         self._reset_wait_timer()
         self._parse_soon()
@@ -464,15 +455,67 @@ class HttpConnection(asyncio.Protocol):
         self._body_bytes = 0
 
 
+def load_uvicorn_config(app: Application, idle_seconds: int) -> "uvicorn.Config":
+    """Return uvicorn's configuration for an `HttpListener`.
+
+    Raises:
+        ConfigurationError: If uvicorn is not installed, or lacks the internals that this module uses.
+    """
+    try:
+        import uvicorn
+    except ImportError as error:
+        raise ConfigurationError(missing_package_message("serving HTTP", "uvicorn", "web")) from error
+    try:
+        config = uvicorn.Config(
+            app,
+            http="h11",  # uvicorn prefers httptools, which drops the body of a request that offers an upgrade
+            lifespan="off",
+            ws="none",
+            log_config=None,  # leave logging to the program
+            access_log=False,
+            server_header=False,
+            proxy_headers=False,  # the application sees the real peer address
+            timeout_keep_alive=idle_seconds,
+            # Higher than the limit in `HttpConnection`, which should apply first.
+            h11_max_incomplete_event_size=2 * HEADER_BYTES_MAX,
+        )
+        _check_uvicorn_internals(config)
+    except (AttributeError, ImportError, TypeError) as error:
+        raise ConfigurationError(
+            f"uvicorn {uvicorn.__version__} lacks internals that Copycat uses ({error}): install a tested version, "
+            f'with pip install "{TESTED_UVICORN_VERSIONS}"'
+        ) from error
+    return config
+
+
+def _check_uvicorn_internals(config: "uvicorn.Config") -> None:
+    """Load `config`, and access each undocumented part of uvicorn that would otherwise fail only during a request."""
+    import uvicorn
+    from uvicorn.protocols.http.flow_control import FlowControl
+    from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle
+
+    config.load()
+    server = uvicorn.Server(config)
+    attrgetter("server_state.connections", "should_exit", "force_exit", "config.http_protocol_class")(server)
+    unused: Any = object()
+    FlowControl(unused)
+    protocol = H11Protocol(config=config, server_state=server.server_state, app_state={}, _loop=unused)
+    attrgetter("app", "conn.next_event", "conn.trailing_data", "cycle", "flow")(protocol)
+    attrgetter("on_response_complete", "_unset_keepalive_if_required")(protocol)
+    arguments = dict.fromkeys(inspect.signature(RequestResponseCycle).parameters, unused)
+    arguments.update(conn=protocol.conn)
+    attrgetter("response_started", "response_complete")(RequestResponseCycle(**arguments))
+
+
 def _instrument_protocol(protocol: Any) -> Any:
-    """Subclass uvicorn's httptools or h11 protocol, so that it reports its progress to an `HttpConnection`.
+    """Subclass uvicorn's h11 protocol, so that it reports its progress to an `HttpConnection`.
 
     The subclass also adds the identity from the caller's certificate to each request's scope, under
     `PRINCIPAL_SCOPE_KEY`.
     """
     import h11  # uvicorn requires it
 
-    class InstrumentedProtocol(protocol):  # type: ignore[misc]  # the base class is chosen at run time
+    class InstrumentedProtocol(protocol):  # type: ignore[misc]  # uvicorn is imported lazily
         app: Application
         flow: Any
 
@@ -489,29 +532,20 @@ def _instrument_protocol(protocol: Any) -> Any:
                 await app({**scope, PRINCIPAL_SCOPE_KEY: principal}, receive, observed_send)
 
             self.app = app_with_principal
-            if hasattr(self, "conn"):
-                self._next_h11_event = self.conn.next_event
-                self.conn.next_event = self._observe_h11_event
+            self._next_h11_event = self.conn.next_event
+            self.conn.next_event = self._observe_h11_event
 
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
-            # uvicorn resumes reading after each response, however many pipelined requests it has queued.
+            # uvicorn resumes reading after each response, however much pipelined input is waiting.
             self.flow = type(self.flow)(self._connection)
 
         def connection_lost(self, error: Exception | None) -> None:
             super().connection_lost(error)
-            if hasattr(self, "conn"):
-                del self.conn.next_event  # breaks a reference cycle
+            del self.conn.next_event  # breaks a reference cycle
 
-        @property
-        def cycle(self) -> "RequestCycle | None":
-            return self._cycle
-
-        @cycle.setter
-        def cycle(self, cycle: "RequestCycle | None") -> None:
-            self._cycle = cycle
-            if cycle is not None:
-                self._connection.on_uvicorn_request_created(cycle)
+        def _get_upgrade(self) -> None:
+            """Ignore offers such as `Upgrade: h2c`, for each of which uvicorn would log two warnings."""
 
         def on_response_complete(self) -> None:
             self._connection.on_response_complete()
@@ -532,24 +566,6 @@ def _instrument_protocol(protocol: Any) -> Any:
             elif event is h11.NEED_DATA and self.conn.trailing_data[0]:
                 self._connection.on_request_started()
             return event
-
-        # httptools calls the following methods.
-
-        def on_message_begin(self) -> None:
-            self._connection.on_request_started()
-            super().on_message_begin()
-
-        def on_headers_complete(self) -> None:
-            self._connection.on_headers()
-            super().on_headers_complete()
-
-        def on_body(self, body: bytes) -> None:
-            self._connection.on_body(len(body))
-            super().on_body(body)
-
-        def on_message_complete(self) -> None:
-            self._connection.on_request_complete()
-            super().on_message_complete()
 
     return InstrumentedProtocol
 
