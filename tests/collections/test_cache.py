@@ -90,6 +90,30 @@ async def test_chunks_of_removed_value_are_kept_at_feature_level_4() -> None:
     assert await values.keys() == [f"{PARTS}/0"]
 
 
+@pytest.mark.parametrize("keys", [[None], "abcdef"])
+async def test_invalidation_spares_only_entries_that_were_inserted_later(replicas: Replicas, keys) -> None:
+    pages = await (await connect(replicas)).create("pages", DistributedCache[str, int])
+    await pages.insert("a", 1)
+    index = replicas.replicas[0].executor.applied_index
+    await pages.put("b", 1)
+    for key in "cdef":
+        await pages.insert(key, 1, ttl=100)
+    await pages.put("c", 2)
+    await pages.put("d", 1)
+    await pages.add("e")
+    await pages.remove("f")
+    await pages.put("f", 1)
+
+    for key in [*keys, *keys]:
+        await pages._invalidate(key, index, -1)
+    assert await pages.keys() == ["d", "e"]
+    assert (await pages.ttl("d"), await pages.ttl("e")) == (None, pytest.approx(100, abs=1))
+
+    for key in keys:
+        await pages._invalidate(key, index, await pages._read_log_time_ms())
+    assert (await pages.figures()).used_bytes == 0
+
+
 async def test_full_cache_evicts_least_recently_written_or_touched_entry(pages: DistributedCache[str, int]) -> None:
     for number, key in enumerate("abc"):
         assert await pages.put(key, number)

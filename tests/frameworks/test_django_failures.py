@@ -184,15 +184,18 @@ def test_a_pending_removal_does_not_delete_a_later_write(cache, entries, monkeyp
 
 
 def test_key_stays_stale_if_write_fails_during_its_removal(cache: Cache) -> None:
-    remove = DistributedCache.remove
+    invalidate = DistributedCache._invalidate
 
-    def remove_and_fail(handle: Any, key: str) -> Any:
-        cache._stale_keys.add([key], cache._entries)
-        return remove(handle, key)
+    def fail() -> None:
+        cache._stale_keys.add([":1:price"], cache._entries, cache._stale_keys.now(), ConnectError("refused"))
+
+    def invalidate_and_fail(*arguments: Any) -> Any:
+        fail()
+        return invalidate(*arguments)
 
     with late_removals():
-        cache._stale_keys.add([":1:price"], cache._entries)
-        with patch.object(DistributedCache, "remove", remove_and_fail):
+        fail()
+        with patch.object(DistributedCache, "_invalidate", invalidate_and_fail):
             cache._call(cache._stale_keys.remove, [":1:price"])
         assert ":1:price" in cache._stale_keys
 

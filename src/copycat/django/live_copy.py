@@ -125,6 +125,11 @@ class LiveCopy:
     async def clear(self) -> None:
         await self._track_write(ALL_KEYS_SENTINEL, self._entries.clear())
 
+    def record_write(self, key: str) -> None:
+        """Record a finished write that bypassed this object, so that reads of `key` do not use an older copy."""
+        self._unsynced_writes[key] += 1
+        self._on_write_finished(key)
+
     async def _track_write(self, key: str, writing: Awaitable[T]) -> T:
         self._unsynced_writes[key] += 1
         try:

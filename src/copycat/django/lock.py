@@ -10,6 +10,7 @@ import threading
 import time
 from asyncio import Future
 from contextlib import suppress
+from functools import partial
 from math import inf
 from types import SimpleNamespace
 from typing import Any, Final, Self, TypeVar
@@ -75,7 +76,7 @@ class CacheLock:
         self.sleep = _validate_seconds("sleep", sleep)
         self.blocking = blocking
         self.blocking_timeout = _validate_seconds("blocking_timeout", blocking_timeout)
-        # While the lock is held, this also has `until`, and in a `with` statement `abandon`.
+        # While the lock is held, this also has `until` and `unique_token`, and in a `with` statement `abandon`.
         self.local: Any = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
 
@@ -135,6 +136,7 @@ class CacheLock:
                 if not self._wait_until_free(pause, deadline):
                     return False
             self.local.token = acquisition.token
+            self.local.unique_token = acquisition.token if token is None else None
             self.local.until = began + (self.timeout or inf)
             if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
                 self.local.abandon = finalize(self, acquisition.abandon)
@@ -161,7 +163,8 @@ class CacheLock:
         token = self._require_token()
         abandon = getattr(self.local, "abandon", None)
         held = self.local.token
-        released = self._location.loop.start(_release, self._locks, self.name, token)
+        is_token_unique = token == getattr(self.local, "unique_token", None)
+        released = self._location.loop.start(_release, self._locks, self.name, token, is_token_unique)
         if self.local.token is held:  # without `thread_local`, the next holder may have stored its token already
             self.local.token = None
         if abandon is not None:
@@ -175,7 +178,7 @@ class CacheLock:
         Raises:
             LockLostError: If the lock is not held with this token.
         """
-        released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token))
+        released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token), False)
         if not released.get():
             raise self._lock_lost_error()
 
@@ -263,35 +266,45 @@ class _Acquisition:
         if inserted.done():
             error = inserted.exception()
             has_failed = getattr(error, "outcome", None) is Outcome.NOT_APPLIED if error else not inserted.result()
-            if has_failed:
+            # If the outcome is unknown, an entry with a chosen token may belong to another process.
+            if has_failed or (error and not self._is_token_unique):
                 return
         # The current holder may have the same token, so wait for the result to see whether this attempt succeeded.
         elif not self._is_token_unique:
             inserted.add_done_callback(lambda _: self._undo_last_attempt())
             return
-        _release_in_background(locks, self._name, self.token)
+        _release_in_background(locks, self._name, self.token, self._is_token_unique)
 
 
-def _release(locks: LockMap, name: str, token: str) -> Future[bool]:
-    """Remove a lock's entry, and keep retrying in the background after an outage. This runs on the event loop."""
+def _release(locks: LockMap, name: str, token: str, is_token_unique: bool) -> Future[bool]:
+    """Remove a lock's entry, and keep retrying in the background after an outage. This runs on the event loop.
+
+    The next holder may use the same token if the program chose it. A removal that may have taken effect is then not
+    repeated, so at worst the lock lasts until its timeout.
+    """
+    repeat = partial(_release_in_background, locks, name, token, is_token_unique)
 
     def repeat_after_failure(removed: Future[bool]) -> None:
         # Retry after a lost session too, because a lock with a timeout outlives its session.
-        if removed.cancelled() or not isinstance(removed.exception(), TROUBLE):
+        if removed.cancelled() or not isinstance(error := removed.exception(), TROUBLE):
             return
-        if locks.default_timeout is None:  # delay, because an overloaded client would fail in a tight loop
-            asyncio.get_running_loop().call_later(RELEASE_RETRY_SECONDS, _release_in_background, locks, name, token)
+        if isinstance(error, CommandTimeoutError):
+            error.operation.add_done_callback(repeat_after_failure)
+        elif error.outcome is not Outcome.NOT_APPLIED and not is_token_unique:
+            return
+        elif locks.default_timeout is None:  # delay, because an overloaded client would fail in a tight loop
+            asyncio.get_running_loop().call_later(RELEASE_RETRY_SECONDS, repeat)
         else:
-            _release_in_background(locks, name, token)
+            repeat()
 
     removal = locks.remove(name, token)
     removal.add_done_callback(repeat_after_failure)
     return removal
 
 
-def _release_in_background(locks: LockMap, name: str, token: str) -> None:
+def _release_in_background(locks: LockMap, name: str, token: str, is_token_unique: bool) -> None:
     with suppress(ClosedError):
-        _release(locks.with_timeout(None), name, token)
+        _release(locks.with_timeout(None), name, token, is_token_unique)
 
 
 def _stored_token(token: str | bytes) -> str:

@@ -3,26 +3,46 @@
 `cache.set` does not raise during an outage, so the old value would be served again when the cluster is back. The
 process therefore remembers the key, treats reads of it as misses, and removes the entry as soon as it can.
 
-A removal must never delete a later write. Two rules ensure that. First, a write waits until its key is no longer stale.
-Second, `remove` chooses its keys and submits their commands in one event-loop step, so the session orders each removal
-before any write that sees the key as no longer stale.
+A removal must never delete a later write of this process. Two rules ensure that. First, a write waits until its key is
+no longer stale. Second, `remove` chooses its keys and submits their commands in one event-loop step, so the session
+orders each removal before any write that sees the key as no longer stale.
+
+Nor may a removal free a lock that another process has taken since, with `cache.add`. A deletion that timed out is still
+in its session, so `remove` waits for its outcome, and does nothing if it took effect. Every other removal names the
+moment of the failed call, and the state machine spares an entry that was added later. That moment is the current log
+time minus the time that has passed here, so no two wall clocks are compared. Delays make it too early, never too late.
 """
 
 import atexit
 import logging
 import threading
-from asyncio import gather
-from collections.abc import Callable, Collection, Iterable
+from asyncio import Future, gather
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import dataclass
 from itertools import islice
-from typing import Final
+from typing import Any, Final, NamedTuple
 
-from copycat.django.live_copy import CacheHandle
-from copycat.errors import ClosedError, CopycatError
+from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
+
+from copycat.blocking.bridge import Pending
+from copycat.django.live_copy import ALL_KEYS_SENTINEL, CacheEntries, CacheHandle, LiveCopy
+from copycat.errors import (
+    ClosedError,
+    CommandTimeoutError,
+    CopycatError,
+    IndeterminateError,
+    Outcome,
+)
 from copycat.plugins import TROUBLE, Location
+from copycat.raft.client.submitter import retrieve_exception
 from copycat.util import system
+from copycat.util.clock import SystemClock
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
+_clock = SystemClock()
 
 BATCH_SIZE: Final = 500
 """The maximum number of commands that a bulk call has in flight: a few milliseconds of work for a server."""
@@ -30,6 +50,50 @@ MEMORY_BYTES_MAX: Final = 4 << 20
 """The memory limit for one cache's stale keys, about 25,000 short keys. Beyond it, all keys count as stale."""
 KEY_OVERHEAD_BYTES: Final = 128
 """The memory that each key needs in addition to its characters."""
+CLOCK_DRIFT_MAX: Final = 0.001
+"""The largest relative difference between the rates of two hosts' clocks. NTP changes each rate by half of this."""
+CLOCK_ROUNDING_MS: Final = 2
+"""The error of comparing two intervals that were both measured in whole milliseconds."""
+ANY_TIME: Final = -1
+"""A log time before all entries, so that only the log index decides whether an added entry is spared."""
+
+
+class Moment(NamedTuple):
+    """A reading of this host's boot clock, and the highest log index that this process had seen by then."""
+
+    boottime_ms: int
+    floor: int
+
+
+@dataclass(slots=True, kw_only=True, eq=False)
+class _Mark:
+    """The failed call that made a key stale.
+
+    Attributes:
+        was_refused: Whether the call certainly had no effect.
+        command: The command of a call that timed out, which may still take effect.
+        is_removal: Whether that command removes the entry.
+    """
+
+    began: Moment
+    failed: Moment
+    was_refused: bool = False
+    command: Future[Any] | Pending[Any] | None = None
+    is_removal: bool = False
+
+    @property
+    def outcome(self) -> Outcome:
+        if self.command is None or not self.command.done():
+            return Outcome.NOT_APPLIED if self.was_refused else Outcome.UNKNOWN
+        if (error := self.command.exception()) is not None:
+            return getattr(error, "outcome", Outcome.UNKNOWN)
+        # None is the result of a removal that spared the entry.
+        return Outcome.NOT_APPLIED if self.command.result() is None else Outcome.APPLIED
+
+    @property
+    def moment(self) -> Moment:
+        """The moment after which added entries are spared. A call can free a lock long before it fails."""
+        return self.failed if self.outcome is Outcome.NOT_APPLIED else self.began
 
 
 class StaleKeys:
@@ -47,8 +111,8 @@ class StaleKeys:
         """Clear the stale keys, and reset the lock and the state of the retry thread, as is needed after a fork."""
         self._lock = threading.Lock()
         # A removal compares these marks to notice that another write has failed while it was in flight.
-        self._marks_by_key: dict[str, object] = {}
-        self._overflow_mark: object | None = None
+        self._marks_by_key: dict[str, _Mark] = {}
+        self._overflow_mark: _Mark | None = None
         self._size_bytes = 0
         self._is_retrying = False
 
@@ -79,24 +143,52 @@ class StaleKeys:
     def _is_empty(self) -> bool:
         return not self._marks_by_key and self._overflow_mark is None
 
-    def add(self, keys: Iterable[str], entries: Callable[[], CacheHandle]) -> None:
+    def now(self) -> Moment:
+        """Return the current moment, which a write notes before it begins."""
+        return Moment(_clock.boottime_ms(), self._location._floor)
+
+    def add(
+        self,
+        keys: Iterable[str],
+        entries: Callable[[], CacheHandle],
+        began: Moment,
+        error: CopycatError,
+        *,
+        is_removal: bool = False,
+    ) -> None:
         """Mark keys as stale, and remove their entries in the background.
 
         Args:
             keys: The keys in their stored form.
             entries: Returns the handle of the cache, and opens the location if necessary.
+            began: When the failed call began.
+            error: Why it failed. A CommandTimeoutError must be that of the write itself: see `auxiliary_commands`.
+            is_removal: Whether the call was to remove the entries.
         """
-        mark = object()
+        mark = _Mark(
+            began=began,
+            failed=self.now(),
+            was_refused=error.outcome is Outcome.NOT_APPLIED,
+            command=error.operation if isinstance(error, CommandTimeoutError) else None,
+            is_removal=is_removal,
+        )
         with self._lock:
             for key in keys:
                 if self._overflow_mark is not None or self._size_bytes > MEMORY_BYTES_MAX:
-                    self._overflow_mark = mark
+                    marks = self._overflow_mark or mark, *self._marks_by_key.values()
+                    first = min(each.moment for each in marks)
+                    self._overflow_mark = _Mark(began=first, failed=first)
                     self._marks_by_key = {}
                     self._size_bytes = 0
                     break
-                if key not in self._marks_by_key:
+                earlier = self._marks_by_key.get(key)
+                own = self._marks_by_key[key] = copy(mark)
+                if earlier is None:
                     self._size_bytes += _key_memory_bytes(key)
-                self._marks_by_key[key] = mark
+                else:
+                    own.began = max(began, earlier.moment)
+                    if not is_removal:  # a `touch` that takes effect does not make up for the earlier call
+                        own.command = None
             is_first = not self._is_retrying
             self._is_retrying = True
         if is_first:
@@ -107,28 +199,110 @@ class StaleKeys:
             except RuntimeError:  # the interpreter is shutting down, or has no more threads
                 self._is_retrying = False
 
-    async def remove(self, entries: CacheHandle, keys: Collection[str]) -> None:
+    async def delete(self, entries: CacheHandle, key: str) -> bool:
+        """Delete an entry, and return whether it was present.
+
+        The session resends a command even after its call has failed. By then the caller's lock may have expired, so the
+        command spares an added entry that is newer than everything this process has seen.
+        """
+        handle = entries._entries if isinstance(entries, LiveCopy) else entries
+        if SESSION_PREFIX in key or not await handle._can_invalidate():
+            return await entries.remove(key)
+        try:
+            was_present = await handle._invalidate(key, self._location._floor, ANY_TIME)
+            if was_present is None:  # if an even newer entry is spared now, the key was absent in between
+                was_present = await handle._invalidate(key, self._location._floor, ANY_TIME)
+            return bool(was_present)
+        finally:
+            if isinstance(entries, LiveCopy):
+                entries.record_write(key)
+
+    @contextmanager
+    def deleting(self, key: str) -> Iterator[bool]:
+        """Yield whether a key is stale, and drop its mark if the block, which deletes the entry, succeeds."""
+        mark = self._marks_by_key.get(key)
+        yield key in self
+        if mark is not None:
+            self._drop_marks({key: mark})
+
+    async def remove(self, entries: CacheHandle, keys: Collection[str], is_deferred: bool = True) -> None:
         """Remove the stale entries among `keys`. If there were too many stale keys to track, clear the whole cache.
+
+        Args:
+            is_deferred: False if the failed call has not returned yet.
 
         Raises:
             CopycatError: If the cluster is unreachable or refuses. The keys that were not removed stay stale.
         """
-        if (overflow_mark := self._overflow_mark) is not None:
-            await entries.clear()
-            _log.warning("%s: the cache was cleared, because too many writes had failed", self._location.setting)
-            with self._lock:
-                if self._overflow_mark is overflow_mark:
+        with auxiliary_commands():
+            if (overflow_mark := self._overflow_mark) is not None:
+                await self._remove_batch(entries, {ALL_KEYS_SENTINEL: overflow_mark}, is_deferred)
+                _log.warning("%s: the cache was cleared, because too many writes had failed", self._location.setting)
+            rest = iter(keys)
+            while batch := list(islice(rest, BATCH_SIZE)):
+                if marks := {key: mark for key in batch if (mark := self._marks_by_key.get(key)) is not None}:
+                    await self._remove_batch(entries, marks, is_deferred)
+
+    async def _remove_batch(self, entries: CacheHandle, marks: dict[str, _Mark], is_deferred: bool) -> None:
+        handle = entries._entries if isinstance(entries, LiveCopy) else entries
+        # The failed calls' commands get their results before the next query or command does.
+        if not await handle._can_invalidate():
+            await self._remove_unconditionally(handle, marks)
+        else:
+            log_time_ms = await handle._read_log_time_ms()
+            now = self.now()
+
+            def invalidate(key: str, mark: _Mark) -> Future[bool | None]:
+                # Django's `cache` engine creates sessions with `add`, but they are not locks.
+                if SESSION_PREFIX in key or (mark.was_refused and not is_deferred):
+                    return handle._invalidate(key, now.floor, ANY_TIME)
+                # A late write may have overwritten a newer value, or undone a logout. An added entry is current.
+                if mark.outcome is Outcome.APPLIED:
+                    return handle._invalidate(key, 0, ANY_TIME)
+                elapsed_ms = round((now.boottime_ms - mark.moment.boottime_ms) * (1 + CLOCK_DRIFT_MAX))
+                time_ms = log_time_ms - elapsed_ms - CLOCK_ROUNDING_MS
+                return handle._invalidate(None if key == ALL_KEYS_SENTINEL else key, mark.moment.floor, time_ms)
+
+            await gather(*(invalidate(key, mark) for key, mark in self._still_to_remove(marks)))
+        if isinstance(entries, LiveCopy):
+            for key in marks:
+                entries.record_write(key)
+        self._drop_marks(marks)
+
+    async def _remove_unconditionally(self, handle: CacheEntries, marks: dict[str, _Mark]) -> None:
+        """Remove each entry once, on a cluster that does not yet record when entries were added."""
+        if ALL_KEYS_SENTINEL in marks:
+            if self._still_to_remove(marks):
+                await handle.clear()
+            return
+        for key, mark in self._still_to_remove(marks):
+            if mark.command is None or mark.command.done():  # otherwise a concurrent call is removing the entry
+                removal = handle.remove(key, timeout=None)
+                removal.add_done_callback(retrieve_exception)
+                mark.command = removal
+                mark.is_removal = True
+        await handle.size()  # unlike the removals, this fails fast in an outage
+        for _, mark in self._still_to_remove(marks):
+            error = mark.command.exception() if mark.command is not None and mark.command.done() else None
+            raise error or IndeterminateError("the removal of a stale entry has no result yet")
+
+    def _still_to_remove(self, marks: dict[str, _Mark]) -> list[tuple[str, _Mark]]:
+        """Return the marks that are still current, and whose entries no command has removed."""
+        return [
+            (key, mark)
+            for key, mark in marks.items()
+            if mark in (self._overflow_mark, self._marks_by_key.get(key))
+            and not (mark.is_removal and mark.outcome is Outcome.APPLIED)
+        ]
+
+    def _drop_marks(self, marks: dict[str, _Mark]) -> None:
+        with self._lock:
+            for key, mark in marks.items():
+                if self._overflow_mark is mark:
                     self._overflow_mark = None
-        rest = iter(keys)
-        while batch := list(islice(rest, BATCH_SIZE)):
-            with self._lock:
-                marks = {key: self._marks_by_key[key] for key in batch if key in self._marks_by_key}
-            await gather(*map(entries.remove, marks))
-            with self._lock:
-                for key, mark in marks.items():
-                    if self._marks_by_key.get(key) is mark:
-                        del self._marks_by_key[key]
-                        self._size_bytes -= _key_memory_bytes(key)
+                elif self._marks_by_key.get(key) is mark:
+                    del self._marks_by_key[key]
+                    self._size_bytes -= _key_memory_bytes(key)
 
     def _retry_removals(self, entries: Callable[[], CacheHandle]) -> None:
         """Remove stale entries until none is left. This runs on a thread, because the location may not be open yet."""
@@ -164,6 +338,15 @@ class StaleKeys:
             _log.debug("%s: cannot remove the stale entries of %r yet: %s", self._location.setting, self._path, error)
         except (CopycatError, OSError) as error:  # such as a missing permission, which an operator may still grant
             self._location.tell("the cache still holds stale values from before failed writes", error)
+
+
+@contextmanager
+def auxiliary_commands() -> Iterator[None]:
+    """Hide the command of a timeout in the block, because its success would not mean that the write took effect."""
+    try:
+        yield
+    except CommandTimeoutError as error:
+        raise IndeterminateError(str(error)) from error
 
 
 def _key_memory_bytes(key: str) -> int:
