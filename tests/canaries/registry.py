@@ -16,6 +16,7 @@ from tests.canaries.rights import RIGHTS
 from tests.canaries.rising import RISING
 from tests.canaries.sessions import SESSIONS
 from tests.canaries.sharing import SHARING
+from tests.canaries.stalls import STALLS
 from tests.canaries.storage import STORAGE
 
 CANARIES: tuple[Canary, ...] = (
@@ -29,6 +30,7 @@ CANARIES: tuple[Canary, ...] = (
     *RISING,
     *RIGHTS,
     *STORAGE,
+    *STALLS,
     *SESSIONS,
     *RESOURCES,
     *COLLECTIONS,

@@ -95,6 +95,8 @@ Seeds with data loss are never upgraded, so about a quarter of all seeds include
 """
 FEATURE_LEVEL_DELAY_CHOICES = (0.1, 0.5, 2.0)
 
+DISK_STALL_SECONDS = 7.0  # longer than the default session timeout
+
 PAGE_SIZE_KNOB_PREFIXES = ("page-keys=", "page-bytes=", "page-scanned-keys=")
 
 FORMER_MEMBER_COUNT = 3000
@@ -149,6 +151,7 @@ class Settings:
         snapshot_interval: The interval between snapshots.
         check_interval: The interval between state checks. 0 disables them.
         backup_interval: The interval between backups. 0 disables them.
+        disk_stall: How long the leader's disk stalls at the very end, which must cost no session. 0 skips this check.
     """
 
     members: int = 3
@@ -177,11 +180,14 @@ class Settings:
     snapshot_interval: float = 3600.0
     check_interval: float = 0.0
     backup_interval: float = 0.0
+    disk_stall: float = 0.0
 
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
         drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
+        if drawn.election_timeout_ms == RaftConfig().election_timeout_ms and not drawn.mixed:
+            drawn = replace(drawn, disk_stall=DISK_STALL_SECONDS)
         return drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
 
     @classmethod

@@ -352,26 +352,6 @@ def test_repeatedly_stalled_leader_still_steps_down_without_a_quorum() -> None:
     assert not member.raft.is_leader
 
 
-def test_leader_with_a_hung_disk_transfers_leadership_to_a_follower_that_is_ahead() -> None:
-    member = ready()
-    propose(member)
-    for _ in range(100):
-        member.answer("b", match=4)
-        member.answer("c", match=3)
-        assert messages(member.step(after=100)) == []
-    member.answer("b", match=4)
-    assert messages(member.step(after=100)) == [("b", TimeoutNow(term=3))]
-
-
-def test_leader_with_a_hung_disk_stays_if_no_follower_is_ahead() -> None:
-    member = ready()
-    propose(member)
-    for _ in range(300):
-        member.answer("b", match=3)
-        assert messages(member.step(after=100)) == []
-    assert member.raft.is_leader
-
-
 def test_leader_rejects_appends_of_older_terms_and_raises_on_its_own_term() -> None:
     member = ready()
     (answer,) = answers(member.hear("b", append_to((), term=2, round=5)))

@@ -25,7 +25,7 @@ SYNC_SECONDS = 0.3
 @pytest.fixture
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaders hand over sooner when their disk hangs: else each costs six seconds."""
-    monkeypatch.setattr("copycat.raft.core.leader.DISK_HANG_ELECTION_TIMEOUTS", 4)
+    monkeypatch.setattr("copycat.raft.core.stalled_disks.TRANSFER_AFTER_ELECTION_TIMEOUTS", 4)
 
 
 async def followers_of(cluster: Cluster) -> tuple[str, str, str]:

@@ -30,7 +30,7 @@ Fault = Callable[[Cluster, str, random.Random], Awaitable[object]]
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leaders hand over sooner when their disk hangs: else each costs six seconds."""
-    monkeypatch.setattr("copycat.raft.core.leader.DISK_HANG_ELECTION_TIMEOUTS", 4)
+    monkeypatch.setattr("copycat.raft.core.stalled_disks.TRANSFER_AFTER_ELECTION_TIMEOUTS", 4)
 
 
 class Chain:

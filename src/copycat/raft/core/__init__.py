@@ -13,6 +13,7 @@ The core uses no clock, random number generator, socket or file of its own. Star
 | Read index | `leader.request_read_index` |
 | Leader lease | `leader.leader_lease_deadline`, `Raft.extend_vote_lockout` |
 | Leadership transfer | `leader.start_leadership_transfer` |
+| Transfer after a disk stall | `stalled_disks` |
 | Membership change | `leader.propose_membership_change` |
 | Learner | `Membership.learners` |
 | InstallSnapshot | `snapshot_transfer` |
