@@ -196,7 +196,8 @@ class FakeDisk:
         index, term, chain, _ = self.state[-1]
         membership = memberships.at(index)
         data = encode_state(self.state, membership.index, membership.body)
-        taken = SnapshotId(index=index, term=term, chain=chain, time=0, size=len(data))
+        time = next(block.time for block in self.blocks if block.last_index == index)
+        taken = SnapshotId(index=index, term=term, chain=chain, time=time, size=len(data))
         self.store_snapshot(taken, data)
         return SnapshotTaken(taken, max(index - keep, 0))
 
@@ -361,7 +362,7 @@ class CoreCluster:
             log=log,
             term=term,
             vote=vote,
-            log_time=node.blocks[-1].time if node.blocks else 0,
+            log_time=max((each.time for each in (*node.blocks[-1:], node.newest_snapshot) if each), default=0),
             random=self.election_rng(name),
             now_ms=self.now,
             snapshot=node.newest_snapshot,

@@ -17,7 +17,7 @@ from copycat.raft.core.events import (
 )
 from copycat.raft.core.leader import ROUNDS_PER_TERM, has_quorum_contact, last_quorum_contact_ms, leader_lease_deadline
 from copycat.raft.protocol.entries import BlockKind
-from copycat.raft.protocol.messages import AppendResponse, PreVoteRequest, TimeoutNow
+from copycat.raft.protocol.messages import AppendResponse, PreVoteRequest
 from tests.raft.core.member import (
     CONFIGURATION,
     HISTORY,
@@ -28,7 +28,6 @@ from tests.raft.core.member import (
     appends,
     committed,
     elected,
-    messages,
     propose,
     ranges,
     ready,

@@ -465,6 +465,7 @@ def test_complete_snapshot_replaces_log_and_state_atomically() -> None:
     follows = append_to((), blocks_of(2, after=blocks_of(1)), term=2, commit=21)
     follows.previous_index, follows.previous_term, follows.previous_chain = 20, 2, 200
     follows.blocks[0].first_index = 21
+    follows.blocks[0].time = FAR.time
     assert [effect.index for effect in member.hear("b", follows) if isinstance(effect, Committed)] == [21]
 
 
