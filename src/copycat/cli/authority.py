@@ -25,15 +25,13 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from copycat.errors import ConfigurationError
-from copycat.io.transport.transport import Role, principal_uri
+from copycat.io.transport.transport import CA_NAME_PREFIX, CLOCK_SKEW_ALLOWANCE_SECONDS, Role, principal_uri
 from copycat.util import system
 
 KEY_FILE = "ca.key"
 CERTIFICATE_FILE = "ca.crt"
 CA_VALIDITY_DAYS = 3650
 CERTIFICATE_VALIDITY_DAYS = 730
-CLOCK_SKEW_ALLOWANCE = timedelta(hours=1)
-"""How far the start of a certificate's validity is backdated, so that hosts with slow clocks accept it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +49,7 @@ class CertificateAuthority:
         """Create a self-signed CA that is valid for ten years."""
         key = ec.generate_private_key(ec.SECP256R1())
         # A CA that replaces another CA needs a different name.
-        name = _common_name(f"Copycat CA {os.urandom(4).hex()}")
+        name = _common_name(f"{CA_NAME_PREFIX}{os.urandom(4).hex()}")
         builder = (
             _certificate_builder(name, name, key.public_key(), now, now + timedelta(days=CA_VALIDITY_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
@@ -166,7 +164,7 @@ def _certificate_builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
+        .not_valid_before(now - timedelta(seconds=CLOCK_SKEW_ALLOWANCE_SECONDS))
         .not_valid_after(until)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )

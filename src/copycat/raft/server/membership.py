@@ -19,7 +19,7 @@ from copycat.errors import (
     ForeignDirectoryError,
     HandshakeError,
 )
-from copycat.io.transport.transport import Transport
+from copycat.io.transport.transport import Principal, Role, Transport
 from copycat.raft.core.events import ChangeProposed, Event, LeadershipTransferRequested
 from copycat.raft.core.leader import Leader
 from copycat.raft.core.membership_log import Membership
@@ -63,6 +63,7 @@ class OwnMembership:
         on_cluster_formed: Starts the driver, once the cluster is known.
         fail: Halts the member with an error.
         disconnect_removed: Closes the inbound connections of removed members.
+        disconnect_replaced: Closes the connections of clients that use the old certificate of a replaced member.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class OwnMembership:
         on_cluster_formed: Callable[[], None],
         fail: Callable[[BaseException], None],
         disconnect_removed: Callable[[], None],
+        disconnect_replaced: Callable[[], None] = lambda: None,
     ) -> None:
         self._identity = identity
         self._directory = directory
@@ -85,6 +87,7 @@ class OwnMembership:
         self._on_cluster_formed = on_cluster_formed
         self._fail = fail
         self._disconnect_removed = disconnect_removed
+        self._disconnect_replaced = disconnect_replaced
         self._driver: Driver | None = None  # set once the cluster has formed
         self.is_leaving = False
 
@@ -227,6 +230,7 @@ class OwnMembership:
         """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
         self._identity.apply_configuration(decode_configuration(membership.body))
         self._identity.record_removals(ids_of_removed_members(raft))
+        self._disconnect_replaced()  # before the acknowledgement, after which the leader trusts this member's clients
         self._save_metadata(self._directory.make_save_members_job(self._identity))
         self._peers.start()
 
@@ -370,6 +374,7 @@ class MembershipChanges:
         post: Queues an event for the Raft core.
         why_cannot_join: Returns why the software of a joining member is incompatible, or "" if it is compatible.
         confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
+        removal_time: Returns the seconds since 1970, or 0 if the feature level does not allow recording them yet.
     """
 
     def __init__(
@@ -377,7 +382,9 @@ class MembershipChanges:
         post: Callable[[Event], None],
         why_cannot_join: Callable[[ChangeRequest], str],
         confirm: CallAfterLeadershipConfirmed,
+        removal_time: Callable[[], int] = int,
     ) -> None:
+        self._removal_time = removal_time
         self._post_event = post
         self._why_cannot_join = why_cannot_join
         self._after_leadership_confirmed = confirm
@@ -416,7 +423,7 @@ class MembershipChanges:
         if change.change == Change.PROMOTE and (why := self._why_not_promotable(raft, change.member)):
             _send_outcome(origin, request, ChangeOutcome(error=why))
             return
-        body = wanted.encode()
+        body = _with_removal_time(configuration, wanted, self._removal_time()).encode()
         self._waiters_by_configuration.setdefault(body, []).append((origin, request))
         self._post_event(ChangeProposed(body))
 
@@ -528,6 +535,24 @@ def apply_membership_change(configuration: Configuration, change: ChangeRequest)
     if change.change == Change.DEMOTE:
         return configuration.with_demoted(change.member)
     return configuration.without(change.member)
+
+
+def _with_removal_time(before: Configuration, after: Configuration, now: int) -> Configuration:
+    """Return `after` with the time `now` for the member that it removes, unless `now` is 0.
+
+    A member that was removed at a lower feature level gets the time at which its first replacement is added.
+    """
+    ids = {each.id for each in before.all_members}
+    names = [each for each in after.removed if each in ids]
+    for added in {each.id for each in after.all_members} - ids:
+        predecessor = Principal(Role.MEMBER, added.rpartition(".")[0], "")
+        if (
+            predecessor.name in after.removed
+            and predecessor.is_member(added)
+            and not any(map(predecessor.is_member, ids))
+        ):
+            names.append(predecessor.name)
+    return after.with_removal_times(dict.fromkeys(names, now) | after.removal_times) if now else after
 
 
 ENCODED_MEMBER_BYTES_MAX = 512
