@@ -109,7 +109,7 @@ class Room:
         )
         self.session = ServerSession(3, b"n" * 16, b"s" * 16, 5000)
         self.context.sessions.add(self.session)
-        self.reads = ReadIndexQueue(self, max_waiting)
+        self.reads = ReadIndexQueue(self, max_waiting, clock=None)  # without timers, no clock is read
         self.wire = Wire()
         self.reach(10)
 

@@ -112,7 +112,8 @@ class SyncPolicy:
         ):
             return False
         # The timer of another resource may, for example, grant a lock.
-        if context.timers.may_be_due(block.time) and context.timers.machine_ids_with_due_timers(block.time) - exempt:
+        time = block.time + context.downtime_ms
+        if context.timers.may_be_due(time) and context.timers.machine_ids_with_due_timers(time) - exempt:
             return False
         try:
             for kind, _, _, _, _, blob in iterate_items(block.body):
