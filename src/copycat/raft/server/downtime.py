@@ -65,6 +65,9 @@ class DowntimeTracker:
         self._proposed_total_ms = 0  # the total downtime once this leader's item is applied, or 0 if none is in flight
         self._proposed_ms = 0
         self._items_term = self._item_entries = 0  # as of the latest applied ITEMS block
+        self._applied_total_ms = driver.executor.context.downtime_ms
+        self._counted_term = 0  # the latest term in which this member, as the only one, has added downtime
+        self._reading_term_min = 0  # readings from earlier terms may include a stop that was not counted
         self.on_items_applied()
         self._log_time_at_start = driver.raft.log_time
         if is_enabled and self._saved is not None and (offset := self._offset_from(self._saved)) is not None:
@@ -146,7 +149,7 @@ class DowntimeTracker:
             return 0
         # A leader may have continued without counting a stop. Readings from before its term include that stop, which
         # must not shorten the lives of the entries that were written afterwards.
-        if max(report.term for report in reports) < self._items_term:
+        if max(report.term for report in reports) < self._reading_term_min:
             return 0
         return min(report.time for report in reports) + self._clock.boottime_ms() - self.current_time()
 
@@ -177,6 +180,12 @@ class DowntimeTracker:
         executor = self._driver.executor
         self._item_entries = executor.applied_item_entries
         self._items_term = self._driver.raft.log.term_at(executor.applied_index) or self._items_term
+        # A sole member's DOWNTIME item follows from its reading, which thus stays valid if a crash prevents the next.
+        if executor.context.downtime_ms != self._applied_total_ms and not self._driver.raft.peers:
+            self._counted_term = self._items_term
+        self._applied_total_ms = executor.context.downtime_ms
+        if self._items_term != self._counted_term:
+            self._reading_term_min = self._items_term
 
     def _on_current_time_known(self) -> None:
         self._knows_current_time = True
