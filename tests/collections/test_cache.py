@@ -110,7 +110,7 @@ async def test_invalidation_spares_only_entries_that_were_inserted_later(replica
     assert (await pages.ttl("d"), await pages.ttl("e")) == (None, pytest.approx(100, abs=1))
 
     for key in keys:
-        await pages._invalidate(key, index, await pages._read_log_time_ms())
+        await pages._invalidate(key, index, await pages._read_time_ms())
     assert (await pages.figures()).used_bytes == 0
 
 

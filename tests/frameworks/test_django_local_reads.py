@@ -1,7 +1,6 @@
 """Tests of the reads that Django's cache answers from the memory of its own process."""
 
 import asyncio
-import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -9,6 +8,7 @@ from typing import Any
 import pytest
 
 from copycat.plugins import Location
+from copycat.util import system
 
 pytest.importorskip("django")
 from django.core.cache import CacheKeyWarning
@@ -18,7 +18,7 @@ from tests.frameworks.django_support import configure_django
 
 configure_django()
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="local reads need Linux")
+pytestmark = pytest.mark.skipif(not system.HAS_SHARED_MEMORY, reason="local reads need Linux on x86-64")
 
 
 def make_cache(place: Location) -> Cache:

@@ -17,6 +17,7 @@ from celery import Celery, beat
 from copycat.blocking import DistributedLock, DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, LockTimeoutError, NoAnswerError
 from copycat.plugins import Location, key_text, stored_key
+from copycat.util.interruptions import is_interruption
 
 if TYPE_CHECKING:
     from copycat.blocking import HeldLock
@@ -183,8 +184,10 @@ class Scheduler(beat.Scheduler):
         entry.last_run_at = when.astimezone(self.app.timezone)
         try:
             return bool(self.is_due(entry)[0])
-        except Exception:  # the active beat reports a broken schedule; this beat must stay ready to take over
-            return False
+        except Exception as error:
+            if is_interruption(error):
+                raise
+            return False  # the active beat reports a broken schedule; this beat must stay ready to take over
 
     def reserve(self, entry: beat.ScheduleEntry) -> beat.ScheduleEntry:
         """Record that an entry is about to be sent, so that no other beat sends it for the same due time.

@@ -46,11 +46,11 @@ class LiveCopy:
         # The unsynced writes that have finished, and that `_catch_up` is not yet waiting for.
         self._finished_writes: Counter[str] = Counter()
         self._is_catching_up = False
-        entries = self._entries.with_timeout(None)  # loading a large cache takes a long time
+        entries = self.handle.with_timeout(None)  # loading a large cache takes a long time
         location.loop.tell(lambda: self._tasks.start(self._start_mirror(entries)))
 
     @property
-    def _entries(self) -> CacheEntries:
+    def handle(self) -> CacheEntries:
         """The current handle of the distributed cache."""
         return self._location.handle(self._path, CacheEntries)
 
@@ -87,43 +87,43 @@ class LiveCopy:
             return None
 
     def get(self, key: str) -> Awaitable[StoredValue | None]:
-        return self._entries.get(key)
+        return self.handle.get(key)
 
     def get_many(self, keys: Iterable[str]) -> Awaitable[dict[str, StoredValue]]:
-        return self._entries.get_many(keys)
+        return self.handle.get_many(keys)
 
     def keys(self, prefix: str) -> Listing[str]:
-        return self._entries.keys(prefix)
+        return self.handle.keys(prefix)
 
     def ttl(self, key: str) -> Awaitable[float | None]:
-        return self._entries.ttl(key)
+        return self.handle.ttl(key)
 
     def figures(self) -> Awaitable[CacheFigures]:
-        return self._entries.figures()
+        return self.handle.figures()
 
     async def put(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
-        return await self._track_write(key, self._entries.put(key, value, ttl=ttl))
+        return await self._track_write(key, self.handle.put(key, value, ttl=ttl))
 
     async def insert(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
-        return await self._track_write(key, self._entries.insert(key, value, ttl=ttl))
+        return await self._track_write(key, self.handle.insert(key, value, ttl=ttl))
 
     async def replace(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
-        return await self._track_write(key, self._entries.replace(key, value, ttl=ttl))
+        return await self._track_write(key, self.handle.replace(key, value, ttl=ttl))
 
     async def add(self, key: str, number: int) -> int:
-        return await self._track_write(key, self._entries.add(key, number))
+        return await self._track_write(key, self.handle.add(key, number))
 
     async def add_if_present(self, key: str, number: int) -> int | None:
-        return await self._track_write(key, self._entries.add_if_present(key, number))
+        return await self._track_write(key, self.handle.add_if_present(key, number))
 
     async def touch(self, key: str, *, ttl: float | None = None) -> bool:
-        return await self._entries.touch(key, ttl=ttl)
+        return await self.handle.touch(key, ttl=ttl)
 
     async def remove(self, key: str) -> bool:
-        return await self._track_write(key, self._entries.remove(key))
+        return await self._track_write(key, self.handle.remove(key))
 
     async def clear(self) -> None:
-        await self._track_write(ALL_KEYS_SENTINEL, self._entries.clear())
+        await self._track_write(ALL_KEYS_SENTINEL, self.handle.clear())
 
     def record_write(self, key: str) -> None:
         """Record a finished write that bypassed this object, so that reads of `key` do not use an older copy."""

@@ -9,7 +9,7 @@ orders each removal before any write that sees the key as no longer stale.
 
 Nor may a removal free a lock that another process has taken since, with `cache.add`. A deletion that timed out is still
 in its session, so `remove` waits for its outcome, and does nothing if it took effect. Every other removal names the
-moment of the failed call, and the state machine spares an entry that was added later. That moment is the current log
+moment of the failed call, and the state machine spares an entry that was added later. That moment is the cluster's
 time minus the time that has passed here, so no two wall clocks are compared. Delays make it too early, never too late.
 """
 
@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 
-from copycat.blocking.bridge import Pending
+from copycat.blocking import Pending
 from copycat.django.live_copy import ALL_KEYS_SENTINEL, CacheEntries, CacheHandle, LiveCopy
 from copycat.errors import (
     ClosedError,
@@ -35,10 +35,10 @@ from copycat.errors import (
     IndeterminateError,
     Outcome,
 )
-from copycat.plugins import TROUBLE, Location
-from copycat.raft.client.submitter import retrieve_exception
+from copycat.plugins import TROUBLE, Invalidator, Location, get_floor
 from copycat.util import system
 from copycat.util.clock import SystemClock
+from copycat.util.interruptions import is_interruption
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -55,7 +55,7 @@ CLOCK_DRIFT_MAX: Final = 0.001
 CLOCK_ROUNDING_MS: Final = 2
 """The error of comparing two intervals that were both measured in whole milliseconds."""
 ANY_TIME: Final = -1
-"""A log time before all entries, so that only the log index decides whether an added entry is spared."""
+"""A time before all entries, so that only the log index decides whether an added entry is spared."""
 
 
 class Moment(NamedTuple):
@@ -145,7 +145,7 @@ class StaleKeys:
 
     def now(self) -> Moment:
         """Return the current moment, which a write notes before it begins."""
-        return Moment(_clock.boottime_ms(), self._location._floor)
+        return Moment(_clock.boottime_ms(), get_floor(self._location))
 
     def add(
         self,
@@ -205,13 +205,14 @@ class StaleKeys:
         The session resends a command even after its call has failed. By then the caller's lock may have expired, so the
         command spares an added entry that is newer than everything this process has seen.
         """
-        handle = entries._entries if isinstance(entries, LiveCopy) else entries
-        if SESSION_PREFIX in key or not await handle._can_invalidate():
+        handle = entries.handle if isinstance(entries, LiveCopy) else entries
+        invalidator = Invalidator(handle)
+        if SESSION_PREFIX in key or not await invalidator.is_supported():
             return await entries.remove(key)
         try:
-            was_present = await handle._invalidate(key, self._location._floor, ANY_TIME)
+            was_present = await invalidator.invalidate(key, get_floor(self._location), ANY_TIME)
             if was_present is None:  # if an even newer entry is spared now, the key was absent in between
-                was_present = await handle._invalidate(key, self._location._floor, ANY_TIME)
+                was_present = await invalidator.invalidate(key, get_floor(self._location), ANY_TIME)
             return bool(was_present)
         finally:
             if isinstance(entries, LiveCopy):
@@ -244,24 +245,25 @@ class StaleKeys:
                     await self._remove_batch(entries, marks, is_deferred)
 
     async def _remove_batch(self, entries: CacheHandle, marks: dict[str, _Mark], is_deferred: bool) -> None:
-        handle = entries._entries if isinstance(entries, LiveCopy) else entries
+        handle = entries.handle if isinstance(entries, LiveCopy) else entries
+        invalidator = Invalidator(handle)
         # The failed calls' commands get their results before the next query or command does.
-        if not await handle._can_invalidate():
+        if not await invalidator.is_supported():
             await self._remove_unconditionally(handle, marks)
         else:
-            log_time_ms = await handle._read_log_time_ms()
+            cluster_time_ms = await invalidator.read_time_ms()
             now = self.now()
 
             def invalidate(key: str, mark: _Mark) -> Future[bool | None]:
                 # Django's `cache` engine creates sessions with `add`, but they are not locks.
                 if SESSION_PREFIX in key or (mark.was_refused and not is_deferred):
-                    return handle._invalidate(key, now.floor, ANY_TIME)
+                    return invalidator.invalidate(key, now.floor, ANY_TIME)
                 # A late write may have overwritten a newer value, or undone a logout. An added entry is current.
                 if mark.outcome is Outcome.APPLIED:
-                    return handle._invalidate(key, 0, ANY_TIME)
+                    return invalidator.invalidate(key, 0, ANY_TIME)
                 elapsed_ms = round((now.boottime_ms - mark.moment.boottime_ms) * (1 + CLOCK_DRIFT_MAX))
-                time_ms = log_time_ms - elapsed_ms - CLOCK_ROUNDING_MS
-                return handle._invalidate(None if key == ALL_KEYS_SENTINEL else key, mark.moment.floor, time_ms)
+                time_ms = cluster_time_ms - elapsed_ms - CLOCK_ROUNDING_MS
+                return invalidator.invalidate(None if key == ALL_KEYS_SENTINEL else key, mark.moment.floor, time_ms)
 
             await gather(*(invalidate(key, mark) for key, mark in self._still_to_remove(marks)))
         if isinstance(entries, LiveCopy):
@@ -278,7 +280,7 @@ class StaleKeys:
         for key, mark in self._still_to_remove(marks):
             if mark.command is None or mark.command.done():  # otherwise a concurrent call is removing the entry
                 removal = handle.remove(key, timeout=None)
-                removal.add_done_callback(retrieve_exception)
+                removal.add_done_callback(Future.exception)  # a failure is retried, so it needs no log line
                 mark.command = removal
                 mark.is_removal = True
         await handle.size()  # unlike the removals, this fails fast in an outage
@@ -337,6 +339,8 @@ class StaleKeys:
         except (*TROUBLE, ClosedError) as error:
             _log.debug("%s: cannot remove the stale entries of %r yet: %s", self._location.setting, self._path, error)
         except (CopycatError, OSError) as error:  # such as a missing permission, which an operator may still grant
+            if is_interruption(error):  # at exit, this runs on the main thread
+                raise
             self._location.tell("the cache still holds stale values from before failed writes", error)
 
 
