@@ -22,6 +22,7 @@ MENU: Final[Entries] = [
             *_pages("how-to", "cache-a-function"),
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
             "topics/sessions.md",
+            "topics/time.md",
             "topics/process.md",
             *_pages("how-to", "use-transactions", "choose-a-consistency-level", "store-your-own-types"),
             *_pages("how-to", "test-your-program", "test-a-state-machine", "test-under-faults"),

@@ -1,19 +1,30 @@
 """How members measure a complete stop, and what reads return after a stop or a pause."""
 
 import asyncio
+import errno
 import logging
+from random import Random
 
 import pytest
 
 import copycat
-from copycat.collections import DistributedMap
+from copycat.builtin_resources import machine_factory
+from copycat.collections import DistributedCache, DistributedMap
+from copycat.coordination import DistributedLock
 from copycat.errors import ConfigurationError
 from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.etcd.store import EtcdStore
+from copycat.io.serializer import Serializer
+from copycat.io.storage.disk import OsDisk
+from copycat.io.storage.storage import Storage
 from copycat.raft.machine import timers
+from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.testing import simulate
+from copycat.testing.simulator.disk import FaultyFile
 from copycat.testing.simulator.releases import Release
+from copycat.util.clock import SystemClock
 from tests.downtime import pretend_downtime
 
 HOUR = 3600
@@ -165,24 +176,83 @@ def test_stop_that_was_not_counted_never_shortens_later_entries(options):
     simulate(scenario, members=1, releases={"a": Release.of(level_max=options.get("level_max"))})
 
 
-@pytest.mark.parametrize("is_full", [False, True])
 @pytest.mark.parametrize("members", [1, 3])
-def test_first_read_after_a_pause_returns_no_expired_entry(members, is_full):
+def test_first_read_after_a_pause_returns_no_expired_entry(members):
     async def scenario(cluster):
         entries = await open_map(cluster, session_timeout=60)
         await entries.put("kept", 1, ttl=HOUR)
         await entries.put("gone", 1, ttl=0.05)
-        repairs = [cluster.fill_disk(name, 0) for name in cluster.nodes if is_full]
         resume = cluster.pause(*cluster.nodes)
         await asyncio.sleep(0.25)
         reads = asyncio.gather(entries.get("gone"), entries.get("kept"), entries.size())
         await asyncio.sleep(0.01)
         resume()
         assert await reads == [None, 1, 1]
-        for repair in repairs:
-            repair()
 
     simulate(scenario, members=members)
+
+
+@pytest.mark.parametrize(("members", "full"), [(1, "leader"), (3, "followers")])
+def test_read_on_a_full_disk_hides_entries_that_cannot_be_removed(members, full):
+    async def scenario(cluster):
+        entries = await open_map(cluster, session_timeout=60)
+        await entries.put("kept", 1, ttl=HOUR)
+        await entries.put("gone", 1, ttl=3)
+        driver = cluster.nodes[cluster.leader()].server.driver
+
+        def write_at(*_):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+        with pytest.MonkeyPatch.context() as patch:
+            if full == "leader":
+                patch.setattr(FaultyFile, "write_at", write_at)
+            for name in driver.raft.other_voters:
+                cluster.fill_disk(name, 0)
+            await asyncio.sleep(3.2)
+            assert await asyncio.gather(entries.get("gone"), entries.get("kept"), entries.size()) == [None, 1, 1]
+            assert len(driver.executor.context.timers) == 2
+        cluster.heal()
+
+    simulate(scenario, members=members, storage={"free_space_min": 1 << 20})
+
+
+def test_first_read_does_not_wait_for_the_removal_of_overdue_entries(monkeypatch):
+    monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
+
+    async def scenario(cluster):
+        entries = await open_map(cluster, session_timeout=600)
+        await asyncio.gather(*(entries.put(str(each), 1, ttl=5) for each in range(300)))
+        await stop_all(cluster, 6, power=False)
+        assert await read(cluster) == []
+        assert len(cluster.nodes["a"].server.driver.executor.context.timers) > 150
+
+    simulate(scenario, members=1)
+
+
+def test_session_keeps_its_lock_and_reads_no_expired_entry_after_a_stop():
+    async def scenario(cluster):
+        cc = await cluster.client(session_timeout=60)
+        entries, lock = await cc.create("m", DistributedMap), await cc.create("lock", DistributedLock)
+        async with lock.hold():
+            await entries.put("k", 1, ttl=HOUR)
+            await stop_all(cluster, 1, jumps=[YEAR])
+            assert await entries.get("k") is None
+            assert await (await (await cluster.client()).create("lock", DistributedLock)).try_lock() is None
+
+    simulate(scenario, members=1)
+
+
+async def test_restore_keeps_the_remaining_time(tmp_path):
+    async with copycat.open(tmp_path / "old") as cc:
+        await (await cc.create("c", DistributedCache)).put("k", 1, ttl=3 * HOUR)
+    pretend_downtime(tmp_path / "old", HOUR)
+    async with copycat.open(tmp_path / "old") as cc:
+        await cc.backup(tmp_path / "backup")
+    next_year_ms = SystemClock().wall_ms() + YEAR * 1000
+    state = read_backup(OsDisk(), str(tmp_path / "backup"), machine_factory(()), Serializer(), next_year_ms)
+    write_restored_directory(Storage(tmp_path / "new"), state, STANDALONE_MEMBER, [STANDALONE_MEMBER], Random(0))
+    async with copycat.open(tmp_path / "new") as cc:
+        assert round(await (await cc.create("c", DistributedCache)).ttl("k") / HOUR) == 2
 
 
 def test_etcd_read_waits_until_all_overdue_leases_have_ended(monkeypatch):
