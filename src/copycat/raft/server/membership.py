@@ -77,7 +77,7 @@ class OwnMembership:
         on_cluster_formed: Callable[[], None],
         fail: Callable[[BaseException], None],
         disconnect_removed: Callable[[], None],
-        disconnect_replaced: Callable[[], None] = lambda: None,
+        disconnect_replaced: Callable[[], None],
     ) -> None:
         self._identity = identity
         self._directory = directory
@@ -382,7 +382,7 @@ class MembershipChanges:
         post: Callable[[Event], None],
         why_cannot_join: Callable[[ChangeRequest], str],
         confirm: CallAfterLeadershipConfirmed,
-        removal_time: Callable[[], int] = int,
+        removal_time: Callable[[], int],
     ) -> None:
         self._removal_time = removal_time
         self._post_event = post
