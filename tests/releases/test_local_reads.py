@@ -21,13 +21,14 @@ import pytest
 from copycat.testing.history import UNSTATED, Event, History
 from copycat.testing.linearizability import check
 from copycat.testing.models import MapModel
+from copycat.util import system
 from tests import forked
 from tests.releases.released import HERE, Release, released
 
 pytestmark = [
     pytest.mark.process,
     pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux", reason="local reads need Linux"),
+    pytest.mark.skipif(not system.HAS_SHARED_MEMORY, reason="local reads need Linux on x86-64"),
 ]
 
 WORKER = str(Path(__file__).with_name("reading_worker.py"))
