@@ -1,0 +1,206 @@
+"""Tests that different calls never share a result, and that equal calls still do."""
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import inspect
+from collections import Counter
+
+import pytest
+
+from copycat import FunctionCache
+from copycat.errors import UsageError
+from copycat.function_cache.decorators import Forwarding, find_forwarding
+from tests.frameworks.test_function_cache import warnings_in
+from tests.function_cache import generator
+
+
+def passes_through(function):
+    return find_forwarding(function, inspect.signature(function)) is Forwarding.ALL_ARGUMENTS
+
+
+def with_session(function):
+    @functools.wraps(function)
+    async def wrapper(*args, **kwargs):
+        return await function(object(), *args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 50), marks=pytest.mark.long)], ids=str)
+async def test_generated_calls_return_what_the_undecorated_function_returns(cc, seeds):
+    counts = Counter()
+    for seed in seeds:
+        assert await generator.compare_calls(FunctionCache(cc), seed, counts) == []
+    assert counts["hit"] > 0
+
+
+async def test_similar_arguments_each_have_a_cached_result(memoize, caplog):
+    calls = []
+
+    @memoize()
+    async def describe(value):
+        calls.append(value)
+        return repr(value)
+
+    values = [each for family in generator.SIMILAR_ARGUMENTS for each in family]
+    for _ in range(2):  # the first result with a label replaces an unlabeled result, which is then computed again
+        assert [await describe(each) for each in values] == [*map(repr, values)]
+    calls.clear()
+    assert [await describe(each) for each in values] == [*map(repr, values)]
+    assert [*map(type, calls)] == [generator.OtherCat]
+    (warning,) = warnings_in(caplog)
+    assert "key=" in warning
+    for each in values:
+        calls.clear()
+        await describe.invalidate(each)
+        await describe(each)
+        assert calls, each
+
+
+def test_only_decorators_that_pass_arguments_through_are_trusted():
+    texts = {"parameters": "a, b=2, *, k=1", "forwarded": "a, b=b, k=k"}
+    transparent = [
+        *generator.TRANSPARENT,
+        ("*args", "return await f(*args)"),
+        ("self, *args, **kwargs", "return await f(self, *args, **kwargs)"),
+        (generator.STAR, "return await asyncio.wait_for(f(*args, **kwargs), 1)"),
+        (generator.STAR, "return await asyncio.to_thread(f, *args, **kwargs)"),
+    ]
+    for decorator in transparent + generator.CHANGING:
+        namespace = {"functools": functools, "asyncio": asyncio}
+        source = generator.decorator_source(*(part.format(**texts) for part in decorator))
+        exec(f"{generator.HELPERS}async def function(a, b=2, *, k=1): ...\n{source}", namespace)
+        assert passes_through(namespace["function"]) == (decorator in transparent), source
+
+
+@pytest.mark.long
+def test_decorators_of_libraries_and_classes_are_understood(memoize):
+    wrapt = pytest.importorskip("wrapt")
+
+    class Counted:
+        def __init__(self, function):
+            self.function = functools.update_wrapper(self, function).__wrapped__
+
+        def __call__(self, *args, **kwargs):
+            return self.function(*args, **kwargs)
+
+    class Injected(Counted):
+        def __call__(self, *args, **kwargs):
+            return self.function(self, *args, **kwargs)
+
+    @contextlib.contextmanager
+    def span():
+        yield
+
+    def function(a, b=2): ...
+
+    for decorate in (
+        *(Counted, span(), functools.cache, functools.singledispatch, memoize()),
+        wrapt.decorator(lambda wrapped, _, args, kwargs: wrapped(*args, **kwargs)),
+        pytest.importorskip("pydantic").validate_call,
+        pytest.importorskip("asgiref.sync").sync_to_async,
+    ):
+        assert passes_through(decorate(function)), decorate
+    for decorate in Injected, wrapt.decorator(lambda wrapped, _, args, kwargs: wrapped(1, *args, **kwargs)):
+        assert not passes_through(decorate(function)), decorate
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+async def test_injecting_decorator_is_cached_only_with_a_key(memoize, has_key, caplog):
+    calls = []
+
+    @memoize(**{"key": lambda user: user} if has_key else {"ignore": ["db"]})
+    @with_session
+    async def greet(db, user):
+        calls.append(user)
+        return user
+
+    assert [await greet(each) for each in "aba"] == [*"aba"]
+    await greet.invalidate("b")
+    await greet(user="b")
+    assert "".join(calls) == ("abb" if has_key else "abab")
+    assert ["key=" in each for each in warnings_in(caplog)] == ([] if has_key else [True])
+
+
+@pytest.mark.parametrize("ignore", [[], ["cls"]])
+async def test_class_method_has_results_for_each_subclass(memoize, ignore):
+    calls = []
+
+    class Table:
+        @classmethod
+        @memoize(ignore=ignore)
+        async def find(cls, column="id"):
+            calls.append(cls)
+            return cls.__name__
+
+    class Users(Table): ...
+
+    assert [await each.find() for each in (Users, Table) * 2] == ["Users", "Table"] * 2
+    with pytest.raises(UsageError, match="needs the class"):
+        Users.find.invalidate("id")
+    await Users.find.invalidate(Users, "id")
+    await Users.find()
+    assert calls == [Users, Table, Users]
+
+
+async def test_invalidate_takes_no_argument_for_the_instance(memoize):
+    numbers = iter(range(9))
+
+    class Library:
+        @memoize(ignore=["this"])
+        async def count(this, author=""):  # noqa: N805
+            return next(numbers)
+
+        @staticmethod
+        @memoize()
+        async def title(text="", other=""):
+            return next(numbers)
+
+    library = Library()
+    for args, kwargs in (["ann"], {}), ([], {"author": "ann"}):
+        with pytest.raises(UsageError, match="needs the instance"):
+            library.count.invalidate(*args, **kwargs)
+    for author, args in ("ann", [library, "ann"]), ("ann", [None, "ann"]), (None, [None]):
+        before = await library.count(author)
+        await library.count.invalidate(*args)
+        assert await library.count(author) != before
+    before = await library.title("a")
+    await library.title.invalidate("a")
+    assert await library.title("a") != before
+    with pytest.raises(TypeError):
+        library.title.invalidate(unknown=1)
+
+
+async def test_bound_methods_of_two_objects_have_their_own_results(cc, caplog):
+    @dataclasses.dataclass
+    class Shop:
+        city: object
+
+        async def describe(self):
+            return repr(self)
+
+    for shop in map(Shop, ["Rome", "Oslo", object()]):
+        assert await FunctionCache(cc).memoize(ttl=None)(shop.describe)() == repr(shop)
+    assert ["key=" in each for each in warnings_in(caplog)] == [True]
+
+
+@pytest.mark.parametrize("module", ["main", "app.main"])
+async def test_programs_with_one_file_name_share_only_invalidations(cc, tmp_path, module):
+    calls = []
+
+    def load(folder, text, **options):
+        file = tmp_path / folder / "main.py"
+        file.parent.mkdir(exist_ok=True)
+        file.write_text(f"TEXT = {text!r}\nasync def settings():\n    calls.append(TEXT)\n    return TEXT\n")
+        namespace = {"__name__": module, "__file__": str(file), "calls": calls}
+        exec(file.read_text(), namespace)
+        return FunctionCache(cc).memoize(ttl=None, **options)(namespace["settings"])
+
+    first, second, copied, edited = load("a", "a"), load("b", "b"), load("copy", "a"), load("a", "edited")
+    assert [await each() for each in (first, second, first, second, copied, edited)] == [*"ababaa"]
+    assert calls == [*"ab"]
+    await load("next", "edited and moved").invalidate()
+    assert [await first(), await second()] == calls[2:] == [*"ab"]
+    assert [await load(each, each, name="shared")() for each in "ab"] == [*"aa"]
