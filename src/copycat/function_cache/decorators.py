@@ -63,6 +63,9 @@ def _forwarding_of_wrapper(wrapper: Any, signature: inspect.Signature) -> Forwar
     module = wrapper.__globals__.get("__name__") if type(wrapper) is FunctionType else type(wrapper).__module__
     if f"{module}.".startswith(_TRANSPARENT_MODULES):
         return Forwarding.ALL_ARGUMENTS
+    if module == "decorator":  # this package calls the user's wrapper with the function and the arguments
+        wrapper = inspect.getclosurevars(wrapper).nonlocals.get("caller")
+        bound = [wrapped]
     body = _FunctionBody.read(wrapper, bound)
     if body is None or not (bound or body.agrees_with(signature)):
         return Forwarding.UNKNOWN
@@ -188,7 +191,8 @@ class _FunctionBody:
         if following[0] in ("DICT_MERGE", "store"):
             return following[0] == "store"
         ends = ("store", "POP_", "RETURN_", "STORE_", "DELETE_")
-        if next((name for name in following if name.startswith(ends)), "").endswith("_SUBSCR"):
+        is_argument = following[0] in _CALLS
+        if not is_argument and next((name for name in following if name.startswith(ends)), "").endswith("_SUBSCR"):
             return True
         helper, position = self._receiver_of(index)
         body = _FunctionBody.read(helper, []) if depth else None

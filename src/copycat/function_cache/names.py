@@ -39,7 +39,8 @@ def subclasses_of(base: type) -> Iterator[type]:
     seen = set[int]()
     left = [base]
     while left:
-        for each in type.__subclasses__(left.pop()):
+        children: list[type] = type.__subclasses__(left.pop())
+        for each in children:
             if id(each) not in seen:
                 seen.add(id(each))
                 left.append(each)
