@@ -22,7 +22,8 @@ LIFE = (
     Canary(
         name="Timers are missing from a snapshot",
         module="copycat.raft.machine.snapshot",
-        before="timers.put(sequence, target, method, arguments, due, interval_ms)",
+        before="timers.put(sequence, target, method, arguments, "
+        "due, interval_ms, GraceTimer if kind is grace_kind else Timer)",
         after="",
         danger="members that go on from one let nothing expire that the others do",
         judges=("6", "23", "27", "30"),

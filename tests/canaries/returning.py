@@ -8,9 +8,9 @@ from tests.canaries.canary import Canary
 TIME_IS_KEPT_IN_MEMORY = Canary(
     name="The time is written only when a timer is due",
     module="copycat.raft.server.leader_tasks",
-    before="else min(due, log_time + max(TICK_INTERVAL_MS_MIN, (due - log_time) // TICK_INTERVAL_DIVISOR))",
-    after="else due",
-    danger="after a restart of all members, timers wait again for the time in which nothing was written",
+    before="return min(due, log_time + max(TICK_INTERVAL_MS_MIN, (due - log_time) // TICK_INTERVAL_DIVISOR))",
+    after="return due",
+    danger="after a rolling restart, timers wait again for the time in which nothing was written",
     judges=("24",),
     simulation="idle",
 )

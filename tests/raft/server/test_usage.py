@@ -40,7 +40,7 @@ def run(scenario: Callable[[SimulatedCluster, CopycatClient, Maps], Awaitable[No
         assert cluster.invariants.marks.reached["a scan of the state took several event-loop iterations"]
 
     with override_knobs(KNOBS):
-        simulate(main, step_seconds=0.002, **options)
+        simulate(main, **{"step_seconds": 0.002, **options})
 
 
 async def used_bytes(client: CopycatClient) -> int:
@@ -100,7 +100,7 @@ def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
         (usage,) = await client.access.quotas()
         assert (usage.used.entries, usage.refusals) == (MAPS, 0)
 
-    run(scenario)
+    run(scenario, step_seconds=0.02)  # a count of entries has only a few steps
 
 
 @pytest.mark.long
