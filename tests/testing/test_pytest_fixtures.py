@@ -115,6 +115,24 @@ def test_each_test_gets_an_empty_copycat_that_is_closed_afterwards(runner: str, 
 
 
 @pytest.mark.long
+def test_async_fixture_opens_on_the_event_loop_of_its_test(tmp_path: Path) -> None:
+    text = """
+import pytest
+from copycat.collections import DistributedMap
+
+MARKS = [pytest.mark.asyncio(loop_scope=each) for each in ("session", "package", "module", "class", "function")]
+
+class TestScopes:
+    @pytest.mark.parametrize("_", [pytest.param(0, marks=each) for each in [*MARKS, pytest.mark.asyncio]])
+    async def test_it(self, _, copycat_async):
+        assert await (await copycat_async.create("a", DistributedMap)).insert("key", 1)
+"""
+    defaults = ("-o", "asyncio_default_test_loop_scope=module", "-o", "asyncio_default_fixture_loop_scope=session")
+
+    assert "6 passed" in run_pytest(tmp_path, text, "-p", "pytest_asyncio.plugin", *defaults)
+
+
+@pytest.mark.long
 def test_other_suites_run_with_an_old_pytest_asyncio_and_see_no_foreign_async_fixture(tmp_path: Path) -> None:
     (tmp_path / "pytest_asyncio").mkdir()
     for name in ("__init__.py", "plugin.py"):  # before 0.17, the plugin had no decorator for fixtures
