@@ -142,7 +142,10 @@ class ShopCampaign:
         self._stop = threading.Event()
         (self._port,) = free_ports(1)
         self._log_path = directory / "log"
-        command = [sys.executable, "-m", "uvicorn", "shop:app", "--app-dir", str(EXAMPLES), "--no-access-log"]
+        # A coalescing job may skip runs, which would hide a run that is lost.
+        source = (EXAMPLES / "shop.py").read_text(encoding="utf-8").replace("coalesce=True", "coalesce=False")
+        (directory / "shop.py").write_text(source, encoding="utf-8")
+        command = [sys.executable, "-m", "uvicorn", "shop:app", "--app-dir", str(directory), "--no-access-log"]
         command += ["--host", "127.0.0.1", "--port", str(self._port), "--workers", str(WORKERS)]
         command += ["--timeout-worker-healthcheck", str(HEALTH_CHECK_SECONDS)]
         with self._log_path.open("ab") as log:

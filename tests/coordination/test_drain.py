@@ -1,8 +1,10 @@
 """Tests of `DistributedQueue.run` with a `shutdown_timeout`, in virtual time."""
 
 import asyncio
+from functools import partial
 from typing import Any
 
+import anyio
 import pytest
 
 from copycat import Copycat
@@ -158,5 +160,69 @@ def test_run_that_starts_during_the_drain_takes_no_item() -> None:
         await worker.queue.run(worker.work)
         await closing
         assert (worker.finished, await waiting(other)) == ([2], [(0, 0)])
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("closes", ["nothing", "queue", "Copycat"])
+def test_cancelled_anyio_task_group_drains_queues_and_periodic_jobs(closes: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def work(argument: object) -> None:
+            await asyncio.sleep(3)
+            finished.append(type(argument).__name__)
+
+        finished: list[str] = []
+        cc = await cluster.client()
+        queue = await cc.create("jobs", DistributedQueue[int])
+        await queue.put_all([1, 2])
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(partial(queue.run, work, shutdown_timeout=20))
+            tasks.start_soon(partial(cc.run_periodic, "job", work, every=1))
+            await asyncio.sleep(1.5)
+            tasks.cancel_scope.cancel()
+            if closes != "nothing":
+                await (cc if closes == "Copycat" else queue).close()
+        assert finished == ["HeldItem", "PeriodicRun"]
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize("seconds", [0, 60])
+def test_task_cancel_ends_a_drain_that_anyio_started_and_the_job_can_clean_up(seconds: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        async def work(job: HeldItem[int]) -> None:
+            scope.cancel()
+            try:
+                await asyncio.sleep(30)
+            except asyncio.CancelledError:
+                await asyncio.sleep(0.2)
+                rolled_back.append(job.item)
+                raise
+
+        async def serve() -> None:
+            with scope:
+                await queue.run(work, shutdown_timeout=seconds)
+
+        rolled_back: list[int] = []
+        scope = anyio.CancelScope()
+        queue = await (await cluster.client()).create("jobs", DistributedQueue[int])
+        await queue.put(1)
+        task = asyncio.create_task(serve())
+        await asyncio.sleep(1)
+        assert task.cancel() == bool(seconds)
+        await asyncio.wait([task])
+        assert (rolled_back, await waiting(queue)) == ([1], [(1, 0)])
+
+    simulate(scenario, 1)
+
+
+def test_queue_without_a_timeout_takes_no_item_while_another_queue_drains() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        slow, _ = await start(cluster, [4], shutdown_timeout=60)
+        quick = Worker(slow.cc, await slow.cc.create("quick", DistributedQueue[int]))
+        await quick.queue.put_all([1, 0])
+        await asyncio.sleep(0.1)
+        await slow.cc.close()
+        assert (slow.finished, quick.finished) == ([4], [1])
 
     simulate(scenario, 1)

@@ -247,8 +247,10 @@ def test_refused_record_is_written_again_without_repeating_the_run(monkeypatch: 
         raise OverloadedError("the disk is full")
 
     async def scenario(workers: Workers) -> None:
+        workers.run_seconds = 1
         cc = await workers.add("w1")
-        monkeypatch.setattr(DistributedAtomicValue, "set", refuse_once)
+        await workers.sleep_until(10.5)
+        monkeypatch.setattr(DistributedAtomicValue, "replace", refuse_once)
         await workers.sleep_until(13)
         assert (workers.finished, (await read_record(cc)).last_run) == ([10], START + timedelta(seconds=10))
 
@@ -284,6 +286,27 @@ def test_latest_due_time_is_found_after_years(schedule: tuple[float | None, str 
     assert JobSchedule(*schedule).latest_due(START, START) == START
 
 
+@pytest.mark.parametrize(
+    ("alias", "expected"),
+    [
+        ("@hourly", "2026-01-01T01"),
+        ("@daily", "2026-01-02T00"),
+        ("@MIDNIGHT", "2026-01-02T00"),
+        ("@weekly", "2026-01-04T00"),
+        ("@monthly", "2026-02-01T00"),
+        ("@yearly", "2027-01-01T00"),
+        ("@annually", "2027-01-01T00"),
+    ],
+)
+def test_cron_aliases_have_the_times_of_crontab(alias: str, expected: str) -> None:
+    assert JobSchedule(None, alias, None).next_after(START) == datetime.fromisoformat(f"{expected}:00Z")
+
+
+def test_other_spelling_of_a_schedule_is_no_change_of_schedule() -> None:
+    assert JobSchedule(timedelta(minutes=1), None, None).description == JobSchedule(60, None, None).description
+    assert JobSchedule(None, "@daily", None).description == JobSchedule(None, "0 0 * * *", None).description
+
+
 async def do_nothing(run: PeriodicRun) -> None:
     """Finish immediately."""
 
@@ -299,6 +322,8 @@ async def do_nothing(run: PeriodicRun) -> None:
         ({"every": 1, "retry": 3}, "a Retry"),
         ({"every": 1, "shutdown_timeout": -1}, "shutdown_timeout"),
         ({"cron": "* * * * * *"}, "five fields"),
+        ({"every": timedelta(0)}, "at least 0.001"),
+        ({"cron": "@reboot"}, "@daily"),
         ({"cron": "61 * * * *"}, "Bad minute"),
         ({"cron": "0 0 30 2 *"}, "invalid"),
         ({"cron": "*/60 2 * 3 0L", "timezone": "Europe/Rome"}, "no future time"),  # the hour that is always skipped

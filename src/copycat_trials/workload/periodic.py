@@ -1,11 +1,13 @@
 """A workload in which all clients take part in one periodic job, and are stopped and restarted.
 
-No run may be skipped, and no leader may start a run other than the one that the job's record names as the next.
+No run may be skipped, unless its workers crashed too often. No leader may start a run before the job's record names it
+as the next, and the record's last run must never move back.
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import datetime
 from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -40,11 +42,29 @@ class PeriodicWorkload(ResourceWorkload):
         record = await self.create(client, f"{self.path}/last-run", DistributedAtomicValue[Any])
         output = await self.create(client, f"{self.path}/output", DistributedAtomicValue[str])
 
+        first_runs: dict[int, datetime] = {}  # by epoch
+        last_runs: list[datetime] = []  # as this client has read them
+
+        async def read_record() -> Any:
+            before = last_runs[-1:]
+            stored = await record.get()
+            if stored is not None and (last_run := stored["last_run"]) is not None:
+                if before and last_run < before[0]:
+                    self.report_violation(f"15: the last run moved back from {before[0]} to {last_run}")
+                last_runs.append(last_run)
+                if "crashed" in (stored["error"] or ""):
+                    self.record_observation(RUN_COMPLETED_EVENT_NAME, int(last_run.timestamp()))
+            return stored
+
         async def job(run: "PeriodicRun") -> None:
-            stored: Any = await self.retry_until_success(record.get)
+            is_first_of_term = first_runs.setdefault(run.term.epoch, run.scheduled_at) == run.scheduled_at
+            stored: Any = await self.retry_until_success(read_record)
             # The guarded write proves that this process still led when it read the record.
             await self.call_and_count_outcome(lambda: output.set(name, guard=run.term, timeout=None))
-            if stored["next_run"] != run.scheduled_at:
+            # A former leader may have finished this run late, after this attempt had started.
+            # That can happen only to the first run of a term.
+            is_finished_late = is_first_of_term and stored["last_run"] == run.scheduled_at
+            if stored["next_run"] != run.scheduled_at and not is_finished_late:
                 self.report_violation(f"15: the run of {run.scheduled_at} started, but {stored['next_run']} was next")
             await asyncio.sleep(rng.choice((0, 0, 0.5, 3)))
             self.record_observation(RUN_COMPLETED_EVENT_NAME, int(run.scheduled_at.timestamp()))
@@ -56,7 +76,7 @@ class PeriodicWorkload(ResourceWorkload):
         async with asyncio.TaskGroup() as tasks:
             # The simulator expects answered calls after recovery. No run may happen then: members may lack guards, or a
             # fast clock may have completed the runs in advance.
-            tasks.create_task(self.repeat(rng, lambda _: self.call_and_count_outcome(record.get)))
+            tasks.create_task(self.repeat(rng, lambda _: self.call_and_count_outcome(read_record)))
             while not self.context.is_stopped:
                 running = tasks.create_task(take_part())
                 await self.sleep_unless_stopped(rng.uniform(1, 15))
