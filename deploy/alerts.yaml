@@ -64,3 +64,22 @@ groups:
           summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}a certificate ends in {{ $value | humanizeDuration }}"
           runbook: docs/how-to/runbooks.md#certificate_ends
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/certificate_ends{{ end }}'
+
+      # Every member reports every job. A member without a leader may have outdated records, so it is ignored.
+      - alert: CopycatJobOverdue
+        expr: min by (namespace, cluster, path) (copycat_job_overdue_seconds and ignoring (path) copycat_has_leader == 1) > 300
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ with $labels.cluster }}{{ . }}: {{ end }}{{ or $labels.path "a periodic job" }} is overdue by {{ $value | humanizeDuration }}'
+          runbook: docs/how-to/runbooks.md#a-job-is-overdue-or-failing
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/a-job-is-overdue-or-failing{{ end }}'
+
+      - alert: CopycatJobFailing
+        expr: min by (namespace, cluster, path) (copycat_job_failing and ignoring (path) copycat_has_leader == 1) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ with $labels.cluster }}{{ . }}: {{ end }}{{ or $labels.path "a periodic job" }} is failing: see copycat jobs'
+          runbook: docs/how-to/runbooks.md#a-job-is-overdue-or-failing
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/a-job-is-overdue-or-failing{{ end }}'

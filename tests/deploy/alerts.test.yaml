@@ -135,3 +135,34 @@ tests:
       - expr: count(ALERTS{alertstate="firing", severity="page"})
         eval_time: 4m
         exp_samples: [{labels: "{}", value: 1}]
+
+  - name: a job raises one alert for all members, and a member without a leader neither raises nor hides it
+    interval: 10s
+    input_series:
+      - {series: 'up{job="copycat", instance="a"}', values: "1x12"}
+      - {series: 'copycat_has_leader{instance="a"}', values: "1x12"}
+      - {series: 'copycat_has_leader{instance="b"}', values: "0x12"}
+      - {series: 'copycat_job_failing{instance="a", path="billing"}', values: "1x8 0x3"}
+      - {series: 'copycat_job_failing{instance="b", path="billing"}', values: "0x8 1x3"}
+      - {series: 'copycat_job_overdue_seconds{instance="a", path=""}', values: "280+10x12"}
+      - {series: 'copycat_job_overdue_seconds{instance="b", path="billing"}', values: "900x12"}
+    alert_rule_test:
+      - {eval_time: 50s, alertname: CopycatJobFailing}
+      - eval_time: 70s
+        alertname: CopycatJobFailing
+        exp_alerts:
+          - exp_labels: {severity: ticket, path: billing}
+            exp_annotations:
+              summary: "billing is failing: see copycat jobs"
+              runbook: docs/how-to/runbooks.md#a-job-is-overdue-or-failing
+              runbook_url: http://a/runbooks/a-job-is-overdue-or-failing
+      - {eval_time: 100s, alertname: CopycatJobFailing}
+      - {eval_time: 70s, alertname: CopycatJobOverdue}
+      - eval_time: 100s
+        alertname: CopycatJobOverdue
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: "a periodic job is overdue by 6m 20s"
+              runbook: docs/how-to/runbooks.md#a-job-is-overdue-or-failing
+              runbook_url: http://a/runbooks/a-job-is-overdue-or-failing

@@ -471,7 +471,7 @@ async def test_queue_view_shows_pending_and_taken_items(console: Console, cluste
 async def test_each_page_section_has_a_description(console: Console) -> None:
     page = (await ask(console, "/")).text
 
-    assert page.count("<section") == len(re.findall(r'</h2>\s*<p class="about">[A-Z][^<]+\.</p>', page)) == 6
+    assert page.count("<section") == len(re.findall(r'</h2>\s*<p class="about">[A-Z][^<]+\.</p>', page)) == 7
 
 
 async def test_viewing_a_missing_resource_does_not_create_it(console: Console) -> None:

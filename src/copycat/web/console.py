@@ -13,6 +13,7 @@ defence, the content security policy forbids all other scripts.
 
 import inspect
 import logging
+import time
 from collections.abc import Awaitable, Callable, Container
 from functools import cache
 from importlib.resources import files
@@ -44,6 +45,7 @@ from copycat.io.http import (
     send_json,
     send_response,
 )
+from copycat.periodic.status import list_jobs
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
 from copycat.util.typedefs import JsonValue
@@ -392,9 +394,20 @@ def _lock_wait_as_json(path: str, line: list[Any], names: dict[int, str]) -> dic
     }
 
 
+JOBS_SHOWN_MAX: Final = 100
+
+
+async def list_periodic_jobs(source: ConsoleBackend) -> dict[str, JsonValue]:
+    """Return the first periodic jobs, with the fields of `copycat jobs --json`, and whether there are more."""
+    now = time.time()
+    jobs = await list_jobs(source.run_queries, "", now, JOBS_SHOWN_MAX + 1)
+    return {"jobs": jobs[:JOBS_SHOWN_MAX], "more": len(jobs) > JOBS_SHOWN_MAX, "time_ms": round(now * 1000)}
+
+
 JSON_ENDPOINTS: Final[dict[str, Callable[[ConsoleBackend, QueryParameters], Awaitable[dict[str, JsonValue]]]]] = {
     "cluster.json": lambda source, _: build_overview(source),
     "waits.json": lambda source, _: list_long_lock_waits(source),
+    "jobs.json": lambda source, _: list_periodic_jobs(source),
     "resources.json": list_resources,
     "resource.json": read_resource,
     "sessions.json": list_sessions,

@@ -309,6 +309,40 @@ async function showCluster() {
   updateIfChanged($("quota-list"), cluster.quotas, renderQuotas);
 }
 
+// -- periodic jobs ----------------------------------------------------------------------------------------------------
+
+const isJobInTrouble = job => job.state === "failing" || job.state === "overdue";
+
+function renderJobs({ jobs, more, time_ms }) {
+  const when = time => {
+    const ago = time_ms - Date.parse(time);
+    return time && el("time", { datetime: time, title: new Date(time).toString() }, ago < 0 ? `in ${formatDuration(-ago)}` : `${formatDuration(ago)} ago`);
+  };
+  const withDetail = (main, detail, className = "soft") => el("div", {}, main, el("div", { class: className }, detail));
+  const run = each => withDetail(each.running ? ["Started ", when(each.started_at)] : "Waits to be repeated",
+    ["Due ", when(each.scheduled_at), `, attempt ${each.attempts}${each.crashes ? `, ${each.crashes} crashed` : ""}`]);
+  const rows = jobs.map(job => [
+    withDetail(el("b", {}, job.path), capitalize(job.state), isJobInTrouble(job) ? "bad-text" : "soft"),
+    job.schedule, job.worker, job.current_run && run(job.current_run), when(job.last_success),
+    job.last_error && withDetail(el("code", {}, job.last_error), when(job.last_error_at)),
+    job.overdue_seconds >= 1 ? `${formatDuration(job.overdue_seconds * 1000)} overdue` : when(job.next_run)]);
+  return [renderTable(["Job", "Schedule", "Worker", "Current run", "Last success", "Last error", "Next run"], rows, "stack"),
+    more ? el("p", { class: "soft" }, "There are more jobs: ", el("code", {}, "copycat jobs"), " lists all.") : null].filter(Boolean);
+}
+
+function renderJobNotice(count) {
+  if (!count) return [];
+  return el("div", { class: "notice" }, el("p", {}, el("a", { href: "#jobs" }, pluralize(count, "job is", "jobs are"), " failing or overdue"), ". ",
+    runbookLink("a-job-is-overdue-or-failing", "What to do")));
+}
+
+async function showJobs() {
+  const found = await fetchJson("jobs.json");
+  $("jobs").hidden = !found.jobs.length;
+  updateIfChanged($("job-notice"), found.jobs.filter(isJobInTrouble).length, renderJobNotice);
+  updateIfChanged($("job-list"), found, renderJobs);
+}
+
 // -- resources --------------------------------------------------------------------------------------------------------
 
 // A page has 25 entries, or fewer if they are large. Each page therefore records the preceding key and its first row number.
@@ -479,8 +513,8 @@ async function showSessions() {
 // -- periodic refresh -------------------------------------------------------------------------------------------------
 
 const refreshTimers = new Map();
-const LIST_ELEMENT_IDS = new Map([[showResources, "resource-list"], [showSessions, "session-list"]]);
-const REFRESH_SECONDS = new Map([[showCluster, 2], [showResources, 5], [showResource, 3], [showSessions, 5], [showWaits, 10]]);
+const LIST_ELEMENT_IDS = new Map([[showResources, "resource-list"], [showSessions, "session-list"], [showJobs, "job-list"]]);
+const REFRESH_SECONDS = new Map([[showCluster, 2], [showResources, 5], [showResource, 3], [showSessions, 5], [showJobs, 5], [showWaits, 10]]);
 
 async function runRefresh(refresh) {
   refreshTimers.delete(refresh);
