@@ -110,8 +110,8 @@ class CallIdentifier:
         values = None if self._forwarding is Forwarding.UNKNOWN else self._values_by_signature(args, kwargs)
         given = None
         if values is not None and self._forwarding is Forwarding.POSITIONAL_ARGUMENTS:
-            # `key=` cannot tell a default from an equal argument, but a decorator may replace only the default.
-            given = [*self._signature.bind(*args, **kwargs).arguments]
+            # `key=` cannot tell defaults, keywords and positional arguments apart, but the decorator can.
+            given = len(args), sorted(kwargs)
         if values is None and (values := self._values_by_key_function(args, kwargs)) is None:
             return CallIdentity(doubt="the arguments do not fit the signature of the function or of its key=")
         receiver = self._bound_object
@@ -143,7 +143,7 @@ class CallIdentifier:
         return None
 
     def _identify_values(
-        self, values: Mapping[str, Any], receiver: object = None, given: list[str] | None = None
+        self, values: Mapping[str, Any], receiver: object = None, given: object = None
     ) -> CallIdentity:
         encoder = ArgumentEncoder(self._serializer, self._known_classes)
         digest = sha256()
