@@ -29,7 +29,6 @@ from uuid import UUID
 
 import msgspec
 
-from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import Decoder, Encoder
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
@@ -233,6 +232,3 @@ def _scan_exceeds_depth(data: bytes, depth: int) -> bool:
                 return False
             left = outer.pop()
     return False
-
-
-is_from_signal_handler = is_interruption
