@@ -3,6 +3,7 @@
 from tests.canaries.canary import Canary, CanaryError
 from tests.canaries.collections import COLLECTIONS
 from tests.canaries.consensus import CONSENSUS
+from tests.canaries.downtime import DOWNTIME
 from tests.canaries.duties import DUTIES
 from tests.canaries.forgetting import FORGETTING
 from tests.canaries.incremental import INCREMENTAL
@@ -31,6 +32,7 @@ CANARIES: tuple[Canary, ...] = (
     *RIGHTS,
     *STORAGE,
     *STALLS,
+    *DOWNTIME,
     *SESSIONS,
     *RESOURCES,
     *COLLECTIONS,

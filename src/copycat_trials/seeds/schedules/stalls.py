@@ -13,10 +13,10 @@ from copycat.errors import CopycatError
 from copycat.raft.server.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.disk import DISK_CALLS
+from copycat_trials.seeds.run import NETWORK_VOLUME_SECONDS
 from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
 from copycat_trials.seeds.settings import Settings
 
-NETWORK_VOLUME_SECONDS = (0.006, 0.01)  # too slow for flushes on the event loop
 STALL_SECONDS = (3.0, 8.0, 20.0)
 WAIT_SECONDS_MAX = 4.5  # for a write or an event; just below the session timeout
 WRITER_CLIENT = "writer"
