@@ -120,6 +120,7 @@ def test_wall_clock_that_jumped_while_running_does_not_count_after_a_reboot(clos
     simulate(scenario, members=1)
 
 
+@pytest.mark.long
 def test_member_that_kept_running_reports_no_downtime():
     async def scenario(cluster):
         await write(cluster, a=HOUR)
@@ -149,6 +150,7 @@ def test_member_that_returns_late_does_not_add_the_stop_again():
     simulate(scenario)
 
 
+@pytest.mark.long
 def test_stop_counts_once_whenever_the_next_start_is_interrupted():
     async def scenario(cluster):
         await write(cluster, a=20 * HOUR - 1, b=20 * HOUR + 5)
@@ -193,6 +195,7 @@ def test_first_read_after_a_pause_returns_no_expired_entry(members):
 
 
 @pytest.mark.parametrize(("members", "full"), [(1, "leader"), (3, "followers")])
+@pytest.mark.long
 def test_read_on_a_full_disk_hides_entries_that_cannot_be_removed(members, full):
     async def scenario(cluster):
         entries = await open_map(cluster, session_timeout=60)
@@ -216,6 +219,7 @@ def test_read_on_a_full_disk_hides_entries_that_cannot_be_removed(members, full)
     simulate(scenario, members=members, storage={"free_space_min": 1 << 20})
 
 
+@pytest.mark.long
 def test_first_read_does_not_wait_for_the_removal_of_overdue_entries(monkeypatch):
     monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
 
