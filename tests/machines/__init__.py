@@ -1,0 +1,1 @@
+"""Tests of users' state machines, written in ordinary Python, through restarts and deployments."""
