@@ -96,22 +96,22 @@ async def test_annotated_enum_works_unregistered_across_restart(tmp_path: Path) 
             assert await flags.all() == {"dark": Setting(Kind.BOOL)}
 
 
-@pytest.mark.parametrize("call", [lambda: Flags.keep(Kind.BOOL), lambda: Flags.allow(Access.READ | Access.WRITE)])
-def test_undecodable_enum_argument_is_rejected_before_sending(call: Any) -> None:
+def test_undecodable_enum_argument_is_rejected_before_sending() -> None:
     with pytest.raises(SerializationError):
-        StateMachineHarness(Flags).apply(call())
+        StateMachineHarness(Flags).apply(Flags.keep(Kind.BOOL))
 
 
-def test_undecodable_flag_combination_in_state_raises_snapshot_error() -> None:
+def test_flag_combination_works_as_argument_and_as_state() -> None:
     flags = StateMachineHarness(Flags)
     flags.apply(Flags.allow_all())
+    flags.apply(Flags.allow(Access.READ | Access.WRITE))
 
-    with pytest.raises(copycat.errors.SnapshotError, match=r"'access' of Flags cannot be encoded: .* is a combination"):
-        flags.check_replay()
+    assert flags.machine.access is Access.READ | Access.WRITE
+    flags.check_replay()
 
 
 async def test_enum_result_needs_registration_while_older_release_is_in_cluster() -> None:
-    replicas = Replicas(Flags, count=2)
+    replicas = Replicas(Flags, count=2, levels={})
     replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(replicas.replicas[0].manager.types))
     flags: Any = await (await connect(replicas)).create("flags", Flags)
 

@@ -191,7 +191,7 @@ class FlagsBefore(StateMachine, name="test.flags"):
         self.flags[name] = is_on
 
 
-async def test_stored_events_are_identical_when_newer_event_class_adds_a_field() -> None:
+async def test_watcher_reads_events_of_an_older_member_when_newer_event_class_adds_a_field() -> None:
     @dataclass(frozen=True)
     class NewFlag(Flag):
         percent: int = 100
@@ -208,8 +208,6 @@ async def test_stored_events_are_identical_when_newer_event_class_adds_a_field()
     flags: Any = await (await connect(cluster.replicas)).create("flags", NewFlags)
     await flags.turn_off([str(number) for number in range(50)])
 
-    old, new = cluster.replicas.replicas
-    assert [*capture(old.executor)] == [*capture(new.executor)]
     assert (await anext(flags.turned.watch(after=0)))[49] == NewFlag("49", False, 100)
 
 

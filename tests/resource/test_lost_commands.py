@@ -12,6 +12,7 @@ import copycat
 from copycat import CopycatReplica, Storage
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.io.transport import LocalTransport
+from copycat.raft import RaftServer
 from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, capabilities_to_record
 from copycat.resource import Commit, Executor, StateMachine, command, query
 
@@ -72,6 +73,12 @@ class Renewed(StateMachine, name="acme.bank", version=2, upgrades=1):
     @query
     def balance(self) -> int:
         return self.cents
+
+
+@pytest.fixture(autouse=True)
+def _stop_as_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the commands in the log, which an orderly stop would cover with a snapshot."""
+    monkeypatch.setattr(RaftServer, "_snapshot_before_stopping", lambda *_: asyncio.sleep(0))
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.io.msgpack import READABLE_DEPTH_MAX
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.host import ReplicaContext
+from copycat.raft.machine.host import HaltingEntryError, ReplicaContext
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import decode_results, encode_operations, encode_results
@@ -324,7 +324,7 @@ async def test_fatal_error_in_operation_halts_member(
     replicas.replicas[0].executor.context.is_applying = True  # as while a block is applied
 
     for others in ([], [[3, 1, 1, 1]]):
-        with pytest.raises(type(error), match="unwell"):
+        with pytest.raises(HaltingEntryError, match=f"index 100 .* {type(error).__name__}: .*unwell"):
             replicas.replicas[0].manager.execute(session, 100, [[3, 1, 1, Unwell(1)], *others], alike=False)
 
 

@@ -352,6 +352,7 @@ class Hides(Fragile):
         (Hides, SnapshotError, "attribute 'hidden' of Hides is not annotated"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:attribute 'hidden' of Hides")
 def test_check_replay_detects_a_snapshot_that_does_not_match_the_state(
     make: type[StateMachine], error: type[Exception], message: str
 ) -> None:

@@ -43,6 +43,9 @@ minus the current stack depth. Python 3.13 fails at 497 and about 10,000 levels.
 versions, so they all use this fixed limit.
 """
 
+EXACT_VALUE_PREFIX: Final = b"\x92\xadcopycat.exact"
+"""The start of the extension for a registered type that wraps the exact encoding of arguments, a result or an event."""
+
 INT_MIN = -(2**63)
 INT_MAX = 2**64 - 1
 

@@ -3,6 +3,7 @@
 import pytest
 
 from copycat.raft.machine.executor import SessionRegistered, SessionTerminated
+from copycat.raft.machine.host import HaltingEntryError
 from copycat.raft.machine.timers import Timers
 from copycat.raft.protocol.entries import ItemKind, SessionEndReason
 from copycat.raft.protocol.state_machine import Executor, Session, StateMachine
@@ -116,5 +117,5 @@ def test_exception_in_a_session_hook_is_ignored() -> None:
 def test_memory_error_in_a_session_hook_halts_the_member() -> None:
     machine = Clumsy()
     machine.error = MemoryError
-    with pytest.raises(MemoryError):
+    with pytest.raises(HaltingEntryError, match="as a timer or hook, raised MemoryError"):
         Replica(lambda: machine).apply(register("one"))

@@ -11,6 +11,7 @@ from copycat.io.serializer import Serializer
 from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.state_machine import Commit, Derived, Executor, Session, StateMachine
 from copycat.testing.state_dump import dump_replica, replica_differences
 from tests.raft.machine.replica import ReprCodec
@@ -217,13 +218,15 @@ def test_snapshot_fails_if_it_would_omit_machine_state(make: Callable[[], StateM
     ("part", "message"),
     [
         (["gone", b"\x01"], "Kept has no attribute 'gone', which an older version of the class"),
-        (["count", b"\xa1x"], "attribute 'count' of Kept: the value is not int"),
+        (["count", b"\xa1x"], r"attribute 'count' of Kept \(int\): the value is not int"),
     ],
 )
 def test_restore_rejects_an_attribute_that_does_not_match_the_class(part: list[Any], message: str) -> None:
     log = log_of(Kept)
-    records = list(capture(log.make().executor))
-    records.insert(2, [SnapshotRecordKind.PART, Serializer().encode_state(part)])
+    source = log.make()
+    source.context.levels = {CORE_LEVEL_NAME: Level.EXACT_STATE}
+    records = list(capture(source.executor))
+    records.insert(-1, [SnapshotRecordKind.PART, Serializer().encode_state(part)])
 
     with pytest.raises(SnapshotError, match=message):
         restore(log.make().executor, records)

@@ -263,7 +263,8 @@ QUICK = {"no_leader", "etcd_open", "no_backup", "low_memory", "certificate_ends"
 
 
 def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
-    assert {*FAULTS, "halted"} == set(KINDS)
+    # "unsafe_state" needs a class of its own: see `tests/machines/test_runbooks.py`.
+    assert {*FAULTS, "halted", "unsafe_state"} == set(KINDS)
 
 
 @pytest.mark.long

@@ -80,7 +80,8 @@ class ResultBudget:
         Raises:
             AnswerTooLargeError: If the batch has several queries, and their results do not fit in one response.
         """
-        if len(result.message if result.__class__ is OperationFailure else result) <= self.uncounted_result_length_max:
+        length = len(result.message) + len(result.attributes) if result.__class__ is OperationFailure else len(result)
+        if length <= self.uncounted_result_length_max:
             return result
         size = self.measure_result_bytes(result)
         if self._operation_count > 1:
