@@ -76,6 +76,21 @@ async def test_converted_dict_keeps_its_time_zone(memoize):
     assert len(calls) == 1
 
 
+@pytest.mark.parametrize("is_dict", [False, True])
+async def test_post_init_changes_a_field_once(memoize, is_dict):
+    @dataclass
+    class Price:
+        cents: int
+
+        def __post_init__(self):
+            self.cents *= 100
+
+    function = returning(memoize, Price, {"cents": 2} if is_dict else Price(2), calls := [])
+
+    assert [await function(), await function()] == [Price(2)] * 2
+    assert len(calls) == 1
+
+
 async def test_object_in_two_places_stays_one_object_of_each_caller(memoize):
     function = returning(memoize, list[Cat], [Cat("a")] * 2 + [Cat("a")], calls := [])
     miss, hit = await function(), await function()

@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from copycat.io.comparison import Change, differences, first_difference
+from copycat.io.comparison import Mismatch, differences, first_difference
 
 NOON = datetime(2030, 1, 1, 12)
 
@@ -121,7 +121,7 @@ def test_cycles_and_deep_values_are_compared():
 def test_mutable_object_in_two_places_must_stay_one_object():
     assert first_difference([[1]] * 2, [[1]] * 2) is None
     assert "`$[1]` is in two places" in first_difference([[1]] * 2, [[1], [1]])
-    assert first_difference([[1]] * 2, [[1], [1]], ignore=[Change.SHARING]) is None
+    assert first_difference([[1]] * 2, [[1], [1]], ignore=[Mismatch.SHARING]) is None
     assert first_difference([(1,)] * 2, [tuple(range(1, 2)) for _ in range(2)]) is None
 
 
