@@ -85,12 +85,13 @@ async def measure_snapshots(title: str, attribute: str, state: dict[int, Any]) -
     executor = replicas.replicas[0].executor
     (host,) = executor.context.user_defined_hosts.values()
     setattr(host.machine, attribute, state)
-    wait, records = cpu_ms(lambda: run_to_completion(capture_in_steps(executor)))
+    pause, records = cpu_ms(lambda: run_to_completion(capture_in_steps(executor)))
+    wait = pause + cpu_ms(lambda: executor.context.capture_before_change(host.target))[0]
     rest, chunks = cpu_ms(lambda: [each for each in encode_chunks(records) if each])
     return {
         f"{title}: snapshot, ms": wait + rest,
-        f"{title}: commands wait, ms": wait,
-        f"{title}: later waits, ms": cpu_ms(lambda: run_to_completion(capture_in_steps(executor)))[0],
+        f"{title}: others wait, ms": pause,
+        f"{title}: a command on it waits, ms": wait,
         f"{title}: restore, ms": cpu_ms(lambda: restore(replicas.make().executor, decode_chunks(chunks)))[0],
         f"{title}: state check, ms": cpu_ms(lambda: deque(StateHasher(executor).pieces(), 0))[0],
     }

@@ -4,7 +4,7 @@ import enum
 import threading
 import time
 import uuid
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, make_dataclass
 from itertools import count
 from typing import Annotated, Any, Literal, TypedDict
@@ -88,6 +88,35 @@ def test_defaults_that_depend_on_the_process_cause_no_alarm(adds_field):
 
     (event,) = cluster.machines[0].booked._decoded_events(cluster.serializer)
     assert (event.started, event.today, next(ids)) == (1, 1, 1)
+
+
+def test_query_that_reads_missing_keys_of_defaultdicts_causes_no_divergence():
+    class Votes(StateMachine):
+        votes: dict[str, dict[str, int]]
+
+        def __init__(self):
+            self.votes = defaultdict(lambda: defaultdict(int))
+
+        @command
+        def vote(self, poll: str, option: str) -> int:
+            self.votes[poll][option] += 1
+            return len(self.votes)
+
+        @query
+        def read(self, poll: str, option: str) -> int:
+            return self.votes[poll][option]
+
+    cluster = Members(Votes, Votes)
+    cluster.call(Votes.vote("lunch", "pizza"))
+    for arguments in (("dinner", "soup"), ("lunch", "soup"), ("lunch", "rice")):
+        operation = [cluster.target, 0, Votes.read.operation_id, encode_value(arguments)]
+        cluster.members[0].executor.query(None, encode_operations([operation]), 1)
+
+    assert [cluster.call(Votes.vote("lunch", each)) for each in ("salad", "soup")] == [1, 1]
+    cluster.check()
+    cluster.machines[0].votes["lunch"]["rice"] = 1
+    with pytest.raises(DivergedError):
+        cluster.check()
 
 
 class Name(str):
