@@ -103,7 +103,7 @@ def test_replay_reports_the_first_difference_between_two_releases(
     [
         (OTHER_RESULT, 0, "all is well: from index 1 to "),
         (("def close_all", "def close_accounts"), 1, "the log calls 'close_all'"),
-        (("cents: int", "cents: str"), 1, "bank.deposit('ann', 5) raises DecodeError: Bank.deposit: cents is not as"),
+        (("cents: int", "cents: str"), 1, "bank.deposit('ann', 5) gets arguments of another type: Bank.deposit: cents"),
     ],
 )
 def test_replay_without_the_old_release_detects_incompatible_commands(

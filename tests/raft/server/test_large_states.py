@@ -62,7 +62,7 @@ async def test_snapshot_capture_delays_commands_without_blocking_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(driver, "SCAN_SECONDS_PER_TURN", 0)  # one step in each turn
-    monkeypatch.setattr(serializer, "SNAPSHOT_CHUNK_ITEMS_MAX", 64)
+    monkeypatch.setattr("copycat.io.exact.writer.COLUMN_ITEMS_MAX", 64)
 
     def replica() -> CopycatReplica:
         storage = Storage(tmp_path)
