@@ -5,7 +5,10 @@ import contextlib
 import dataclasses
 import functools
 import inspect
+import sys
 from collections import Counter
+from itertools import product
+from types import ModuleType
 
 import pytest
 
@@ -204,3 +207,66 @@ async def test_programs_with_one_file_name_share_only_invalidations(cc, tmp_path
     await load("next", "edited and moved").invalidate()
     assert [await first(), await second()] == calls[2:] == [*"ab"]
     assert [await load(each, each, name="shared")() for each in "ab"] == [*"aa"]
+
+
+WITHOUT_WRAPS = """
+def passing(function):
+    async def wrapper(*args, **kwargs):
+        return await function(*args, **kwargs)
+    return wrapper
+
+def injecting(function):
+    async def wrapper(*args, **kwargs):
+        return await function(*args, user=str(user), **kwargs)
+    return wrapper
+
+def explicit(function):
+    async def wrapper(page):
+        return await function(page, user)
+    return wrapper
+"""
+
+
+@pytest.mark.parametrize(
+    ("decorators", "is_global"),
+    [*product(["passing passing", "injecting", "passing injecting"], [False, True]), ("passing explicit", True)],
+)
+async def test_decorator_without_wraps_is_cached_only_if_it_passes_through(memoize, decorators, is_global, monkeypatch):
+    shop = ModuleType("shop")
+    vars(shop).update(memoize=memoize, calls=[])
+    if is_global:
+        monkeypatch.setitem(sys.modules, "shop", shop)
+    above = "".join(f"@{each}\n" for each in ["memoize()", *decorators.split()])
+    exec(f"{WITHOUT_WRAPS}{above}async def orders(page, user='all'): calls.append(user)", vars(shop))
+
+    for shop.user in "ann", "bob":
+        await shop.orders(1)
+    assert shop.calls == (["all"] if decorators == "passing passing" else ["ann", "bob"])
+
+
+async def test_functions_below_one_decorator_without_wraps_have_their_own_results(cc):
+    exec(WITHOUT_WRAPS, namespace := {})
+
+    async def price():
+        return "price"
+
+    async def stock():
+        return "stock"
+
+    for each in (price, stock) * 2:
+        assert await FunctionCache(cc).memoize(ttl=None)(namespace["passing"](each))() == each.__name__
+
+
+async def test_closure_that_calls_a_helper_is_no_decorator(memoize):
+    calls = []
+
+    def record(number):
+        calls.append(number)
+
+    @memoize()
+    async def total(*numbers):
+        record(sum(numbers))
+        return numbers and await total(*numbers[1:])
+
+    assert await total(1, 2) == await total(1, 2)
+    assert calls == [3, 2, 0]

@@ -15,8 +15,11 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any, Final
+
+from copycat.function_cache.names import find_definition
 
 _TRANSPARENT_MODULES: Final = ("functools.", "asgiref.sync.", "pydantic.", "copycat.function_cache.")
 """Modules whose wrappers add nothing to a call, but reach the function by a way that their bytecode does not show."""
@@ -43,17 +46,54 @@ class Forwarding(enum.IntEnum):
     ALL_ARGUMENTS = 2
 
 
-def find_forwarding(function: Any, signature: inspect.Signature) -> Forwarding:
-    """Return how the wrappers of a function, whose apparent signature is `signature`, forward their arguments."""
+def find_forwarding(function: Any, signature: inspect.Signature | None) -> Forwarding:
+    """Return how the wrappers of a function forward their arguments. `signature` is the one that keys rely on."""
     found = Forwarding.ALL_ARGUMENTS
     while hasattr(function, "__wrapped__"):
-        found = min(found, _forwarding_of_wrapper(function, signature))
+        found = min(found, _forwarding_of_wrapper(function, function.__wrapped__, signature))
         function = function.__wrapped__
     return found
 
 
-def _forwarding_of_wrapper(wrapper: Any, signature: inspect.Signature) -> Forwarding:
-    wrapped = wrapper.__wrapped__
+def find_hidden_function(function: Any) -> tuple[Any, Forwarding] | None:
+    """Return the function below decorators that omit `functools.wraps`, and how they forward. None if there are none.
+
+    Such a wrapper looks like any closure, but it has taken the name of a function that it encloses. The name of a local
+    function cannot be looked up, so a closure that passes on its `*args` or `**kwargs` counts as a wrapper, too.
+    """
+    outer = inspect.unwrap(function)
+    chains = [[outer]]
+    seen = {id(outer)}
+    best = [outer]
+    for chain in chains:  # breadth first
+        wrapper = inspect.unwrap(chain[-1])
+        if type(wrapper) is not FunctionType:
+            continue
+        named: Any = find_definition(wrapper.__module__, wrapper.__qualname__)
+        if inspect.isroutine(named) and inspect.unwrap(named) is outer:
+            best = chain
+            break
+        body = _FunctionBody(wrapper, [])
+        for each in body.enclosed_functions:
+            if id(inner := inspect.unwrap(each)) not in seen:
+                seen.add(id(inner))
+                chains.append([*chain, each])
+        if chain == best:
+            # A wrapper may first pass the arguments to a check or a logger, so assume the worst of its calls.
+            callees = [each for each in chains if each[:-1] == chain and body.unpacks_into(each[-1])]
+            best = min(callees, key=_forwarding_of_chain, default=best)
+    return (inspect.unwrap(best[-1]), _forwarding_of_chain(best)) if len(best) > 1 else None
+
+
+def _forwarding_of_chain(chain: list[Any]) -> Forwarding:
+    """Return the forwarding from the first function to the last, if each function encloses the next."""
+    return min(
+        min(_forwarding_of_wrapper(inspect.unwrap(wrapper), wrapped, None), find_forwarding(wrapped, None))
+        for wrapper, wrapped in pairwise(chain)
+    )
+
+
+def _forwarding_of_wrapper(wrapper: Any, wrapped: Any, signature: inspect.Signature | None) -> Forwarding:
     bound = []
     if hasattr(wrapper, "_self_wrapper"):  # wrapt calls this with the function, the instance, args and kwargs
         wrapper = wrapper._self_wrapper
@@ -67,7 +107,7 @@ def _forwarding_of_wrapper(wrapper: Any, signature: inspect.Signature) -> Forwar
         wrapper = inspect.getclosurevars(wrapper).nonlocals.get("caller")
         bound = [wrapped]
     body = _FunctionBody.read(wrapper, bound)
-    if body is None or not (bound or body.agrees_with(signature)):
+    if body is None or not (bound or signature is None or body.agrees_with(signature)):
         return Forwarding.UNKNOWN
     return min(body.forwardings(wrapped, _HELPER_DEPTH_MAX), default=Forwarding.UNKNOWN)
 
@@ -106,6 +146,9 @@ class _FunctionBody:
             except ValueError:  # it is not assigned yet
                 self._variables[name] = None
         self._variables.update(zip(positional, bound, strict=False))
+        self.enclosed_functions = [
+            each for name in code.co_freevars if type(each := self._variables[name]) is FunctionType
+        ]
 
     @staticmethod
     def read(function: Any, bound: list[Any]) -> "_FunctionBody | None":
@@ -126,6 +169,16 @@ class _FunctionBody:
             repr(claimed[name].default) == repr(default) if name in claimed else name in self._keyword_only
             for name, default in self._defaults.items()
         )
+
+    def unpacks_into(self, function: object) -> bool:
+        """Return whether the code has `*args` or `**kwargs`, and calls `function` with unpacked arguments."""
+        callees = []
+        for each in self._instructions if self._star or self._double_star else ():
+            if each.is_called:
+                callees.append(self._resolve(each.argument))
+            elif each.name in _CALLS and callees and callees.pop() is function and each.name == "CALL_FUNCTION_EX":
+                return True
+        return False
 
     def forwardings(self, wrapped: object, depth: int) -> Iterator[Forwarding]:
         """Yield the forwarding of each call of `wrapped`, also through a helper as in `retry(wrapped, *args)`."""

@@ -18,8 +18,8 @@ from typing import Any
 
 from copycat.errors import SerializationError, UsageError
 from copycat.function_cache.arguments import ArgumentEncoder, KnownClasses
-from copycat.function_cache.decorators import Forwarding, find_forwarding
-from copycat.function_cache.names import find_definition, identify_program, short_digest, subclasses_of
+from copycat.function_cache.decorators import Forwarding, find_forwarding, find_hidden_function
+from copycat.function_cache.names import find_definition, identify_program, qualified_name, short_digest, subclasses_of
 from copycat.io.serializer import Serializer
 from copycat.io.values import encode_plain
 from copycat.util.interruptions import is_interruption
@@ -85,7 +85,8 @@ class CallIdentifier:
         self._ignored = ignored
         self._key_function = key_function
         self._function = function
-        self._program = () if is_named else identify_program(self._inner)
+        self._is_named = is_named
+        self._own_program = () if is_named else identify_program(self._inner)
         self._known_classes: KnownClasses = {}
         self._first_parameter = next(iter(signature.parameters), "")
         self._class_name = self._inner.__qualname__.rpartition(".")[0]
@@ -97,7 +98,21 @@ class CallIdentifier:
     @cached_property
     def _forwarding(self) -> Forwarding:
         """What the decorators do. It is found at the first call, when their helpers have been defined."""
-        return find_forwarding(self._function, self._signature)
+        found = find_forwarding(self._function, self._signature)
+        # A wrapper without `functools.wraps` shows its true signature, so `key=` gets the right arguments.
+        return min(found, self._hidden[1]) if self._hidden and self._key_function is None else found
+
+    @cached_property
+    def _hidden(self) -> tuple[Any, Forwarding] | None:
+        return find_hidden_function(self._function)
+
+    @cached_property
+    def _program(self) -> tuple[str, ...]:
+        """See `identify_program`. All functions below one decorator without `functools.wraps` have one cache."""
+        if self._is_named or self._hidden is None:
+            return self._own_program
+        function = self._hidden[0]
+        return tuple(short_digest((qualified_name(function), each)) for each in identify_program(function) or [""])
 
     def identify(self, args: _Positional, kwargs: _Keywords) -> CallIdentity:
         """Return the identity of a call.
