@@ -1,6 +1,8 @@
 """Tests that hits and misses return what the function has returned."""
 
 import enum
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -67,6 +69,23 @@ async def test_hit_in_another_worker_keeps_enums_and_time_zones(memoize, annotat
     for _ in range(2):
         assert repr(await returning(memoize, annotation, result, calls)()) == repr(result)
     assert (len(calls), caplog.messages) == (1, [])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "result", "expected"),
+    [
+        (Sequence[Visit] | None, (Visit(NIGHT),), (Visit(NIGHT),)),
+        (dict[str, AbstractSet[int]], {"a": frozenset({1}), "b": {1}}, {"a": frozenset({1}), "b": {1}}),
+        (Sequence[float], (1,), (1.0,)),
+        (list[int], (1,), [1]),
+        (TypedDict("Row", {"cells": list[int]}), {"cells": (1,)}, {"cells": [1]}),
+    ],
+)
+async def test_container_is_converted_only_if_it_lacks_the_annotated_type(memoize, annotation, result, expected):
+    function = returning(memoize, annotation, result, calls := [])
+
+    assert [repr(await function()), repr(await function())] == [repr(expected)] * 2
+    assert len(calls) == 1
 
 
 async def test_converted_dict_keeps_its_time_zone(memoize):
