@@ -1,7 +1,8 @@
 """Hooks such as `__post_init__` run when a value is read, but do not change its stored fields."""
 
+import enum
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypedDict
 
 import attrs
@@ -61,3 +62,33 @@ def test_hook_fills_a_field_that_was_not_stored_and_may_refuse_a_value():
     assert serializer.decode_value(serializer.encode_value({"lines": [[]]}), DataclassOrder).id
     with pytest.raises(DecodeError, match="an empty order"):
         serializer.decode_value(serializer.encode_value({"lines": []}), DataclassOrder)
+
+
+Status = enum.StrEnum("Status", "open paid")
+
+
+@dataclass
+class Item:
+    name: str
+    id: uuid.UUID = field(default_factory=uuid.uuid4, compare=False)
+
+
+@dataclass
+class Invoice:
+    items: list
+    status: str
+    note: str = ""
+
+    def __post_init__(self):
+        self.items = [Item(**each) if isinstance(each, dict) else each for each in self.items]
+        self.status = Status(self.status)
+        self.note = self.note.strip()
+
+
+@pytest.mark.parametrize("others", [{}, {"note": ""}, {"note": "", "removed": 1}])
+def test_hook_still_restores_classes_after_fields_were_added_or_removed(others):
+    data = Serializer().encode_value({"a": ({"items": [{"name": "tea"}], "status": "paid", **others},)})
+    (invoice,) = Serializer().decode_value(data, dict[str, tuple[Invoice]])["a"]
+
+    assert (invoice.items, invoice.note) == ([Item("tea")], others.get("note", ""))
+    assert invoice.status is Status.paid
