@@ -52,8 +52,8 @@ COLLECTIONS: tuple[Canary, ...] = (
     Canary(
         name="A cache writes over what is there, and says that it did not",
         module="copycat.collections.cache",
-        before="return not self._has_live_entry(key) and self._put(commit, key, value, ttl_ms)",
-        after="return not self._put(commit, key, value, ttl_ms)",
+        before="if self._has_live_entry(key) or not self._put(commit, key, value, ttl_ms):",
+        after="if self._put(commit, key, value, ttl_ms):",
         danger="of two who compute a page, the slower one replaces the page that all others have seen",
         judges=("10",),
     ),
