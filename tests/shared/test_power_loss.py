@@ -219,7 +219,7 @@ def test_without_a_boot_id_a_killed_process_counts_as_a_power_loss() -> None:
         other = await Process(machine).open()
         await other.call(other.pages.put, "a", 1)
         await other.call(other.ledger.put, "a", 1)
-        assert find_markers(machine.disk, DIRECTORY) == [durability.UNKNOWN_BOOT_MARKER]
+        assert find_markers(machine.disk, DIRECTORY) == [f"unsynced-{other.pages._context.resource_id}.unknown"]
         machine.kill(serving.name)
         assert await other.sizes() == [1, 0, 0]
 
@@ -276,8 +276,8 @@ def test_invariants_hold_through_repeated_power_cuts(seed: int) -> None:
 
 
 MISTAKES: dict[str, tuple[Any, str, Any]] = {
-    "every block skips the sync": (durability, "decode_operations", lambda _blob: []),
-    "no marker is written": (SyncPolicy, "_create_marker", lambda _policy: True),
+    "every block skips the sync": (SyncPolicy, "may_skip_sync", lambda *_: True),
+    "no marker is written": (SyncPolicy, "_create_marker", lambda _policy, _target: True),
 }
 
 
@@ -287,3 +287,51 @@ def test_power_cuts_reveal_a_planted_mistake(mistake: str, monkeypatch: pytest.M
     monkeypatch.setattr(*MISTAKES[mistake])
 
     assert any(run_power_cuts(seed, cuts=4).problems for seed in range(20))
+
+
+@pytest.mark.parametrize("is_other_busy", [False, True])
+def test_resource_that_was_idle_for_ten_seconds_survives_a_power_loss(is_other_busy: bool) -> None:
+    async def test(process: Process) -> None:
+        await process.call(process.pages.put, "kept", 1)
+        for number in range(19):  # expiry is no write
+            await process.call(process.pages.put, number, 1, ttl=0.5 * (number + 1))
+        for number in range(50):
+            await asyncio.sleep(0.2)
+            if is_other_busy:
+                await process.call(process.hits.put, "a", number)
+        assert len(find_markers(process.machine.disk, DIRECTORY)) == is_other_busy
+        process.machine.lose_power()
+        assert await (await Process(process.machine).open()).sizes() == [0, 0, 1]
+
+    on_one_host(test)()
+
+
+def test_write_after_an_idle_time_marks_the_resource_again() -> None:
+    async def test(process: Process) -> None:
+        await process.call(process.pages.put, "a", 1)
+        await process.call(process.hits.put, "a", 1)
+        await asyncio.sleep(10)
+        await process.lose_a_deletion()
+        assert await (await Process(process.machine).open()).sizes() == [1, 0, 0]
+
+    on_one_host(test)()
+
+
+def test_marker_stays_until_the_log_is_synced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(durability, "IDLE_CHECK_SECONDS", DEFERRED_SYNC_SECONDS / 10)
+
+    async def test(process: Process) -> None:
+        await process.call(process.pages.put, "a", 1)
+        while find_markers(process.machine.disk, DIRECTORY):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert process.is_synced
+
+    on_one_host(test)()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
+def test_invariants_hold_while_markers_come_and_go(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(durability, "IDLE_CHECK_SECONDS", 0.01)
+
+    assert not run_power_cuts(seed, cuts=6).problems

@@ -51,7 +51,7 @@ from copycat.raft.server.directory import (
     read_membership,
     read_peer_acks,
 )
-from copycat.raft.server.durability import find_markers
+from copycat.raft.server.durability import find_markers, marked_resource_ids
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence
 from copycat.raft.server.machines import MakeMachines
@@ -154,8 +154,8 @@ def write_backup(
     check(
         executor.applied_index == best.log_end.index, "the replay must reach the end of the log", executor.applied_index
     )
-    if find_markers(disk, best.inspection.path):
-        executor.clear_non_durable_resources(executor.applied_index)
+    if markers := find_markers(disk, best.inspection.path):
+        executor.clear_non_durable_resources(executor.applied_index, marked_resource_ids(markers))
     encoder = SnapshotEncoder(
         SnapshotHeader(
             index=best.log_end.index,
