@@ -117,7 +117,7 @@ def test_failed_call_spares_the_lock_of_the_next_holder(connect, name, how, live
     assert mine.get("lock") == "other"
 
 
-@pytest.mark.parametrize("level_max", [None, 5])
+@pytest.mark.parametrize("level_max", [None, 22])
 @pytest.mark.parametrize("name", RELEASES)
 def test_removal_that_took_effect_is_not_repeated(connect, name, level_max):
     mine, other = connect(level_max=level_max)
@@ -131,7 +131,7 @@ def test_removal_that_took_effect_is_not_repeated(connect, name, level_max):
     assert other.get("lock") == "plain"
 
 
-@pytest.mark.parametrize("level_max", [None, 5])
+@pytest.mark.parametrize("level_max", [None, 22])
 @pytest.mark.parametrize("how", ["refused", "delayed"])
 def test_failed_delete_frees_the_callers_own_lock(connect, how, level_max):
     mine, other = connect(level_max=level_max)

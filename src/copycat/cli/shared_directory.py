@@ -6,9 +6,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from copycat.cli.command import SettingError, import_resource_classes, suppress_logging
 from copycat.cli.servers import ConnectionInfo
-from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError
+from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError, StorageError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
+from copycat.io.storage.metadata import read_metadata_copies
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.opening import open
@@ -74,7 +75,12 @@ async def open_shared_directory(
         try:
             with suppress_logging():
                 await stack.enter_async_context(
-                    open(directory, shared=True, resources=import_resource_classes(resources))
+                    open(
+                        directory,
+                        shared=True,
+                        resources=import_resource_classes(resources),
+                        level_max=_last_level_max(directory),
+                    )
                 )
             info = _connection_info(directory, network)
         # For example, the directory belongs to a member of a cluster.
@@ -85,6 +91,15 @@ async def open_shared_directory(
                 ) from error
             info = find_serving_process(directory, network)
         yield info
+
+
+def _last_level_max(directory: str) -> int | None:
+    """Return the `level_max` of the last serving process, so that a command does not end the chance to go back."""
+    try:
+        copies = [each for each in read_metadata_copies(OsDisk(), directory).values() if each is not None]
+    except (OSError, StorageError):
+        return None  # opening the directory reports the error
+    return (max(copies, key=lambda each: each.sequence).level_max or None) if copies else None
 
 
 def _require_data_directory(directory: str) -> None:

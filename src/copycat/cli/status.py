@@ -30,6 +30,7 @@ from copycat.raft.inquiry import (
     why_certificate_refused,
 )
 from copycat.raft.protocol.health import merge_problem_texts
+from copycat.raft.protocol.levels import cap_levels
 from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.protocol.status import StatusView
 from copycat.util.typedefs import JsonObject
@@ -174,7 +175,7 @@ def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
             capped = [
                 f"{each} was started with level-max {answer['level_max']}"
                 for each, answer in present.items()
-                if 0 < answer.get("level_max", 0) <= active
+                if cap_levels({name: newest}, answer.get("level_max", 0))[name] <= active
             ]
             silent = [f"{each} does not answer" for each in members if each not in present]
             why = "; ".join([*behind, *capped, *silent]) or "it rises when nothing has changed for ten minutes"
