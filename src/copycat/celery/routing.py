@@ -48,7 +48,16 @@ class _ProcessState:
         self.bindings = location.handle(BINDINGS_PATH, BindingMap).mirror().__enter__()
         self.exchange_types = location.handle(EXCHANGE_TYPES_PATH, ExchangeTypeMap).mirror().__enter__()
         self.id = uuid4().hex
-        self.local_queues: dict[str, LocalQueue] = {}  # by queue
+        self.local_queues = get_local_queues(location)
+
+
+def get_local_queues(location: Location) -> "dict[str, LocalQueue]":
+    """Return this process's local queues by name. This starts no mirror, which a full cluster would refuse."""
+    return location.once(_create_local_queues)
+
+
+def _create_local_queues(_location: Location) -> "dict[str, LocalQueue]":
+    return {}
 
 
 class Exchanges:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from os import PathLike
+from threading import Thread
 from typing import Any
 
 import channels
@@ -17,9 +18,10 @@ from channels.layers import BaseChannelLayer
 
 from copycat.channels.inboxes import Message
 from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
-from copycat.errors import OverloadedError, QueueFullError, TooLargeError
-from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, key_text
+from copycat.errors import ClosedError, ConnectError, CopycatError, OverloadedError, QueueFullError, TooLargeError
+from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, is_switching, key_text
 from copycat.util.loop_thread import to_thread
+from copycat.util.waiting import Backoff
 
 __all__ = ["Layer"]
 
@@ -68,6 +70,20 @@ class Layer(BaseChannelLayer):
         if self._router is None or self._router.is_unusable:
             self._router = await to_thread(lambda: self._location.once(Router, self))
         return self._router
+
+    def _on_cluster_replaced(self) -> None:
+        Thread(target=self._reconnect_sockets, name="copycat-channels", daemon=True).start()
+
+    def _reconnect_sockets(self) -> None:
+        """Create the router for a new cluster. Sockets that only wait for messages would never cause that."""
+        backoff = Backoff(0.05, 1.0)
+        while True:
+            try:
+                self._router = self._location.once(Router, self)
+                return
+            except CopycatError as error:
+                self._location.tell("the channel layer is waiting for the cluster", error)
+            backoff.sleep_blocking()
 
     def _validate_channel_name(self, channel: str) -> str:
         self.require_valid_channel_name(channel)
@@ -118,7 +134,13 @@ class Layer(BaseChannelLayer):
         return await router.receive(channel)
 
     async def _receive_from_queue(self, channel: str) -> Message:
-        return await (await self._get_router()).receive_from_queue(channel)
+        router = await self._get_router()
+        try:
+            return await router.receive_from_queue(channel)
+        except ClosedError as error:
+            if is_switching(self._location, router.loop):
+                raise ConnectError("another cluster has replaced the servers") from error
+            raise
 
     async def flush(self) -> None:
         """Remove the messages and groups of all processes."""

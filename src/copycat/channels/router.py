@@ -38,7 +38,10 @@ from copycat.io.serializer import Serializer
 from copycat.plugins import (
     TROUBLE,
     Location,
+    ReplacementListener,
+    get_generation,
     in_time,
+    listen_for_replacement,
     plain_value,
     stored_ttl,
 )
@@ -87,9 +90,10 @@ EXPIRY_SWEEP_SECONDS_MIN: Final = 0.05
 EXPIRY_SWEEP_SECONDS_MAX: Final = 60.0
 
 
-class LayerSettings(Protocol):
+class LayerSettings(ReplacementListener, Protocol):
     """The settings that a router reads from its layer."""
 
+    _router: "Router | None"
     expiry: float
     group_expiry: float
     socket_timeout: float
@@ -117,7 +121,8 @@ class Router:
     def __init__(self, location: Location, layer: LayerSettings) -> None:
         self._location = location
         self._layer = layer
-        self.loop = location.loop
+        self.loop = listen_for_replacement(location, layer)
+        self._generation = get_generation(location)
         self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
         self._inboxes: dict[str, ChannelInbox] = {}
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
@@ -139,7 +144,20 @@ class Router:
         )
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
+        previous = layer._router
+        if previous is not None and not previous.loop.is_inherited and previous._generation < self._generation:
+            self._adopt_sockets(previous)
         self.loop.wait(self._start)
+
+    def _adopt_sockets(self, previous: "Router") -> None:
+        """Take over the channels of a replaced cluster's router, because their sockets are still open."""
+        self.id = previous.id
+        self._lock = previous._lock
+        self._inboxes = previous._inboxes
+        self._consumers = previous._consumers
+        self._waker = previous._waker
+        for name, group in previous._groups.items():
+            self._groups.setdefault(name, LocalGroup()).members.update(group.members)
 
     def _open_membership_change_map(self) -> GroupChangeMap | None:
         """Return the map of unconfirmed group membership changes, or None if this user lacks permission to use it.
@@ -183,6 +201,8 @@ class Router:
                 listeners.enter_context(await in_time(handle, listen))
             await self._load_named_channel_memberships()
             listeners.pop_all()
+        for name in self._groups:  # of adopted sockets
+            self._tasks.start(retry_until_available(self._location, partial(self._listen_to_group, name)))
         self._tasks.start(self._handle_backlog())
         self._tasks.start(self._remove_expired_periodically())
 

@@ -35,7 +35,7 @@ from copycat.errors import (
     IndeterminateError,
     Outcome,
 )
-from copycat.plugins import TROUBLE, Invalidator, Location, get_floor
+from copycat.plugins import TROUBLE, Invalidator, Location, get_floor, get_generation
 from copycat.util import system
 from copycat.util.clock import SystemClock
 from copycat.util.interruptions import is_interruption
@@ -59,8 +59,13 @@ ANY_TIME: Final = -1
 
 
 class Moment(NamedTuple):
-    """A reading of this host's boot clock, and the highest log index that this process had seen by then."""
+    """A reading of this host's boot clock, and the highest log index that this process had seen by then.
 
+    Attributes:
+        generation: Identifies the cluster to which the index belongs. See `get_generation`.
+    """
+
+    generation: int
     boottime_ms: int
     floor: int
 
@@ -145,7 +150,7 @@ class StaleKeys:
 
     def now(self) -> Moment:
         """Return the current moment, which a write notes before it begins."""
-        return Moment(_clock.boottime_ms(), get_floor(self._location))
+        return Moment(get_generation(self._location), _clock.boottime_ms(), get_floor(self._location))
 
     def add(
         self,
@@ -175,8 +180,9 @@ class StaleKeys:
         with self._lock:
             for key in keys:
                 if self._overflow_mark is not None or self._size_bytes > MEMORY_BYTES_MAX:
-                    marks = self._overflow_mark or mark, *self._marks_by_key.values()
-                    first = min(each.moment for each in marks)
+                    marks = mark, self._overflow_mark or mark, *self._marks_by_key.values()
+                    generation = max(each.began.generation for each in marks)
+                    first = min(each.moment for each in marks if each.began.generation == generation)
                     self._overflow_mark = _Mark(began=first, failed=first)
                     self._marks_by_key = {}
                     self._size_bytes = 0
@@ -290,10 +296,12 @@ class StaleKeys:
 
     def _still_to_remove(self, marks: dict[str, _Mark]) -> list[tuple[str, _Mark]]:
         """Return the marks that are still current, and whose entries no command has removed."""
+        generation = get_generation(self._location)  # a write that failed on a former cluster left nothing stale here
         return [
             (key, mark)
             for key, mark in marks.items()
             if mark in (self._overflow_mark, self._marks_by_key.get(key))
+            and mark.began.generation == generation
             and not (mark.is_removal and mark.outcome is Outcome.APPLIED)
         ]
 
