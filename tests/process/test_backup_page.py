@@ -23,6 +23,7 @@ def commands() -> list[str]:
     """The lines of its code blocks that are commands, in order; but for those about backups that are taken by
     themselves, which never end: `test_backups_by_themselves` has these."""
     found = re.findall(r"^(?:\$ )?(copycat .+)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
+    found = [command for command in found if "data/" not in command.split()]  # see tests/operations
     return [command for command in found if "backups/" not in command and "copycat/backup" not in command]
 
 
