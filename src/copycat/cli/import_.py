@@ -25,7 +25,7 @@ from copycat.cli.files import rereadable_input_path
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
-from copycat.portable.importing import Import, import_state
+from copycat.portable.importing import Import, describe_made_durable, import_state
 
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
@@ -106,6 +106,8 @@ def import_(options: Namespace) -> int:
         raise
     finally:
         progress.clear()
+    if done.made_durable:
+        print(f"warning: {describe_made_durable(done.made_durable)}", file=sys.stderr)
     skipped = f"; skipped: {', '.join(done.skipped)}" if done.skipped else ""
     text = f"{options.file}: written; resources {done.resources:,}, entries {done.entries:,}{skipped}"
     print_result(options, text, {"resources": done.resources, "entries": done.entries, "skipped": done.skipped})
