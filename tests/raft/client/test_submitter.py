@@ -391,8 +391,8 @@ async def test_failure_with_a_copycat_error_name_is_mapped_according_to_its_outc
 @pytest.mark.parametrize(
     ("outcome", "error", "words"),
     [
-        (Outcome.NOT_APPLIED, NotYetSupportedError, "no command 7 in the version that the cluster runs, and nothing"),
-        (Outcome.UNKNOWN, NotYetSupportedError, "no command 7 in the version that the cluster runs: start every"),
+        (Outcome.NOT_APPLIED, NotYetSupportedError, "for this call in the version that the cluster runs, and nothing"),
+        (Outcome.UNKNOWN, NotYetSupportedError, "for this call in the version that the cluster runs: start every"),
         (Outcome.APPLIED, ApplicationError, "no command 7$"),
     ],
 )

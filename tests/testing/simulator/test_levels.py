@@ -118,7 +118,7 @@ def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: i
         after = await new.create("account", Account)
         await before.submit(Deposit(500))
         for name in ALL:
-            with pytest.raises(NotYetSupportedError, match=r"acme\.bank has no command 2"):
+            with pytest.raises(NotYetSupportedError, match=r"acme\.bank has no command for this call"):
                 await after.submit(SetLimit(1))
             await upgrade(cluster, name, NEW_BANK)
         await cluster.until(lambda: cluster.releases.in_force("acme.bank") == [3, 3, 3], 3 * QUIET_S, "the level")
