@@ -85,7 +85,7 @@ class Invoice:
         self.note = self.note.strip()
 
 
-@pytest.mark.parametrize("others", [{}, {"note": ""}, {"note": "", "removed": 1}])
+@pytest.mark.parametrize("others", [{}, {"note": ""}, {"note": " x"}, {"note": "", "removed": 1}])
 def test_hook_still_restores_classes_after_fields_were_added_or_removed(others):
     data = Serializer().encode_value({"a": ({"items": [{"name": "tea"}], "status": "paid", **others},)})
     (invoice,) = Serializer().decode_value(data, dict[str, tuple[Invoice]])["a"]
