@@ -68,8 +68,11 @@ class Layer(BaseChannelLayer):
     async def _get_router(self) -> Router:
         """Return this process's router. The first call opens the location in a thread, because opening blocks."""
         if self._router is None or self._router.is_unusable:
-            self._router = await to_thread(lambda: self._location.once(Router, self))
+            self._router = await to_thread(lambda: self._location.once(self._create_router))
         return self._router
+
+    def _create_router(self, location: Location) -> Router:
+        return Router(location, self, self._router)
 
     def _on_cluster_replaced(self) -> None:
         Thread(target=self._reconnect_sockets, name="copycat-channels", daemon=True).start()
@@ -79,7 +82,7 @@ class Layer(BaseChannelLayer):
         backoff = Backoff(0.05, 1.0)
         while True:
             try:
-                self._router = self._location.once(Router, self)
+                self._router = self._location.once(self._create_router)
                 return
             except CopycatError as error:
                 self._location.tell("the channel layer is waiting for the cluster", error)

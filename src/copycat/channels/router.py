@@ -93,7 +93,6 @@ EXPIRY_SWEEP_SECONDS_MAX: Final = 60.0
 class LayerSettings(ReplacementListener, Protocol):
     """The settings that a router reads from its layer."""
 
-    _router: "Router | None"
     expiry: float
     group_expiry: float
     socket_timeout: float
@@ -118,11 +117,11 @@ class Router:
     calls.
     """
 
-    def __init__(self, location: Location, layer: LayerSettings) -> None:
+    def __init__(self, location: Location, layer: LayerSettings, previous: "Router | None") -> None:
         self._location = location
         self._layer = layer
         self.loop = listen_for_replacement(location, layer)
-        self._generation = get_generation(location)
+        self.generation = get_generation(location)
         self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
         self._inboxes: dict[str, ChannelInbox] = {}
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
@@ -144,20 +143,25 @@ class Router:
         )
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
-        previous = layer._router
-        if previous is not None and not previous.loop.is_inherited and previous._generation < self._generation:
+        if previous is not None and not previous.loop.is_inherited and previous.generation < self.generation:
             self._adopt_sockets(previous)
         self.loop.wait(self._start)
 
     def _adopt_sockets(self, previous: "Router") -> None:
         """Take over the channels of a replaced cluster's router, because their sockets are still open."""
         self.id = previous.id
-        self._lock = previous._lock
-        self._inboxes = previous._inboxes
-        self._consumers = previous._consumers
-        self._waker = previous._waker
-        for name, group in previous._groups.items():
-            self._groups.setdefault(name, LocalGroup()).members.update(group.members)
+        self._lock, self._inboxes, self._consumers, self._waker = previous.socket_state
+        with self._lock:
+            for channel, box in self._inboxes.items():
+                for name in box.groups:
+                    self._groups.setdefault(name, LocalGroup()).members[channel] = box
+
+    @property
+    def socket_state(
+        self,
+    ) -> "tuple[threading.RLock, dict[str, ChannelInbox], WeakSet[asyncio.Task[Any]], ReceiverWaker]":
+        """The objects that a successor shares with the `receive` calls that are waiting in this router."""
+        return self._lock, self._inboxes, self._consumers, self._waker
 
     def _open_membership_change_map(self) -> GroupChangeMap | None:
         """Return the map of unconfirmed group membership changes, or None if this user lacks permission to use it.
