@@ -17,7 +17,7 @@ import pytest
 import copycat
 from copycat.errors import ApplicationError, CopycatError, SerializationError
 from copycat.io.serializer import encode_value
-from copycat.raft.machine.host import MissingCommandError
+from copycat.raft.machine.failures import MissingCommandError
 from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
 from copycat.raft.protocol.operations import ACCEPTED
 from copycat.raft.protocol.wire import encode_operations
@@ -404,3 +404,62 @@ def test_attributes_of_an_error_are_not_hashed_and_not_sent_to_old_clients(clien
 
     assert hasattr(raised.value, "trace") is (client_level == NEWEST_LEVEL)
     cluster.check()
+
+
+def basket_shop(*, size_max, has_index=True):
+    @dataclass
+    class Basket:
+        seats: list[Seat]
+
+        def __post_init__(self):
+            if len(self.seats) > size_max:
+                raise ValueError("too many")
+            self.by_name = {each.name: each for each in self.seats}
+            for each in self.seats:
+                each.basket = self
+
+    if not has_index:
+        Basket.__post_init__ = lambda self: None
+
+    class Shop(StateMachine):
+        kind = Basket
+        intact: int = 0
+
+        @command
+        def buy(self, basket: Basket) -> None:
+            self.count(basket)
+            self.executor.schedule(1, self.count, basket)
+
+        def count(self, basket: Basket) -> None:
+            self.intact += not has_index or (
+                basket.by_name["a"] is basket.seats[0] and basket.seats[2].basket is basket
+            )
+
+    return Shop
+
+
+def test_derived_attributes_of_accepted_arguments_and_timers_survive_a_stricter_hook():
+    old, new = basket_shop(size_max=3), basket_shop(size_max=2)
+    cluster = Members(old, new)
+    cluster.call(old.buy(old.kind([*map(Seat, "abc")])))
+    cluster.restart(0, new)
+    cluster.advance(2)
+
+    assert [each.intact for each in cluster.machines] == [2, 2]
+    cluster.check()
+
+
+def test_member_halts_instead_of_running_a_command_without_a_new_derived_attribute():
+    old = basket_shop(size_max=3, has_index=False)
+    cluster = Members(old)
+    cluster.call(old.buy(old.kind([*map(Seat, "abc")])))
+
+    with pytest.raises(MissingCommandError, match="before it sets 'by_name': set that attribute before the check"):
+        cluster.restart(0, basket_shop(size_max=2))
+
+
+def test_records_can_be_the_keys_of_an_argument():
+    key = make_dataclass("Key", [("row", int)], frozen=True)
+    cls = hall(dict[key, int])
+
+    assert Members(cls).call(cls.book({key(1): 2})) == {key(1): 2}

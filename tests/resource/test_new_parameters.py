@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from copycat.errors import CopycatError, NotYetSupportedError
-from copycat.raft.machine.host import MissingCommandError
+from copycat.raft.machine.failures import MissingCommandError
 from copycat.raft.protocol.entries import ItemKind, capabilities_to_record, is_argument_count_capability, pack_types
 from copycat.resource import StateMachine, command
 from copycat.resource.manager import MissingTypeError

@@ -3,7 +3,7 @@
 import pytest
 
 from copycat.raft.machine.executor import SessionRegistered, SessionTerminated
-from copycat.raft.machine.host import HaltingEntryError
+from copycat.raft.machine.failures import HaltingEntryError
 from copycat.raft.machine.timers import Timers
 from copycat.raft.protocol.entries import ItemKind, SessionEndReason
 from copycat.raft.protocol.state_machine import Executor, Session, StateMachine
