@@ -40,7 +40,7 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
     required_export_fields = ("key", "value")
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
-        if section == "limit":
+        if section in ("limit", "insertions"):  # the log indexes of insertions mean nothing to another cluster
             return []
         return ((key, held, 0) for key, held in rows(part, 2)) if section == "entries" else None
 

@@ -51,6 +51,8 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
     cli_unsupported_message = "an etcd store: read and write it with etcd's HTTP calls; see copycat server --etcd"
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
+        if section == "kept":  # the length of the history is a setting of the members
+            return []
         if section != "records":
             return None
         return (None if lease else (key, held, 0) for key, held, *_, lease in rows(part, 6))
