@@ -149,5 +149,5 @@ def test_time_limit_ends_the_recreation_of_a_state_machines_exception():
 
     with pytest.raises(TimeLimitError):
         recreate_exception(
-            application_error("SoldOutError", "none left", Outcome.APPLIED), [{"SoldOutError": SoldOutError}]
+            application_error("SoldOutError", "none left", Outcome.APPLIED), [({"SoldOutError": SoldOutError}, None)]
         )
