@@ -6,8 +6,8 @@
 Importing this module registers the `copycat://` scheme with `limits`.
 """
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from math import floor
 from time import time
 from typing import Any, ClassVar, Final
@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final
 import limits
 
 from copycat.blocking import DistributedMap
-from copycat.errors import ConfigurationError, ConflictError, CopycatError
+from copycat.errors import ConfigurationError, ConflictError, CopycatError, OverloadedError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, stored_key, stored_ttl
 
 try:
@@ -98,23 +98,32 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     def reset(self) -> int | None:
         """Delete the state of all rate limits, and return how many were deleted."""
-        number = self._moving_windows.size() + sum(
-            not key.endswith(EXPIRY_KEY_SUFFIX)
-            for key in self._hit_counters.keys()  # noqa: SIM118
-        )
-        self._hit_counters.clear()
-        self._moving_windows.clear()
+        number = 0
+        with self._skip_if_missing(HIT_COUNTERS_PATH):
+            number += sum(not key.endswith(EXPIRY_KEY_SUFFIX) for key in self._hit_counters.keys())  # noqa: SIM118
+            self._hit_counters.clear()
+        with self._skip_if_missing(MOVING_WINDOWS_PATH):
+            number += self._moving_windows.size()
+            self._moving_windows.clear()
         return number
 
     def clear(self, key: str) -> None:
         """Delete the recorded hits of one rate limit."""
         key = _to_stored_key(key)
-        for counts, each in (
-            (self._hit_counters, key),
-            (self._hit_counters, _expiry_key(key)),
-            (self._moving_windows, key),
-        ):
-            counts.remove(each)
+        with self._skip_if_missing(HIT_COUNTERS_PATH):
+            self._hit_counters.remove(key)
+            self._hit_counters.remove(_expiry_key(key))
+        with self._skip_if_missing(MOVING_WINDOWS_PATH):
+            self._moving_windows.remove(key)
+
+    @contextmanager
+    def _skip_if_missing(self, path: str) -> Iterator[None]:
+        """Suppress a full cluster's refusal to create the map at `path`: a missing map has nothing to remove."""
+        try:
+            yield
+        except OverloadedError:
+            if self._location.copycat.exists(path, timeout=self._location.seconds or ...):
+                raise
 
     # -- fixed window --------------------------------------------------------------------------------------------------
 

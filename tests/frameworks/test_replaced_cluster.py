@@ -10,6 +10,7 @@ from itertools import count
 from subprocess import PIPE
 from threading import Event
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -19,7 +20,9 @@ import copycat.celery  # noqa: F401  # registers the transport
 from copycat import blocking
 from copycat.channels import Layer
 from copycat.django import Cache
-from copycat.errors import CopycatError, LockLostError
+from copycat.django.sessions import SessionStore
+from copycat.errors import ClosedError, CopycatError, LockLostError
+from copycat.limits import CopycatStorage
 from copycat.plugins import Location, get_generation
 from tests.forked import Popen
 
@@ -145,6 +148,34 @@ def test_new_process_can_purge_a_queue_at_a_full_quota(server):
     server.location.copycat.close()
     with Connection(server.url, transport_options={"open": OPEN, "socket_timeout": 20}) as connection:
         assert connection.default_channel.queue_purge("jobs") == 1
+
+
+def test_cache_with_a_new_limit_can_be_emptied_at_a_full_quota(server):
+    options = {"OPEN": OPEN, "SOCKET_TIMEOUT": 20}
+    Cache(server.url, {"OPTIONS": options}).set("page", "text")
+    server.location.copycat.access.set_quota(path="django", size_bytes=1)
+    cache = Cache(server.url, {"OPTIONS": {**options, "LIMIT": 10_000}})
+    assert cache.get("page") == "text"
+    cache.clear()
+    assert cache.get("page") is None
+
+
+@pytest.mark.parametrize("hit", [lambda to, key: to.incr(key, 600), lambda to, key: to.acquire_entry(key, 5, 600)])
+def test_rate_limits_can_be_emptied_at_a_full_quota(server, hit):
+    storage = CopycatStorage(server.url, open=OPEN, socket_timeout=20)
+    assert all(hit(storage, key) for key in "abc")
+    server.location.copycat.access.set_quota(path="limits", size_bytes=1)
+    storage.clear("a")
+    assert [storage.reset(), storage.reset()] == [2, 0]
+
+
+def test_request_during_the_switch_keeps_its_session_key():
+    store = SessionStore.__new__(SessionStore)  # without Django's settings
+    store._session_key = "restored-session"
+    store._cache = Mock(get=Mock(side_effect=ClosedError("the client is closed")))
+    with pytest.raises(ClosedError):
+        store.load()
+    assert store.session_key == "restored-session"
 
 
 def test_celery_worker_runs_the_tasks_of_the_new_cluster(server, tmp_path):
