@@ -136,6 +136,49 @@ def test_member_that_kept_running_reports_no_downtime():
         simulate(scenario, seed=seed)
 
 
+def test_rolling_restart_of_an_idle_cluster_loses_no_time():
+    async def scenario(cluster):
+        await write(cluster, a=HOUR, b=HOUR + 2)
+        await asyncio.sleep(10)
+        for name in sorted(cluster.nodes, key=lambda name: name == cluster.leader()):
+            cluster.crash(name)
+            cluster.start(name)
+            await asyncio.sleep(3)
+        await stop_all(cluster, HOUR - 19)
+        assert await read(cluster) == ["b"]
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_restarted_leader_continues_from_the_time_of_a_member_that_kept_running():
+    async def scenario(cluster):
+        await write(cluster, a=30, b=35)
+        restarted = [cluster.leader(), next(name for name in cluster.nodes if name != cluster.leader())]
+        cluster.crash(*restarted, power=True)
+        await asyncio.sleep(30)
+        cluster.start(*restarted)
+        assert await read(cluster) == ["b"]
+        return cluster.leader() in restarted
+
+    assert True in [simulate(scenario, seed=seed) for seed in range(4)]
+
+
+def test_member_that_caught_up_with_old_blocks_reports_the_whole_stop():
+    async def scenario(cluster):
+        await cluster.elected()
+        follower = next(name for name in cluster.nodes if name != cluster.leader())
+        cluster.crash(follower)
+        await write(cluster, a=HOUR, b=HOUR + 2)
+        await asyncio.sleep(12)
+        cluster.start(follower)
+        await asyncio.sleep(3)
+        await stop_all(cluster, HOUR - 15)
+        assert await read(cluster) == ["b"]
+
+    simulate(scenario)
+
+
 def test_member_that_returns_late_does_not_add_the_stop_again():
     async def scenario(cluster):
         await write(cluster, a=HOUR, b=HOUR + 30)

@@ -106,9 +106,12 @@ class DowntimeTracker:
     # -- reports -------------------------------------------------------------------------------------------------------
 
     def own_report(self) -> DowntimeReport | None:
-        """Return the report for this member's hello, or None if the cluster has been running."""
-        if not self._may_follow_stop:
+        """Return the report for this member's hello, or None if it does not count downtime."""
+        if not self._is_enabled:
             return None
+        if not self._may_follow_stop:
+            raft = self._driver.raft
+            return DowntimeReport(raft.log.last_term, raft.log_time_at(self._driver.now_ms()), is_running=True)
         own = self._reports.get(self._member)
         return NO_READING if own is None else DowntimeReport(own.term, own.time + self._clock.boottime_ms())
 
@@ -116,8 +119,12 @@ class DowntimeTracker:
         """Record the report in another member's hello. Its delay in transit can only shorten the downtime."""
         if member == self._member:
             return
+        self._send_current_time()
         if report is None:
             self._may_follow_stop = False
+        elif report.is_running:
+            self._may_follow_stop = False
+            self._driver.raft.catch_up_log_time(report.term, report.time - ROUNDING_MS, self._driver.now_ms())
         elif report == NO_READING:
             self._reports.pop(member, None)
         else:
@@ -140,6 +147,16 @@ class DowntimeTracker:
     def stop_leading(self) -> None:
         """Forget the proposed downtime, which the next leader may discard."""
         self._proposed_total_ms = 0
+
+    def _send_current_time(self) -> None:
+        """As an idle leader, append a block from which a member that has just connected learns the time.
+
+        That member would otherwise take the time of an old block for the present. Timers would be late by the block's
+        age once the member leads, or reports a stop.
+        """
+        requests = self._driver.requests
+        if self._driver.is_running and self._driver.executor.context.timers:
+            requests.request_block_at(requests.read_time_min())
 
     def _agreed_downtime_ms(self) -> int:
         """Return the smallest downtime that the members report, or 0 unless a quorum has reported."""
