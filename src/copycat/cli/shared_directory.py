@@ -9,7 +9,7 @@ from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError, StorageError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
-from copycat.io.storage.metadata import read_metadata_copies
+from copycat.io.storage.metadata import Metadata, read_metadata_copies
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
 from copycat.opening import open
@@ -71,6 +71,9 @@ async def open_shared_directory(
         SettingError: If the directory contains files that are not Copycat's.
     """
     _require_data_directory(directory)
+    # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
+    # earlier release, or expire entries whose time should stand still.
+    stored = _read_metadata(directory)
     async with AsyncExitStack() as stack:
         try:
             with suppress_logging():
@@ -79,7 +82,8 @@ async def open_shared_directory(
                         directory,
                         shared=True,
                         resources=import_resource_classes(resources),
-                        level_max=_last_level_max(directory),
+                        level_max=(stored.level_max or None) if stored else None,
+                        count_downtime=stored is None or stored.count_downtime is not False,
                     )
                 )
             info = _connection_info(directory, network)
@@ -93,13 +97,13 @@ async def open_shared_directory(
         yield info
 
 
-def _last_level_max(directory: str) -> int | None:
-    """Return the `level_max` of the last serving process, so that a command does not end the chance to go back."""
+def _read_metadata(directory: str) -> Metadata | None:
+    """Return the directory's latest metadata, or None if it has none that can be read."""
     try:
         copies = [each for each in read_metadata_copies(OsDisk(), directory).values() if each is not None]
     except (OSError, StorageError):
         return None  # opening the directory reports the error
-    return (max(copies, key=lambda each: each.sequence).level_max or None) if copies else None
+    return max(copies, key=lambda each: each.sequence, default=None)
 
 
 def _require_data_directory(directory: str) -> None:
