@@ -42,7 +42,7 @@ def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
     latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
-    assert earlier == ["0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0", "0.4.0", "0.3.0", "0.2.0", "0.1.0"]
+    assert earlier == [f"0.{minor}.0" for minor in range(10, 0, -1)]
     assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text("utf-8")
 
 

@@ -13,8 +13,10 @@ ROOT = Path(__file__).parent.parent.parent
 PAGE = ROOT / RUNBOOKS_PATH
 OTHERS = [
     "Nothing is wrong, and a program waits",
+    "A job is overdue or failing",
     "A member does not answer",
     "Exit status 71",
+    "A command halts members",
     "A stray machine",
     "Majority lost",
     "Member replaced",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
+from unittest.mock import AsyncMock
 
 from copycat.io.storage import Storage, StorageLevel
 from copycat.raft.client.client import RaftClient
@@ -187,12 +188,13 @@ class Cluster:
             drivers[0].wake()
 
     async def stop(self, *names: str) -> None:
-        """Close these members in order."""
+        """Close these members in order. They take no last snapshot, so that the next start replays their logs."""
         for name in names or list(self.servers):
             server = self.servers.pop(name, None)
             if server is not None:
                 if name in self.disks:
                     self.disks[name].release_syncs()
+                server._snapshot_before_stopping = AsyncMock()
                 await server.close()
                 await self.transports.pop(name).close()
 

@@ -63,7 +63,7 @@ from tests.raft.server.users import ClusterOfUsers
 class Codec:
     """Not used: these operations carry plain values."""
 
-    def _with_models_if(self, is_allowed: object, /) -> "Codec":
+    def _at_level(self, *conditions: object) -> "Codec":
         return self
 
     def encode_value(self, value: Any) -> bytes:
