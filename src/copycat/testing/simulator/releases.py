@@ -20,7 +20,7 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic
 from copycat.errors import check
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.host import ReplicaContext
+from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.server.machines import MakeMachines
