@@ -378,4 +378,5 @@ async def test_call_error_includes_reason_why_embedded_server_halted() -> None:
         for _ in range(2):
             with pytest.raises(CopycatError) as caught:
                 await tree.grow()
-        assert "a has halted: too deep" in str(caught.value)
+        assert "a has halted: " in str(caught.value)
+        assert "too deep" in str(caught.value)

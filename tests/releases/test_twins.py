@@ -53,7 +53,7 @@ class Twin:
         self._module = release.module
         context = self._module("raft.machine.host").ReplicaContext()
         own = [self._module("etcd.store").EtcdStore] if release.has("etcd") else []
-        place = "builtin_resources" if release is HERE or release.has("shipped") else "replica"  # where it was before
+        place = "builtin_resources" if release.has("builtin_resources") or release.has("shipped") else "replica"
         machines = self._module(place).machine_factory(own)(context, self._module("io.serializer").Serializer())
         self.levels: dict[str, int] = getattr(machines, "levels", {})
         self._executor = self._module("testing.replicas").Replica(context, machines).executor
