@@ -152,6 +152,7 @@ class Settings:
         check_interval: The interval between state checks. 0 disables them.
         backup_interval: The interval between backups. 0 disables them.
         disk_stall: How long the leader's disk stalls at the very end, which must cost no session. 0 skips this check.
+        ignores_downtime: 1 if the members run with `count_downtime=False`.
     """
 
     members: int = 3
@@ -181,6 +182,7 @@ class Settings:
     check_interval: float = 0.0
     backup_interval: float = 0.0
     disk_stall: float = 0.0
+    ignores_downtime: int = 0
 
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
