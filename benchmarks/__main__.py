@@ -9,43 +9,34 @@ from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import (
-    alone,
-    calls,
+from benchmarks import ROOT
+from benchmarks.cases.checkouts import writes
+from benchmarks.cases.cluster import (
     commands,
-    core,
-    crowds,
-    etcd,
     failover,
-    frameworks,
     gateway,
-    life,
+    large_state,
+    latency,
     locks,
     peers,
     quotas,
     ratios,
     reads,
-    resources,
     scale,
-    secured,
-    serializer,
     sessions,
-    startup,
-    storage,
-    tenfold,
-    threads,
+    sustained,
+    tls,
     topics,
-    wire,
-    writes,
 )
-from benchmarks.answers import fill_summary_tables
-from benchmarks.benchmark import Benchmark, Options, run
-from benchmarks.report import format_page, format_section, write_report
+from benchmarks.cases.host import calls, frameworks, startup, threads
+from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
+from benchmarks.harness.benchmark import Benchmark, Options, run
+from benchmarks.reporting.performance_page import fill_summary_tables
+from benchmarks.reporting.report import format_page, format_section, write_report
 from copycat.cli.command import positive_integer, positive_number
 from copycat.errors import CopycatError
 from copycat.util.loop_thread import new_event_loop
 
-ROOT = Path(__file__).parent.parent
 RESULTS = ROOT / "benchmarks" / "results"
 RESULTS_PAGE = RESULTS / "README.md"
 PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"
@@ -53,25 +44,27 @@ DEFAULT_OUTPUT_DIR = ROOT / "build" / "benchmarks"
 DEFAULT_BASELINE_PROGRAM = "benchmarks/ceiling.py"
 PAGE_COMMAND = "page"
 DEFAULT_BENCHMARKS = ("commands", "reads")
+ALIASES = {"alone": "latency", "crowds": "contention", "life": "sustained", "secured": "tls", "tenfold": "large_state"}
+"""Former names of benchmarks, which the command line still accepts."""
 
 BENCHMARKS: Sequence[Benchmark] = (
     commands.BENCHMARK,
     reads.BENCHMARK,
-    alone.BENCHMARK,
+    latency.BENCHMARK,
     locks.BENCHMARK,
     failover.BENCHMARK,
     sessions.BENCHMARK,
     topics.BENCHMARK,
     resources.BENCHMARK,
     scale.BENCHMARK,
-    tenfold.BENCHMARK,
-    crowds.BENCHMARK,
-    life.BENCHMARK,
+    large_state.BENCHMARK,
+    contention.BENCHMARK,
+    sustained.BENCHMARK,
     startup.BENCHMARK,
     threads.BENCHMARK,
     calls.BENCHMARK,
     writes.BENCHMARK,
-    secured.BENCHMARK,
+    tls.BENCHMARK,
     ratios.BENCHMARK,
     peers.BENCHMARK,
     frameworks.BENCHMARK,
@@ -120,9 +113,7 @@ def make_parser() -> ArgumentParser:
         type=shlex.split,
         default=(str(ROOT / DEFAULT_BASELINE_PROGRAM),),
         metavar="PATH",
-        help=(
-            f"the baseline program for writes ({DEFAULT_BASELINE_PROGRAM}), or '' for none; see benchmarks/yardstick.py"
-        ),
+        help=(f"the baseline program for writes ({DEFAULT_BASELINE_PROGRAM}), or '' for none; see harness/baseline.py"),
     )
     parser.add_argument("--against", type=Path, metavar="DIR", help="the other checkout, for the benchmark writes")
     parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
@@ -138,7 +129,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """
     parser = make_parser()
     parsed = parser.parse_args(arguments)
-    unknown = [name for name in parsed.names if name not in parsed.known]
+    names = [ALIASES.get(name, name) for name in parsed.names]
+    unknown = [name for name in names if name not in parsed.known]
     if unknown:
         parser.error(f"there is no benchmark {', '.join(unknown)}; there are {', '.join(parsed.known)}")
     if parsed.ceiling and not Path(parsed.ceiling[0]).is_file():
@@ -147,7 +139,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"--against: {parsed.against} is not a checkout of Copycat: it has no src/copycat")
     command_line = reproducible_arguments(sys.argv[1:] if arguments is None else arguments)
     try:
-        for name in parsed.names or DEFAULT_BENCHMARKS:
+        for name in names or DEFAULT_BENCHMARKS:
             if name == PAGE_COMMAND:
                 RESULTS_PAGE.write_text(format_page(BENCHMARKS, RESULTS), encoding="utf-8")
                 PERFORMANCE_PAGE.write_text(

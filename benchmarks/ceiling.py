@@ -7,7 +7,7 @@ every server, a quorum, applying the entry on all servers, and a future for each
 
     python benchmarks/ceiling.py IN_FLIGHT SECONDS VALUE_BYTES [--clients N] [--flush thread|inline] [--dir DIR]
 
-The `yardstick` module describes the output.
+The `baseline` module describes the output.
 """
 
 import asyncio

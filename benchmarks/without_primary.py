@@ -16,9 +16,9 @@ from pathlib import Path
 
 from tests.etcd.patroni_page import MEMBERS, Hosts
 
-from benchmarks.benchmark import Options
-from benchmarks.gateway import find_leader
-from benchmarks.peer_servers import ETCD, running_peer_cluster
+from benchmarks.cases.cluster.gateway import find_leader
+from benchmarks.harness.benchmark import Options
+from benchmarks.harness.peer_servers import ETCD, running_peer_cluster
 
 Kill = Callable[[], object]
 

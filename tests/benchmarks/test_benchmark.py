@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from benchmarks.__main__ import BENCHMARKS, main
-from benchmarks.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan, run
-from benchmarks.figures import MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
+from benchmarks.harness.benchmark import Benchmark, BenchmarkError, Case, ChartSpec, Options, Plan, run
+from benchmarks.reporting.figures import MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
 
 from copycat.cli.measuring import Measurements
 
@@ -20,7 +20,7 @@ FAILS = -1.0
 @pytest.fixture(autouse=True)
 def quick_look(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whether the machine is quiet is looked at before each round, for half a second."""
-    monkeypatch.setattr("benchmarks.benchmark.SAMPLE_S", 0.001)
+    monkeypatch.setattr("benchmarks.harness.benchmark.SAMPLE_S", 0.001)
 
 
 def ignore(_: str) -> None:
@@ -160,7 +160,15 @@ def test_benchmark_names_are_unique_and_match_their_module_names() -> None:
     names = [benchmark.name for benchmark in BENCHMARKS]
 
     assert len(set(names)) == len(names)
-    assert not [name for name in names if not (Path("benchmarks") / f"{name}.py").is_file()]
+    assert set(names) == {path.stem for path in Path("benchmarks/cases").glob("*/[a-z]*.py")}
+
+
+def test_former_name_of_a_benchmark_still_runs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+    monkeypatch.setattr("benchmarks.__main__.run_and_report", lambda benchmark, *_: started.append(benchmark.name))
+
+    assert main(["alone", "life", "crowds", "secured", "tenfold"]) == 0
+    assert started == ["latency", "sustained", "contention", "tls", "large_state"]
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 from benchmarks.__main__ import main
-from benchmarks.answers import format_calls_table
-from benchmarks.benchmark import Options
-from benchmarks.host_worker import time_steps
-from benchmarks.hosts import System, combine_results, worker_pool
+from benchmarks.harness.benchmark import Options
+from benchmarks.harness.hosts import System, combine_results, worker_pool
+from benchmarks.reporting.performance_page import format_calls_table
+from benchmarks.workers.host_worker import time_steps
 
 from copycat.errors import CopycatError
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
-from benchmarks import months
+from tools.endurance import months
 
 
 def test_metrics_that_grow_more_than_10_percent_after_warm_up_are_reported() -> None:

@@ -4,9 +4,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from benchmarks import peers
-from benchmarks.benchmark import Options, run
-from benchmarks.peer_servers import ETCD, PYSYNCOBJ, ZOOKEEPER, PeerSystem, configure_etcd, configure_zookeeper
+from benchmarks.cases.cluster import peers
+from benchmarks.harness.benchmark import Options, run
+from benchmarks.harness.peer_servers import ETCD, PYSYNCOBJ, ZOOKEEPER, PeerSystem, configure_etcd, configure_zookeeper
 
 
 def test_peer_system_reports_its_missing_library_or_program() -> None:

@@ -8,11 +8,11 @@ from typing import Any
 from xml.etree import ElementTree
 
 from benchmarks.__main__ import BENCHMARKS, PERFORMANCE_PAGE, RESULTS, RESULTS_PAGE, reproducible_arguments
-from benchmarks.answers import fill_summary_tables
-from benchmarks.benchmark import Benchmark, ChartSpec, Options, Plan
-from benchmarks.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
-from benchmarks.picture import bar_chart, line_chart
-from benchmarks.report import (
+from benchmarks.harness.benchmark import Benchmark, ChartSpec, Options, Plan
+from benchmarks.reporting.charts import bar_chart, line_chart
+from benchmarks.reporting.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
+from benchmarks.reporting.performance_page import fill_summary_tables
+from benchmarks.reporting.report import (
     BUSY_MACHINE_WARNING,
     NO_RESULTS_TEXT,
     PAGE_HEADER,

@@ -8,37 +8,28 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from benchmarks import (
-    alone,
-    calls,
-    cluster,
+from benchmarks.__main__ import ROOT, main
+from benchmarks.cases.checkouts import writes
+from benchmarks.cases.cluster import (
     commands,
-    core,
-    crowds,
-    etcd,
     failover,
     gateway,
-    hosts,
-    life,
+    latency,
     locks,
     ratios,
     reads,
-    resources,
     scale,
-    secured,
-    serializer,
     sessions,
-    startup,
-    storage,
-    threads,
+    sustained,
+    tls,
     topics,
-    wire,
-    writes,
 )
-from benchmarks.__main__ import ROOT, main
-from benchmarks.benchmark import Benchmark, BenchmarkError, Options, run
-from benchmarks.micro import time_loops
-from benchmarks.yardstick import baseline_cases
+from benchmarks.cases.host import calls, startup, threads
+from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
+from benchmarks.harness import cluster, hosts
+from benchmarks.harness.baseline import baseline_cases
+from benchmarks.harness.benchmark import Benchmark, BenchmarkError, Options, run
+from benchmarks.harness.micro import time_loops
 
 from copycat.cli import bench_client
 from copycat.testing.processes import LocalCluster
@@ -98,19 +89,19 @@ def tiny(directory: Path, **more: Any) -> Options:
     [
         commands.BENCHMARK,
         reads.BENCHMARK,
-        alone.BENCHMARK,
+        latency.BENCHMARK,
         locks.BENCHMARK,
         failover.BENCHMARK,
         sessions.BENCHMARK,
         topics.BENCHMARK,
         resources.BENCHMARK,
         scale.BENCHMARK,
-        crowds.BENCHMARK,
-        life.BENCHMARK,
+        contention.BENCHMARK,
+        sustained.BENCHMARK,
         startup.BENCHMARK,
         threads.BENCHMARK,
         calls.BENCHMARK,
-        secured.BENCHMARK,
+        tls.BENCHMARK,
         gateway.BENCHMARK,
     ],
     ids=lambda benchmark: benchmark.name,

@@ -6,7 +6,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
-from tools.shop_campaign import EXAMPLES, CampaignFigures, LogLine, compute_figures
+from tools.endurance.shop import EXAMPLES, CampaignFigures, LogLine, compute_figures
 
 from copycat import function_cache
 from copycat.util.fail_fast import FailFast

@@ -1,0 +1,1 @@
+"""Benchmarks that compare this checkout with the checkout that `--against` names."""

@@ -1,0 +1,1 @@
+"""Benchmarks of servers that are reached over TCP."""

@@ -1,0 +1,1 @@
+"""Benchmarks of shared directories and embedded replicas."""

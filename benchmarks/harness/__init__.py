@@ -1,0 +1,1 @@
+"""The runner of the benchmarks, and helpers that start the measured systems."""

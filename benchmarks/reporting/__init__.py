@@ -1,0 +1,1 @@
+"""The tables, charts and pages that show the results."""

@@ -1,0 +1,1 @@
+"""The programs that benchmarks start to generate load."""

@@ -1,0 +1,308 @@
+"""Simulate months of an online shop in two hours, and check that resource use does not grow.
+
+Run it with `python -m tools.endurance.months`. Each order creates, uses and deletes a lock, a map and a queue.
+Meanwhile entries expire, clients connect and disconnect, snapshots and backups are taken, and the members are restarted
+in turn. `--share 0.1` does a tenth of the work in a tenth of the time. The exit status is 1 if any metric is more than
+10 % higher in the last tenth of the run than in the second tenth.
+
+A restart frees any memory that a member has leaked outside its state. One client runs throughout, and is measured too.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from argparse import ArgumentParser
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from benchmarks.cases.cluster.large_state import wait_for_index
+from benchmarks.cases.cluster.sustained import directory_bytes
+from benchmarks.harness.cluster import resident_bytes
+from benchmarks.reporting.charts import COLOURS, PLOT_LEFT, TOP_MARGIN, WIDTH, svg_document, svg_text
+
+from copycat import PersistenceMode
+from copycat.cli.command import positive_number
+from copycat.cli.text import format_number, markdown_table
+from copycat.client import CopycatClient
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock, DistributedQueue
+from copycat.errors import CopycatError
+from copycat.testing.processes import LocalCluster
+
+ORDERS = 300_000
+BACKUPS = 500
+RESTARTS = 100
+RUN_SECONDS = 2 * 60 * 60
+ORDERS_PER_BATCH = 25  # concurrent orders per client
+SNAPSHOT_LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
+RECEIPT_TTL_SECONDS = 20
+SAMPLES = 100
+GROWTH_RATIO_MAX = 1.1
+MEBIBYTE = 1 << 20
+
+PANELS = {
+    "memory, MiB": ("memory of a member", "memory of a client"),
+    "files": ("files of a member", "descriptors of a member", "descriptors of a client"),
+    "a put, ms": ("median of a put",),
+    "a restart, s": ("restart",),
+}
+PANEL_HEIGHT = 90
+PANEL_STEP = 130
+LEGEND_WIDTH = 170
+
+Curves = Mapping[str, Sequence[tuple[int, float]]]
+"""The samples of each metric by name, as pairs of (orders completed, value)."""
+
+
+class FrequentSnapshotCluster(LocalCluster):
+    """A three-member cluster that takes snapshots frequently."""
+
+    def command(self, name: str) -> list[str]:
+        return [*super().command(name), "--snapshot-log-size", SNAPSHOT_LOG_SIZE]
+
+
+class Shop:
+    """Generates the shop's workload, and records the metrics.
+
+    Args:
+        client: The long-lived client, which stays connected for the whole run.
+    """
+
+    def __init__(self, cluster: LocalCluster, client: CopycatClient, orders: int) -> None:
+        self.curves: dict[str, list[tuple[int, float]]] = {name: [] for names in PANELS.values() for name in names}
+        self.counts = Counter[str](orders=0, clients=0, snapshots=0, backups=0, restarts=0)
+        self._cluster = cluster
+        self._client = client
+        self._orders = orders
+        self._snapshot_indexes: dict[str, int] = {}  # the index of each member's newest snapshot
+        self._progress = asyncio.Condition()
+
+    async def run(self) -> None:
+        """Process all orders, while taking backups and restarting members.
+
+        Raises:
+            CopycatError: If any call fails.
+        """
+        work = [asyncio.ensure_future(each) for each in (self._submit_orders(), self._back_up_and_restart())]
+        try:
+            await asyncio.gather(*work)
+        finally:
+            for each in work:
+                each.cancel()
+
+    async def _submit_orders(self) -> None:
+        """Submit batches of orders at a steady rate, and time a few puts between batches.
+
+        Every second batch uses a new client.
+        """
+        began = time.monotonic()
+        puts = list[float]()
+        probe = await self._client.create("probe", DistributedMap[int, int])
+        for first in range(0, self._orders, ORDERS_PER_BATCH):
+            await asyncio.sleep(began + first * RUN_SECONDS / ORDERS - time.monotonic())
+            for _ in range(3):
+                asked = time.perf_counter()
+                await probe.put(0, first)
+                puts.append(time.perf_counter() - asked)
+            if first // ORDERS_PER_BATCH % 2:
+                await process_orders(self._client, first, PersistenceMode.PERSISTENT)
+            else:
+                async with CopycatClient(self._cluster.addresses) as client:
+                    await process_orders(client, first, PersistenceMode.EPHEMERAL)
+                self.counts["clients"] += 1
+            async with self._progress:
+                self.counts["orders"] += ORDERS_PER_BATCH
+                self._progress.notify_all()
+            if first * SAMPLES // self._orders < self.counts["orders"] * SAMPLES // self._orders:
+                self._record_sample("median of a put", statistics.median(puts) * 1000)
+                puts.clear()
+                self._sample_resource_use()
+
+    async def _back_up_and_restart(self) -> None:
+        """Take backups at regular intervals, and restart a member after some of them."""
+        names = list(self._cluster.members)
+        every = ORDERS // BACKUPS
+        for due in range(every // 2, self._orders, every):
+            async with self._progress:
+                # The default argument binds the current value.
+                await self._progress.wait_for(lambda due=due: self.counts["orders"] >= due)  # type: ignore[misc]
+            await self._count_snapshots()
+            await self._client.backup(self._cluster.directory / "backup", force=True)
+            self.counts["backups"] += 1
+            await self._count_snapshots()
+            if self.counts["backups"] % (BACKUPS // RESTARTS) == 2:
+                await self._restart(names[self.counts["restarts"] % len(names)])
+
+    async def _count_snapshots(self) -> None:
+        for name, answer in (await self._cluster.query_statuses()).items():
+            if answer.get("snapshot_index", 0) > self._snapshot_indexes.get(name, 0):
+                self._snapshot_indexes[name] = answer["snapshot_index"]
+                self.counts["snapshots"] += 1
+
+    async def _restart(self, name: str) -> None:
+        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership."""
+        cluster = self._cluster
+        process_id = self._cluster.process_id(name)
+        index = max(answer.get("commit_index", 0) for answer in (await cluster.query_statuses()).values())
+        os.kill(process_id, signal.SIGTERM)
+        await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
+        cluster.kill([name])
+        began = time.perf_counter()
+        cluster.start([name])
+        await wait_for_index(cluster, name, index)
+        self._record_sample("restart", time.perf_counter() - began)
+        self.counts["restarts"] += 1
+
+    def _sample_resource_use(self) -> None:
+        """Record memory use and file counts. Use the median over the members, because one of them may be restarting."""
+        cluster = self._cluster
+        own = os.getpid()
+        process_ids = [cluster.process_id(name) for name in cluster.members]
+        self._record_sample(
+            "memory of a member", statistics.median(resident_bytes(each) or 0 for each in process_ids) / MEBIBYTE
+        )
+        self._record_sample("memory of a client", (resident_bytes(own) or 0) / MEBIBYTE)
+        files = [len(os.listdir(cluster.directory / name)) for name in cluster.members]
+        self._record_sample("files of a member", statistics.median(files))
+        self._record_sample("descriptors of a member", statistics.median(map(count_descriptors, process_ids)))
+        self._record_sample("descriptors of a client", count_descriptors(own))
+        disk = max(directory_bytes(cluster.directory / name) for name in cluster.members) / MEBIBYTE
+        latest = ", ".join(f"{name} {curve[-1][1]:.4g}" for name, curve in self.curves.items() if curve)
+        print(f"{self.counts['orders']:,} orders: {latest}, MiB on disk {disk:.4g}", file=sys.stderr, flush=True)
+
+    def _record_sample(self, name: str, value: float) -> None:
+        self.curves[name].append((self.counts["orders"], value))
+
+
+async def process_orders(client: CopycatClient, first: int, mode: PersistenceMode) -> None:
+    """Process a batch of orders concurrently, starting with order number `first`.
+
+    Args:
+        mode: The persistence mode of the marker entry that the client writes once per batch.
+    """
+    receipts = await client.create("receipts", DistributedMap[int, bytes])
+    await receipts.put(-1 - first, b"", ttl=RECEIPT_TTL_SECONDS, mode=mode)
+
+    async def order(number: int) -> None:
+        lock, lines, steps = await asyncio.gather(
+            client.create(f"orders/{number}/lock", DistributedLock),
+            client.create(f"orders/{number}/lines", DistributedMap[str, int]),
+            client.create(f"orders/{number}/steps", DistributedQueue[str]),
+        )
+        async with lock.hold():
+            listening = lines.on_remove(lambda _: None)  # stays registered until the map is deleted
+            await asyncio.gather(listening, lines.put("tea", 2, ttl=3600), steps.put("pack"))
+            async with steps.take():
+                await receipts.put(number, bytes(100), ttl=RECEIPT_TTL_SECONDS)
+        await asyncio.gather(*(client.delete(each.path) for each in (lock, lines, steps)))
+
+    await asyncio.gather(*map(order, range(first, first + ORDERS_PER_BATCH)))
+
+
+def count_descriptors(process_id: int) -> int:
+    """Return the number of open file descriptors of a process, or 0 if the process has just exited."""
+    try:
+        return len(os.listdir(f"/proc/{process_id}/fd"))
+    except (FileNotFoundError, PermissionError):
+        return 0
+
+
+def early_and_late_medians(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
+    """Return a metric's median over the second tenth of the run, and over the last tenth.
+
+    Each median uses at least three samples if possible, even if a tenth of the run has fewer.
+    """
+    count = max(3, len(curve) // 10)
+    later = [value for at, value in curve if at > orders / 10] or [curve[-1][1]]
+    return statistics.median(later[:count]), statistics.median(later[-count:])
+
+
+def draw(title: str, curves: Curves, orders: int) -> str:
+    """Draw an SVG chart with one panel for each entry of `PANELS`, and the number of orders on the x axis."""
+    parts = []
+    right = WIDTH - LEGEND_WIDTH
+    for place, (head, names) in enumerate(PANELS.items()):
+        top = TOP_MARGIN + 20 + place * PANEL_STEP
+        bottom = top + PANEL_HEIGHT
+        most = max((value for name in names for _, value in curves[name]), default=0) or 1
+        parts += [
+            svg_text(PLOT_LEFT, top - 6, head),
+            f'<path d="M{PLOT_LEFT},{top}V{bottom}H{right}" fill="none" stroke="#888"/>',
+            svg_text(PLOT_LEFT - 6, top + 8, format_number(most, 1), "end"),
+            svg_text(PLOT_LEFT - 6, bottom, "0", "end"),
+            svg_text(right, bottom + 14, f"{orders:,} orders", "end"),
+        ]
+        for number, (name, colour) in enumerate(zip(names, COLOURS, strict=False)):
+            points = " ".join(
+                f"{PLOT_LEFT + (right - PLOT_LEFT) * at / orders:.1f},{bottom - PANEL_HEIGHT * value / most:.1f}"
+                for at, value in curves[name]
+            )
+            parts.append(f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="2"/>')
+            parts.append(svg_text(right + 10, top + 12 + 16 * number, name, colour=colour))
+    return svg_document(title, TOP_MARGIN + 10 + len(PANELS) * PANEL_STEP, parts)
+
+
+def check_growth(curves: Curves, orders: int) -> tuple[str, list[str]]:
+    """Return a Markdown table of each metric's early and late values, and the names of the metrics that have grown."""
+    found = {name: early_and_late_medians(curve, orders) for name, curve in curves.items() if curve}
+    rows = [
+        [name, format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
+        for name, (early, late) in found.items()
+    ]
+    grown = [name for name, (early, late) in found.items() if late > GROWTH_RATIO_MAX * early]
+    return markdown_table(["", "after a tenth", "at the end", "ratio"], rows), grown
+
+
+async def run_shop(orders: int, directory: Path) -> Shop:
+    """Start a new cluster, process `orders` orders, and return the `Shop` with its metrics."""
+    cluster = FrequentSnapshotCluster(directory)
+    try:
+        cluster.start()
+        await cluster.wait_for_leader()
+        async with CopycatClient(cluster.addresses) as client:
+            shop = Shop(cluster, client, orders)
+            await shop.run()
+        return shop
+    finally:
+        cluster.kill()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the simulation, and return the exit status.
+
+    The status is 0 if no metric has grown, 1 if a metric has grown or a call failed, and 2 for wrong usage.
+    """
+    parser = ArgumentParser(prog="python -m tools.endurance.months", description=__doc__)
+    parser.add_argument(
+        "--share", type=positive_number, default=1.0, help="the fraction of the full workload to run (1)"
+    )
+    parser.add_argument("--out", type=Path, default=Path("build/benchmarks"), help="the directory for months.svg")
+    given = parser.parse_args(arguments)
+    if not Path("/proc/self/fd").is_dir():
+        parser.error("this benchmark needs /proc to measure processes: run it on Linux")
+    orders = max(1, round(given.share * ORDERS / ORDERS_PER_BATCH)) * ORDERS_PER_BATCH
+    given.out.mkdir(parents=True, exist_ok=True)
+    logging.getLogger("copycat.resource.subscription").setLevel(logging.ERROR)  # it logs a warning for each deleted map
+    began = time.monotonic()
+    with tempfile.TemporaryDirectory(prefix="copycat-months-") as directory:
+        try:
+            shop = asyncio.run(run_shop(orders, Path(directory)))
+        except CopycatError as error:
+            print(f"months: {error}", file=sys.stderr)
+            return 1
+    counts = ", ".join(f"{count:,} {name}" for name, count in shop.counts.items())
+    title = f"{counts}, in {(time.monotonic() - began) / 60:.0f} minutes"
+    (given.out / "months.svg").write_text(draw(title, shop.curves, orders), encoding="utf-8")
+    table, grown = check_growth(shop.curves, orders)
+    print(f"{title}\n\n{table}\n\n{'Grown: ' + ', '.join(grown) if grown else 'Nothing has grown'}.")
+    return 1 if grown else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
