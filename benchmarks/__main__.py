@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks import ROOT
-from benchmarks.cases.checkouts import writes
+from benchmarks.cases.checkouts import regressions, takeover, writes
 from benchmarks.cases.cluster import (
     commands,
     failover,
@@ -28,7 +28,7 @@ from benchmarks.cases.cluster import (
     tls,
     topics,
 )
-from benchmarks.cases.host import calls, frameworks, startup, threads
+from benchmarks.cases.host import cache, cache_growth, calls, frameworks, startup, threads
 from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
 from benchmarks.harness.benchmark import Benchmark, Options, run
 from benchmarks.reporting.performance_page import fill_summary_tables
@@ -48,6 +48,9 @@ ALIASES = {"alone": "latency", "crowds": "contention", "life": "sustained", "sec
 """Former names of benchmarks, which the command line still accepts."""
 
 BENCHMARKS: Sequence[Benchmark] = (
+    cache.BENCHMARK,
+    cache_growth.BENCHMARK,
+    takeover.BENCHMARK,
     commands.BENCHMARK,
     reads.BENCHMARK,
     latency.BENCHMARK,
@@ -64,6 +67,7 @@ BENCHMARKS: Sequence[Benchmark] = (
     threads.BENCHMARK,
     calls.BENCHMARK,
     writes.BENCHMARK,
+    regressions.BENCHMARK,
     tls.BENCHMARK,
     ratios.BENCHMARK,
     peers.BENCHMARK,
@@ -115,7 +119,9 @@ def make_parser() -> ArgumentParser:
         metavar="PATH",
         help=(f"the baseline program for writes ({DEFAULT_BASELINE_PROGRAM}), or '' for none; see harness/baseline.py"),
     )
-    parser.add_argument("--against", type=Path, metavar="DIR", help="the other checkout, for the benchmark writes")
+    parser.add_argument(
+        "--against", type=Path, metavar="DIR", help="the other checkout, for regressions, takeover and writes"
+    )
     parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
     parser.set_defaults(known=known)
     return parser
@@ -190,31 +196,33 @@ def run_and_report(benchmark: Benchmark, parsed: Namespace, command_line: str) -
         report = runner.run(run(benchmark, options, log_progress))
     report["command"] = f"python -m benchmarks {command_line}".strip()
     report["commit"] = current_commit()
+    if parsed.against is not None:
+        report["other_commit"] = current_commit(parsed.against)
     write_report(benchmark, report, parsed.out)
     print(format_section(benchmark, report))
 
 
-def current_commit() -> str | None:
+def current_commit(root: Path = ROOT) -> str | None:
     """Return the hash of the checked-out commit, or None outside a git repository.
 
     A "+" is appended if tracked files have uncommitted changes. Changes to benchmarks/results do not count.
     """
     try:
-        name = run_git("describe", "--always", "--exclude=*")
-        is_changed = run_git("status", "--porcelain", "--untracked-files=no", "--", ".", f":!{RESULTS}")
+        name = run_git(root, "describe", "--always", "--exclude=*")
+        is_changed = run_git(root, "status", "--porcelain", "--untracked-files=no", "--", ".", ":!benchmarks/results")
     except (OSError, subprocess.CalledProcessError):
         return None
     return name + "+" if is_changed else name
 
 
-def run_git(*arguments: str) -> str:
-    """Run git in the repository and return its output.
+def run_git(root: Path, *arguments: str) -> str:
+    """Run git in the checkout `root` and return its output.
 
     Raises:
         OSError: If git is not installed.
         CalledProcessError: If the command fails.
     """
-    done = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=True)
+    done = subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=True)
     return done.stdout.strip()
 
 

@@ -41,7 +41,7 @@ class Options:
         seconds: The duration of each measurement.
         idle_wait_seconds: The total number of seconds to wait for the machine to become idle before measurements.
         ceiling: The baseline program and its first arguments (see `baseline`). If empty, no baseline is measured.
-        other_checkout: The root of the checkout that the benchmark `writes` compares with this checkout.
+        other_checkout: The root of the checkout that the benchmarks in `cases.checkouts` compare with this checkout.
         only: Measure only the cases whose names contain this text.
         tiny: Use tiny sizes, which only show that the benchmark runs.
     """
@@ -85,12 +85,14 @@ class Plan:
     Attributes:
         notes: Remarks to print with the results, for example that a system was skipped because it is not installed.
         alternates_order: Reverse the cases in every second round, so that no case always follows the same other case.
+        ratios: Ratios in addition to those of the benchmark, for cases whose names depend on the options.
     """
 
     cases: Sequence[Case]
     before_round: Callable[[], Awaitable[None]] = do_nothing
     notes: list[str] = field(default_factory=list)
     alternates_order: bool = False
+    ratios: Sequence[Ratio] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +172,9 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
         "seconds": options.seconds,
         "notes": notes,
         "results": [{"case": case.name, **case_medians(case.name, rounds)} for case in cases],
-        "ratios": [found for ratio in benchmark.ratios if (found := compute_ratio(ratio, rounds)) is not None],
+        "ratios": [
+            found for ratio in (*benchmark.ratios, *plan.ratios) if (found := compute_ratio(ratio, rounds)) is not None
+        ],
         "measured": rounds,
     }
 

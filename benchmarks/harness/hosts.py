@@ -6,12 +6,14 @@ import os
 import signal
 import statistics
 import subprocess
+import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, TypeVar
 
 from benchmarks import ROOT
 from benchmarks.cases.host.startup import is_served_by_keeper
@@ -31,6 +33,8 @@ from copycat.cli.measuring import (
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import LOCK_FILE
 from copycat.shared.files import read_notes
+
+T = TypeVar("T")
 
 PROCESSES = 4
 START_TIMEOUT_SECONDS = 30.0
@@ -53,12 +57,14 @@ class System:
         kind: A key of `host_worker.STORES`.
         settings: The arguments of that class.
         server_ids: Returns the ids of the processes that serve the calls.
+        source: The directory from which the workers import Copycat. None means the installed package.
     """
 
     workers: Sequence[asyncio.subprocess.Process]
     kind: str
     settings: Mapping[str, Any]
     server_ids: Callable[[], Sequence[int]] = tuple
+    source: Path | None = None
 
     async def perform(self, action: str, *, processes: slice = slice(1), **arguments: Any) -> None:
         """Let the workers that `processes` selects perform one of `host_worker.ACTIONS`."""
@@ -68,17 +74,23 @@ class System:
         """Run one of `host_worker.WORKLOADS` in several workers at the same time, and return their combined results."""
         return combine_results(*await self._request(self.workers[:processes], workload, arguments))
 
+    async def measure_one(self, workload: str, **arguments: Any) -> tuple[Measurements, float | None]:
+        """Run a workload in one worker, and return its result and the CPU seconds of the serving processes."""
+        (result,), server_seconds = await self._request(self.workers[:1], workload, arguments)
+        return result, server_seconds
+
     def server_cpu_seconds(self) -> float | None:
-        """Return the CPU time of all serving processes so far, or None if there are none or /proc does not report it.
+        """Return the CPU time of all serving processes so far, or None if there are none or it is unknown.
 
         `measuring.cpu_seconds` counts in ticks of 10 ms, which are too coarse for short measurements.
         """
-        nanoseconds = 0
-        for process_id in self.server_ids():
-            for path in Path(f"/proc/{process_id}/task").glob("*/schedstat"):
-                with suppress(OSError):  # the thread has exited
-                    nanoseconds += int(path.read_text().split()[0])
-        return nanoseconds / 1e9 or None
+        if sys.platform != "linux":
+            return None
+        try:
+            # This is the clock of clock_getcpuclockid(3), which Python lacks. It includes threads that have exited.
+            return sum(time.clock_gettime(~process_id << 3 | 2) for process_id in self.server_ids()) or None
+        except OSError:  # a process has exited
+            return None
 
     async def _request(
         self, workers: Sequence[asyncio.subprocess.Process], name: str, arguments: Mapping[str, Any]
@@ -114,21 +126,22 @@ def combine_results(results: Sequence[Measurements], server_cpu_seconds: float |
 class WorkerPool:
     """Worker processes that use one checkout of Copycat. Each method starts a system for them with empty data."""
 
-    def __init__(self, workers: Sequence[asyncio.subprocess.Process], directory: Path, stack: AsyncExitStack) -> None:
+    def __init__(
+        self, workers: Sequence[asyncio.subprocess.Process], directory: Path, stack: AsyncExitStack, source: Path | None
+    ) -> None:
         self.workers = workers
         self._directory = directory
         self._stack = stack
+        self._source = source
 
-    def start_on_first_use(
-        self, start: Callable[[], AbstractAsyncContextManager[System]]
-    ) -> Callable[[], Awaitable[System]]:
+    def start_on_first_use(self, start: Callable[[], AbstractAsyncContextManager[T]]) -> Callable[[], Awaitable[T]]:
         """Return a function that starts a system once, so that only the selected cases pay for their setup.
 
         The system runs until the workers have been killed.
         """
-        started: list[System] = []
+        started: list[T] = []
 
-        async def get() -> System:
+        async def get() -> T:
             if not started:
                 started.append(await self._stack.enter_async_context(start()))
             return started[0]
@@ -140,21 +153,34 @@ class WorkerPool:
         return TemporaryDirectory(prefix="calls-", dir=self._directory, ignore_cleanup_errors=True)
 
     @asynccontextmanager
-    async def shared_directory(self, *, durable: bool = True) -> AsyncIterator[System]:
-        """Open a shared directory in all workers. If there are several, wait until a keeper serves it."""
-        with self._temporary_directory() as folder:
-            directory = f"{folder}/data"
+    async def shared_directory(
+        self, *, kind: str = "copycat", durable: bool = True, server_options: Sequence[str] = ()
+    ) -> AsyncIterator[System]:
+        """Open a shared directory in all workers. If there are several, wait until a keeper serves it.
+
+        Args:
+            server_options: If there are any, `copycat server` serves the directory with these options instead.
+        """
+        async with AsyncExitStack() as stack:
+            directory = f"{stack.enter_context(self._temporary_directory())}/data"
+            if server_options:
+                command = ["copycat", "server", "--until-eof", "--shared", "--data", directory, *server_options]
+                server = await spawn(*command, "--log-level", "warning", cwd=self._source)
+                stack.push_async_callback(kill_clients, [server])
+                await wait_until(Path(directory, "socket").exists, "copycat server to start")
 
             def server_ids() -> list[int]:
                 owner = read_notes(OsDisk(), f"{directory}/{LOCK_FILE}")[0]  # "pid 123 …"
                 return [int(word) for word in owner.split()[1:2]]
 
             settings = {"location": directory, "durable": durable}
-            system = System(workers=self.workers, kind="copycat", settings=settings, server_ids=server_ids)
+            system = System(
+                workers=self.workers, kind=kind, settings=settings, server_ids=server_ids, source=self._source
+            )
             await system.perform("open", processes=slice(None))
-            if len(self.workers) > 1:
+            if len(self.workers) > 1 and not server_options:
                 await wait_until(lambda: is_served_by_keeper(directory), "a keeper to serve the shared directory")
-            keeper_ids = set(server_ids()) - {worker.pid for worker in self.workers}
+            keeper_ids = set(server_ids() if is_served_by_keeper(directory) else ())
             try:
                 yield system
             finally:
@@ -187,19 +213,22 @@ class WorkerPool:
 
 
 @asynccontextmanager
-async def worker_pool(options: Options, source: Path | None = None) -> AsyncIterator[WorkerPool]:
+async def worker_pool(
+    options: Options, source: Path | None = None, *, size: int | None = None
+) -> AsyncIterator[WorkerPool]:
     """Start the workers, and kill them on exit.
 
     Args:
         source: The `src` directory from which the workers import Copycat. None means the installed package.
+        size: The number of workers. None means `PROCESSES`, or one in a tiny run.
     """
     arguments = [] if source is None else [str(source)]
     workers: list[asyncio.subprocess.Process] = []
     async with AsyncExitStack() as stack:
         try:
-            while len(workers) < options.full_or_tiny(PROCESSES, 1):
+            while len(workers) < (size or options.full_or_tiny(PROCESSES, 1)):
                 workers.append(await spawn("benchmarks.workers.host_worker", *arguments, cwd=ROOT))
-            yield WorkerPool(workers, options.directory, stack)
+            yield WorkerPool(workers, options.directory, stack, source)
         finally:
             await kill_clients(workers)
 

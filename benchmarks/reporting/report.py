@@ -24,6 +24,9 @@ PAGE_HEADER = """\
 The results of `make bench`; see [how to measure](../../docs/reference/performance.md#measure-your-own). Compare
 figures within a table, not between tables or machines. *Ceiling* is a [minimal baseline](../ceiling.py): the lowest
 cost of a replicated write in Python, without elections, sessions or snapshots.
+
+A ratio is computed within each round, and its table shows the median and the range over the rounds. That median can
+differ from the quotient of the two results above it, because their medians may come from different rounds.
 """
 
 NO_RESULTS_TEXT = """
@@ -90,6 +93,8 @@ def format_ratio(ratio: float | None) -> str:
 def describe_run(report: Report) -> str:
     """Return a sentence with the command, commit, date and number of rounds of a report."""
     at = f" at {report['commit']}" if report["commit"] else ""
+    if report.get("other_commit"):
+        at += f" against {report['other_commit']}"
     rounds = f"; medians of {report['rounds']} rounds" if report["rounds"] > 1 else ""
     return f"`{report['command']}`{at}, {report['date'].split()[0]}{rounds}."
 

@@ -8,7 +8,7 @@ from benchmarks.__main__ import main
 from benchmarks.harness.benchmark import Options
 from benchmarks.harness.hosts import System, combine_results, worker_pool
 from benchmarks.reporting.performance_page import format_calls_table
-from benchmarks.workers.host_worker import time_steps
+from benchmarks.workers.timing import time_steps
 
 from copycat.errors import CopycatError
 

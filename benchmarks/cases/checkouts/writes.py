@@ -19,7 +19,7 @@ from benchmarks.harness.hosts import (
     worker_pool,
 )
 from benchmarks.reporting.figures import Ratio
-from benchmarks.workers.host_worker import BATCH_SIZE
+from benchmarks.workers.stores import BATCH_SIZE
 from copycat.cli.measuring import Measurements
 from copycat.testing.processes import LocalCluster
 
@@ -54,6 +54,12 @@ class CheckoutCluster(LocalCluster):
         return {**environment, "PYTHONPATH": os.pathsep.join(paths)}
 
 
+def source_directories(options: Options) -> dict[str, Path]:
+    """Return the `src` directory of this checkout, and of the other checkout if there is one."""
+    roots = {THIS: ROOT, OTHER: options.other_checkout}
+    return {checkout: root.resolve() / "src" for checkout, root in roots.items() if root is not None}
+
+
 @asynccontextmanager
 async def three_servers(pool: WorkerPool, options: Options, source: Path) -> AsyncIterator[System]:
     """Start a cluster, whose leader the workers of `pool` call."""
@@ -73,8 +79,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         return
     async with AsyncExitStack() as stack:
         systems: dict[tuple[str, str], Callable[[], Awaitable[System]]] = {}
-        for checkout, root in ((THIS, ROOT), (OTHER, options.other_checkout)):
-            source = root.resolve() / "src"
+        for checkout, source in source_directories(options).items():
             pool = await stack.enter_async_context(worker_pool(options, source))
             systems[checkout, SHARED_DIRECTORY] = pool.start_on_first_use(pool.shared_directory)
             systems[checkout, THREE_SERVERS] = pool.start_on_first_use(partial(three_servers, pool, options, source))

@@ -43,14 +43,10 @@ PEERS = (REDIS, REDIS_EVERYSEC, DISKCACHE)
 
 MEMORY_MIB = Column("mib", "MiB")
 BYTES_PER_KEY = Column("bytes_per_key", "bytes per key")
-BYTES_PER_KEY_GOAL = Column("bytes_per_key_goal", "goal")
 
 MIXED_KEY_COUNT = 1_000
 COLD_KEY_COUNT = 500
 MEMORY_KEY_COUNT = 1_000_000
-TTL_KEY_COUNT = 100_000
-TTL_SECONDS = 86_400
-TTL_KEY_BYTES_GOAL = 600
 LISTED_KEY_COUNT = 200_000
 REMOVED_KEY_COUNT = 99_000
 IDLE_SAMPLE_SECONDS = 0.5
@@ -73,6 +69,7 @@ NOTES = (
     f"{REMOVED_KEY_COUNT:,} are removed. Memory is that of the serving process, and is measured once.",
 )
 
+Starter = Callable[[], AbstractAsyncContextManager[System]]
 Measure = Callable[[System, Options], Awaitable[Measurements]]
 
 
@@ -139,7 +136,7 @@ def cold_reads(*, is_written: bool) -> Measure:
     return measure
 
 
-def memory(size: int, *, ttl: float | None = None, bytes_goal: int | None = None) -> Measure:
+def memory(size: int, *, ttl: float | None = None) -> Measure:
     """Return a measurement of the serving process's resident memory after `size` keys were written."""
 
     async def measure(system: System, options: Options) -> Measurements:
@@ -154,7 +151,6 @@ def memory(size: int, *, ttl: float | None = None, bytes_goal: int | None = None
         return {
             MEMORY_MIB.key: full / (1 << 20),
             BYTES_PER_KEY.key: (full - empty) / key_count,
-            BYTES_PER_KEY_GOAL.key: bytes_goal if system.kind == "copycat" else None,
         }
 
     return measure
@@ -171,8 +167,10 @@ async def wait_until_idle(system: System, options: Options) -> None:
 
 async def short_program(system: System, options: Options) -> Measurements:
     """Run a program in a new interpreter, and return its CPU time."""
+    paths = [] if system.source is None else [str(system.source)]
+    program = f"import sys\nsys.path[:0] = {paths!r}\n{SHORT_PROGRAMS[system.kind]}"
     before = startup.children_cpu_seconds()
-    await startup.run_program(f"import sys\n{SHORT_PROGRAMS[system.kind]}", Path(system.settings["location"]))
+    await startup.run_program(program, Path(system.settings["location"]))
     return {CALLER_CPU.key: (startup.children_cpu_seconds() - before) * 1e6}
 
 
@@ -208,13 +206,6 @@ ROWS = (
         {(COPYCAT, REDIS): 1.55},
         needs_empty_system=True,
     ),
-    Row(
-        "memory of a key with a time to live",
-        memory(TTL_KEY_COUNT, ttl=TTL_SECONDS, bytes_goal=TTL_KEY_BYTES_GOAL),
-        BYTES_PER_KEY,
-        REDIS_ONLY,
-        needs_empty_system=True,
-    ),
 )
 
 
@@ -230,16 +221,19 @@ async def listed_directory(pool: WorkerPool, options: Options, *, has_removals: 
         yield system
 
 
-def available_systems(
-    pool: WorkerPool, options: Options, notes: list[str]
-) -> dict[str, Callable[[], AbstractAsyncContextManager[System]]]:
-    """Return a function that starts each installed system, by name, and add a note about each missing system."""
-    systems = {
+def copycat_systems(pool: WorkerPool, options: Options) -> dict[str, Starter]:
+    """Return a function that starts each variant of a shared directory, by name."""
+    return {
         COPYCAT: pool.shared_directory,
         NOT_DURABLE: partial(pool.shared_directory, durable=False),
         BEFORE_REMOVALS: partial(listed_directory, pool, options, has_removals=False),
         AFTER_REMOVALS: partial(listed_directory, pool, options, has_removals=True),
     }
+
+
+def available_peers(pool: WorkerPool, notes: list[str]) -> dict[str, Starter]:
+    """Return a function that starts each other installed system, by name, and add a note about each missing system."""
+    systems: dict[str, Starter] = {}
     if shutil.which("redis-server") and find_spec("redis"):
         systems |= {REDIS: partial(pool.redis, "always"), REDIS_EVERYSEC: partial(pool.redis, "everysec")}
     else:
@@ -258,7 +252,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         return
     async with worker_pool(options) as pool:
         notes = list(NOTES)
-        starters = available_systems(pool, options, notes)
+        starters = copycat_systems(pool, options) | available_peers(pool, notes)
         running = {name: pool.start_on_first_use(start) for name, start in starters.items()}
 
         async def measure(row: Row, name: str) -> Measurements:
@@ -281,7 +275,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 BENCHMARK = Benchmark(
     name="calls",
     description="Blocking calls and memory in a shared directory, compared with Redis and diskcache.",
-    columns=(*CALL_COLUMNS, MEMORY_MIB, BYTES_PER_KEY, BYTES_PER_KEY_GOAL),
+    columns=(*CALL_COLUMNS, MEMORY_MIB, BYTES_PER_KEY),
     chart=ChartSpec(MEDIAN_US),
     prepare=prepare,
     rounds=7,
