@@ -39,12 +39,15 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
         os.write(history, json.dumps(facts).encode() + b"\n")
 
     # Of consecutive reads with the same result, only the first and the last can contradict the history.
-    last_reads: dict[tuple[str, str], dict[str, Any]] = {}
+    last_reads: dict[tuple[str, str | None], dict[str, Any]] = {}
 
-    def read(path: str, key: str) -> Generator[Call, Any, None]:
+    def read(path: str, key: str | None) -> Generator[Call, Any, None]:
+        """Read one key, or all keys for None."""
+        f, argument = ("get", key) if key else ("get_many", random.sample(KEYS, len(KEYS)))
         began = time.monotonic_ns()
-        result = yield path, "get", (key,)
-        facts = {"f": "get", "resource": path, "key": key, "began": began, "ended": time.monotonic_ns()}
+        result = yield path, f, (argument,)
+        facts = {"f": f, "resource": path, "key": key, "began": began, "ended": time.monotonic_ns()}
+        result = result if key else repr(sorted(result.items()))
         previous = last_reads.get((path, key))
         if previous is None or previous["result"] != result:
             if previous is not None:
@@ -58,7 +61,7 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
             path = random.choice(paths)
             if random.random() < 0.1:
                 yield path, START_A_CALL, ()
-            yield from read(path, random.choice(KEYS))
+            yield from read(path, random.choice((*KEYS, None)))
         path = random.choice(paths)
         key = random.choice(KEYS)
         number = next(numbers)
@@ -109,6 +112,7 @@ class DjangoCache:
         options = {"SOCKET_TIMEOUT": 600, "OPEN": OPTIONS}
         self.cache = Cache(directory, {"TIMEOUT": None, "KEY_FUNCTION": lambda key, *_: key, "OPTIONS": options})
         self.get = self.cache.get
+        self.get_many = self.cache.get_many
         self.put = self.cache.set
         self.remove = self.cache.delete
 

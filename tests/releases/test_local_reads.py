@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from copycat.testing.history import UNSTATED, Event, History
-from copycat.testing.linearizability import check
+from copycat.testing.linearizability import WHOLE, check
 from copycat.testing.models import MapModel
 from copycat.util import system
 from tests import forked
@@ -35,6 +35,18 @@ WORKER = str(Path(__file__).with_name("reading_worker.py"))
 OLD = "release 0.9"
 FAULT_COUNT = int(os.environ.get("LOCAL_READ_FAULTS", 0))
 PROGRESS_BYTES = 4000  # about five writes
+
+
+class MapWithGetMany(MapModel):
+    """A map whose keys are checked together, because `get_many` must read all of them at one moment."""
+
+    reads = MapModel.reads | {"get_many"}
+
+    def partition(self, operation: Any) -> Any:
+        return WHOLE
+
+    def apply(self, state: Any, operation: Any) -> Any:
+        return (repr(sorted(state)), state) if operation.f == "get_many" else super().apply(state, operation)
 
 
 def is_stopped(pid: int) -> bool:
@@ -159,8 +171,10 @@ def test_history_with_local_reads_is_linearizable_under_kills_pauses_and_takeove
         workers.close()
 
     history, counts = read_history(tmp_path)
-    verdict = check(history, MapModel(), steps_max=20_000_000)
+    counts.update(event.f for event in history.events if event.type == "ok")
+    verdict = check(history, MapWithGetMany(), steps_max=20_000_000)
     sys.stdout.write(f"{verdict.conclusion.value}: {verdict.operations} operations, {counts}, {workers.faults}\n")
     assert verdict, verdict.explanation
     assert counts["hits"] > 0
+    assert counts["get_many"] > 0
     assert workers.faults["takeovers by the old release"] > 0
