@@ -36,7 +36,8 @@ class AttrsOrder:
     __attrs_post_init__ = initialize
 
 
-class StructOrder(msgspec.Struct, dict=True, array_like=True):
+# Older versions of msgspec abort the process if the hook of an array-like Struct assigns a container.
+class StructOrder(msgspec.Struct, dict=True, array_like=msgspec.__version__ >= "0.23"):
     lines: list[list[str]]
     id: str = ""
     __post_init__ = initialize
