@@ -60,10 +60,15 @@ def format_section(benchmark: Benchmark, report: Report, *, include_machine: boo
     if report["ratios"]:
         parts.append(format_ratio_table(report["ratios"]))
     parts += report["notes"]
-    if (report["busy_before"] or 0.0) > IDLE_UTILIZATION_MAX:
+    if was_busy(report):
         parts.append(BUSY_MACHINE_WARNING)
     parts.append(describe_run(report) + (f" On {describe_machine(report)}." if include_machine else ""))
     return "\n\n".join(parts) + "\n"
+
+
+def was_busy(report: Report) -> bool:
+    """Return whether other programs competed with the benchmark for the CPUs."""
+    return (report["busy_before"] or 0.0) > IDLE_UTILIZATION_MAX
 
 
 def format_table(columns: Sequence[Column], results: Sequence[Report]) -> str:

@@ -174,7 +174,7 @@ def test_former_name_of_a_benchmark_still_runs_it(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["nothing"], "there is no benchmark nothing; there are commands,"),
+        (["nothing"], "there is no benchmark nothing; there are cache,"),
         (["commands", "--ceiling", "/nowhere/ceiling.py --flush inline"], "there is no file /nowhere/ceiling.py"),
         (["commands", "--rounds", "0"], "invalid positive_integer value: '0'"),
     ],

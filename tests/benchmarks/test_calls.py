@@ -41,15 +41,11 @@ def test_performance_page_shows_each_measured_row_next_to_its_peers() -> None:
             {"case": "Redis everysec: a rate limit", "median_us": 144.0},
             {"case": "Copycat: memory of a million keys", "mib": 1295.0},
         ],
-        "ratios": [
-            {"ratio": "get of a hot key: Copycat / Redis", "median": 0.039},
-            {"ratio": "a rate limit: Copycat, durable=False / Redis everysec", "median": 1.8},
-        ],
     }
 
     assert format_calls_table(report).splitlines()[2:] == [
         "| get of a hot key | 3.4 µs | 88 µs (0.039) | – | – |",
-        "| a rate limit, durable=False | 260 µs | – | 144 µs (1.80) | – |",
+        "| a rate limit, durable=False | 260 µs | – | 144 µs (1.81) | – |",
         "| memory of a million keys | 1,295 MiB | – | – | – |",
     ]
 

@@ -1,6 +1,7 @@
 """Tests of the exact output of a benchmark run: Markdown reports, JSON files and charts."""
 
 import json
+import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -115,6 +116,19 @@ def test_documentation_pages_match_the_stored_benchmark_results() -> None:
 
     assert RESULTS_PAGE.read_text(encoding="utf-8") == format_page(BENCHMARKS, RESULTS)
     assert answers == fill_summary_tables(answers, RESULTS)
+
+
+def test_each_ratio_on_the_performance_page_is_the_quotient_of_its_cells() -> None:
+    page = PERFORMANCE_PAGE.read_text(encoding="utf-8").replace(",", "")
+    cells = [
+        (float(ours), float(theirs), ratio)
+        for ours, others in re.findall(r"^\|[^|]+\| ([\d.]+) \w+ \|(.*)", page, re.M)
+        for theirs, ratio in re.findall(r"([\d.]+) \w+ \(([\d.]+)\)", others)
+    ]
+
+    assert cells
+    for ours, theirs, ratio in cells:
+        assert round(ours / theirs, len(ratio.partition(".")[2])) == float(ratio)
 
 
 def test_bar_length_is_proportional_to_value() -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from benchmarks.__main__ import ROOT, main
-from benchmarks.cases.checkouts import writes
+from benchmarks.cases.checkouts import regressions, takeover, writes
 from benchmarks.cases.cluster import (
     commands,
     failover,
@@ -24,7 +24,7 @@ from benchmarks.cases.cluster import (
     tls,
     topics,
 )
-from benchmarks.cases.host import calls, startup, threads
+from benchmarks.cases.host import cache, cache_growth, calls, startup, threads
 from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
 from benchmarks.harness import cluster, hosts
 from benchmarks.harness.baseline import baseline_cases
@@ -101,6 +101,8 @@ def tiny(directory: Path, **more: Any) -> Options:
         startup.BENCHMARK,
         threads.BENCHMARK,
         calls.BENCHMARK,
+        cache.BENCHMARK,
+        cache_growth.BENCHMARK,
         tls.BENCHMARK,
         gateway.BENCHMARK,
     ],
@@ -128,6 +130,19 @@ async def test_writes_benchmark_compares_two_checkouts(tmp_path: Path) -> None:
 
     assert report["ratios"][0]["ratio"] == "shared directory, put, 1,024 at once, µs for each: this / other"
     assert report["ratios"][0]["median"] > 0
+
+
+@pytest.mark.parametrize("row", ["calls, add", "peers, lock and unlock, 1"])
+async def test_regressions_benchmark_compares_two_checkouts(row: str, tmp_path: Path) -> None:
+    report = await run(regressions.BENCHMARK, tiny(tmp_path, other_checkout=ROOT, only=row), lambda _: None)
+
+    assert [each["ratio"] for each in report["ratios"]] == [f"{row}: this / other"]
+
+
+async def test_takeover_benchmark_writes_again_after_it_kills_the_keeper(tmp_path: Path) -> None:
+    report = await run(takeover.BENCHMARK, tiny(tmp_path, only="one put"), lambda _: None)
+
+    assert [result["seconds"] > 0 for result in report["results"]] == [True]
 
 
 @pytest.mark.parametrize("only", ["live keys", "sessions", "serializable"])
