@@ -1,4 +1,4 @@
-"""One of several processes works. Run this in two terminals, then stop the one that prints."""
+"""One of several processes works. Run this in two terminals."""
 
 import os
 
@@ -8,9 +8,9 @@ from copycat.coordination import Term
 
 
 def job(term: Term) -> None:
-    while not term.wait(1):  # sleeps a second; True once this process is no longer the leader
+    while not term.wait(1):  # True once the leadership is lost
         print(f"process {os.getpid()} works", flush=True)
 
 
-with blocking.open("data/", shared=True) as cc:  # the same directory in each process
+with blocking.open("data/", shared=True) as cc:
     cc.create("job", DistributedLeaderElection).run(job)

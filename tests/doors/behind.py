@@ -44,8 +44,7 @@ HEAD: Final = """\
 
 A member that is joining, catching up, restarting or out of disk space may have missed a change of the rules: of the
 mode, a grant, or a revocation. It asks the leader for the last change, and is unavailable until it has applied that
-change. A member that lacks only data keeps serving, and so does every member of a cluster without permissions. While
-the leader runs 0.9 or earlier, a member must catch up on the data, too.
+change. A member that lacks only data keeps serving, and so does every member of a cluster without permissions.
 
 | Request | At a member that does not know the current rules |
 |---|---|

@@ -9,6 +9,7 @@ pytestmark = [pytest.mark.long, pytest.mark.posix]
 
 BACKUPS = "how-to/back-up-and-restore"
 EXPORTS = "how-to/export-and-import"
+UPGRADES = "how-to/upgrade-a-cluster"
 NOT_DURABLE = {"durable": False}
 
 
@@ -95,7 +96,7 @@ def test_going_back_with_an_export(site):
     if site.has_members:
         site.start(old)
     else:
-        site.spawn("server", old, "-m", *documented(EXPORTS, "copycat server --shared").split(), *RESOURCES.split())
+        site.spawn("server", old, "-m", *documented(UPGRADES, "copycat server --shared").split(), *RESOURCES.split())
         site.wait_until_ready(["server"])
     assert "are durable: 'orders/carts'" in import_data(site)
     site.kill()

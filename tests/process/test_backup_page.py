@@ -24,6 +24,7 @@ def commands() -> list[str]:
     themselves, which never end: `test_backups_by_themselves` has these."""
     found = re.findall(r"^(?:\$ )?(copycat .+)$", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
     found = [command for command in found if "data/" not in command.split()]  # see tests/operations
+    found = [command for command in found if "--resources" not in command]  # see tests/test_docs.py
     return [command for command in found if "backups/" not in command and "copycat/backup" not in command]
 
 

@@ -1,7 +1,7 @@
 """Build and verify a release without publishing it: `make release`.
 
 The wheel, the source archive and the release notes are written to `dist`. The release is then installed from each
-archive and from a git URL, each time into a new virtual environment, where the README's first example must run.
+archive and from a git URL, each time into a new virtual environment, where the README's programs must run.
 """
 
 import os
@@ -103,7 +103,7 @@ def build(commit: str) -> None:
 
 
 def smoke_test(requirement: str, directory: Path) -> None:
-    """Install `requirement` into a new environment, check `copycat --version`, and run the README's first example."""
+    """Install `requirement` into a new environment, check `copycat --version`, and run the README's programs."""
     python = directory / "environment" / "bin" / "python"
     run(sys.executable, "-m", "venv", directory / "environment")
     run(python, "-m", "pip", "--disable-pip-version-check", "install", requirement, cwd=directory)
@@ -115,16 +115,37 @@ def smoke_test(requirement: str, directory: Path) -> None:
         raise ReleaseError(
             f"installed from {requirement}, copycat --version says {version_output.strip()!r}, not {RELEASE}"
         )
-    program = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL | re.MULTILINE)[0]
-    (directory / "first.py").write_text(program, "utf-8")
-    with subprocess.Popen([python, "first.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
-        kill_timer = Timer(EXAMPLE_TIMEOUT_SECONDS, process.kill)
-        kill_timer.start()
-        line = process.stdout.readline() if process.stdout is not None else ""
-        kill_timer.cancel()
-        process.terminate()
-    if not re.fullmatch(r"process \d+ works\n", line):
-        raise ReleaseError(f"installed from {requirement}, the first program of the README prints {line!r}")
+    run_readme_programs(python, directory)
+
+
+def run_readme_programs(python: Path, directory: Path) -> None:
+    """Save both programs of the README in `directory`, and run each twice on the same data.
+
+    Raises:
+        ReleaseError: If a program fails, or its output is wrong.
+    """
+    job, tickets = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.S | re.M)
+    (directory / "job.py").write_text(job, "utf-8")
+    (directory / "tickets.py").write_text(tickets, "utf-8")
+    for number in (1, 2):
+        with subprocess.Popen([python, "job.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
+            kill_timer = Timer(EXAMPLE_TIMEOUT_SECONDS, process.kill)
+            kill_timer.start()
+            line = process.stdout.readline() if process.stdout is not None else ""
+            kill_timer.cancel()
+            process.kill()
+        if not re.fullmatch(r"process \d+ works\n", line):
+            raise ReleaseError(f"run {number} of the README's job.py prints {line!r}")
+        done = subprocess.run(
+            [python, "tickets.py"],
+            cwd=directory,
+            capture_output=True,
+            text=True,
+            timeout=EXAMPLE_TIMEOUT_SECONDS,
+            check=False,
+        )
+        if done.returncode or done.stdout != f"ticket {number}\n":
+            raise ReleaseError(f"run {number} of the README's tickets.py prints {done.stdout!r}\n{done.stderr}")
 
 
 def main() -> None:

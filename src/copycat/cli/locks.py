@@ -62,8 +62,7 @@ Lists every lock, election, read-write lock and semaphore: who holds it, for how
 who is waiting. A DistributedLocks has a line for each of up to 100 held keys, first for those that have waiters.
 
 JSON: path, type, holding and waiting (counts), and holders and line (the first 100 holders and waiters). Each of these
-has session, name, token and age_ms, and in a DistributedLocks also key. age_ms is null only for requests made before
-the feature levels of 0.10 were active. Members that run 0.9 or earlier report no keys.
+has session, name, token and age_ms, and in a DistributedLocks also key. age_ms is null if the age is not recorded.
 
 {EXIT_STATUS_HELP}"""
 
