@@ -1,10 +1,11 @@
 """Keeps threads that poll a local read from slowing down the calls of other threads.
 
 A local read makes no system call, so a polling thread keeps the GIL until Python takes it away, after 5 ms. A call to
-the server needs the GIL about ten times, and would wait that long for each polling thread, each time. Readers therefore
-pause regularly, but only during such a call: otherwise a pause would just cost time.
+the server needs the GIL about ten times, and would wait that long for each polling thread, each time. Polling threads
+therefore pause regularly, but only during such a call: otherwise a pause would just cost time.
 """
 
+import threading
 import time
 from typing import Final
 
@@ -16,11 +17,37 @@ PRIORITY_SECONDS: Final = 0.25
 PAUSE_SECONDS: Final = 0.0001
 """Enough time for a waiting thread to wake up. Without a real sleep, the reader would take the GIL right back."""
 
+SKIPPED_PAUSES: Final = 32
+"""How many pauses a thread skips after a call of its own, which has released the GIL. That is 1 to 2 ms of reading."""
 
-class BlockedCalls(dict[int, float]):
-    """The start time of each call for which a thread is waiting, by the call's `id`. Any thread may use it."""
+
+class _ThreadState(threading.local):
+    pauses_to_skip = SKIPPED_PAUSES
+
+
+class BlockedCalls:
+    """The calls for which threads are waiting. Any thread may use this object."""
+
+    def __init__(self) -> None:
+        self._start_times: dict[int, float] = {}  # by `id`, so that an entry that Ctrl-C leaves keeps nothing alive
+        self._thread = _ThreadState()
+
+    def add(self, call: object) -> None:
+        """Record that the current thread starts to wait for `call`."""
+        self._start_times[id(call)] = monotonic()
+        self._thread.pauses_to_skip = SKIPPED_PAUSES
+
+    def discard(self, call: object) -> None:
+        """Record that no thread waits for `call`."""
+        self._start_times.pop(id(call), None)
 
     def pause_reader(self) -> None:
-        """Release the GIL for a moment if a thread waits for a recent call. An event loop is never paused."""
-        if self and running_loop() is None and monotonic() < max(self.copy().values(), default=0) + PRIORITY_SECONDS:
+        """Release the GIL for a moment if this thread polls, runs no event loop, and may delay a recent call."""
+        if self._thread.pauses_to_skip > 0:
+            self._thread.pauses_to_skip -= 1
+        elif (
+            (calls := self._start_times.copy())
+            and running_loop() is None
+            and monotonic() < max(calls.values()) + PRIORITY_SECONDS
+        ):
             time.sleep(PAUSE_SECONDS)
