@@ -7,6 +7,7 @@ therefore pause regularly, but only during such a call: otherwise a pause would 
 
 import threading
 import time
+from math import inf
 from typing import Final
 
 from copycat.util.clock import monotonic, running_loop
@@ -20,9 +21,13 @@ PAUSE_SECONDS: Final = 0.0001
 SKIPPED_PAUSES: Final = 32
 """How many pauses a thread skips after a call of its own, which has released the GIL. That is 1 to 2 ms of reading."""
 
+POLLING_GAP_SECONDS_MAX: Final = 0.002
+"""A thread that takes longer to reach its next pause does other work between its reads, and skips that pause."""
+
 
 class _ThreadState(threading.local):
     pauses_to_skip = SKIPPED_PAUSES
+    resumed_at = -inf
 
 
 class BlockedCalls:
@@ -43,11 +48,10 @@ class BlockedCalls:
 
     def pause_reader(self) -> None:
         """Release the GIL for a moment if this thread polls, runs no event loop, and may delay a recent call."""
-        if self._thread.pauses_to_skip > 0:
-            self._thread.pauses_to_skip -= 1
-        elif (
-            (calls := self._start_times.copy())
-            and running_loop() is None
-            and monotonic() < max(calls.values()) + PRIORITY_SECONDS
-        ):
-            time.sleep(PAUSE_SECONDS)
+        thread = self._thread
+        if thread.pauses_to_skip > 0:
+            thread.pauses_to_skip -= 1
+        elif (calls := self._start_times.copy()) and running_loop() is None:
+            if monotonic() < min(max(calls.values()) + PRIORITY_SECONDS, thread.resumed_at + POLLING_GAP_SECONDS_MAX):
+                time.sleep(PAUSE_SECONDS)
+            thread.resumed_at = monotonic()
