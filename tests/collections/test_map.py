@@ -221,7 +221,8 @@ async def test_overwriting_a_key_often_does_not_pile_up_timers(
 
     timers = replicas.replicas[0].context.timers
     assert len(timers) == 1
-    assert sum(len(schedule.heap) for schedule in timers._schedules.values()) < 200
+    (schedule,) = timers._schedules.values()
+    assert [len(run) for run in schedule.expiries.runs] == [1]
 
 
 @pytest.mark.parametrize("expired", [True, False])

@@ -48,7 +48,7 @@ KNOBS: Final = {
     "encoded-values": Knob("CHUNK_ITEMS_MAX", ("io.serializer",), 4),
     "encoded-bytes": Knob("CHUNK_TARGET_BYTES", ("io.serializer",), 100),
     "copied-values": Knob("SNAPSHOT_CHUNK_ITEMS_MAX", ("io.serializer",), 4),
-    "part-bytes": Knob("PART_BYTES", ("resource.state",), 64),
+    "part-bytes": Knob("PART_BYTES", ("resource.state", "resource.entries"), 64),
     "backup-chunk-bytes": Knob("CHUNK_BYTES", ("raft.client.backup",), 500),
     # State checks and quota counts.
     "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.state_checks",), 1000),
