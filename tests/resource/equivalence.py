@@ -87,7 +87,7 @@ BOUNDS: Final = {
 }
 """Tiny values for module constants. A value applies to every constant of that name in the `BOUNDED` packages."""
 
-BOUNDED: Final = ("raft.machine", "resource", "collections", "coordination", "etcd.machine")
+BOUNDED: Final = ("raft.machine", "raft.protocol.expiries", "resource", "collections", "coordination", "etcd.machine")
 
 CURSORS: Final = {
     ("copycat.map", map_machine.PAGE): 4,

@@ -5,11 +5,11 @@ from random import Random
 import pytest
 
 from copycat.collections import DistributedCache, DistributedMap
-from copycat.raft.machine import expiries
 from copycat.raft.machine import timers as timers_module
-from copycat.raft.machine.expiries import ExpiryQueue
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture
 from copycat.raft.machine.timers import Timers
+from copycat.raft.protocol import expiries
+from copycat.raft.protocol.expiries import ExpiryQueue
 from tests.portable.support import cluster
 
 
