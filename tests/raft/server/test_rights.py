@@ -258,6 +258,7 @@ NEEDS = {
     "DONE": Right.LOCK,
     "DONE_ALL": Right.LOCK,
     "START_LEASE": Right.LOCK,
+    "WATCH_IF_EMPTY": Right.LOCK,
     "PUT_BACK": Right.LOCK,
     "copycat.queue WRITE": Right.WRITE,  # which is told nothing of items
 }
