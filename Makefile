@@ -1,11 +1,13 @@
 # The same commands run here and in CI. The first one sets up .venv. Only `make fix` changes files.
 
-PYTHON  ?= python3
+# An existing .venv keeps its interpreter. To change it, run `make clean` first.
+PYTHON  ?= $(firstword $(wildcard .venv/bin/python) python3)
 # More workers than cores, because many tests wait for other processes. Each worker first collects all tests.
 WORKERS ?= 4
 VENV    := .venv
 BIN     := $(VENV)/bin
 STAMP   := $(VENV)/.set-up
+DEMO    := $(VENV)/.demo
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-compile
 PYTEST  := $(BIN)/python -m pytest -q --numprocesses $(WORKERS)
 PATHS   := $(wildcard src tests examples benchmarks tools) hatch_build.py
@@ -13,13 +15,20 @@ PATHS   := $(wildcard src tests examples benchmarks tools) hatch_build.py
 # The tests start about a thousand processes, which should not each compile their modules.
 unexport PYTHONDONTWRITEBYTECODE
 
+# On macOS, the default temporary directory is too long for the path of a Unix socket, which some tests bind directly.
+# Its shells also allow only 256 open files.
+ifeq ($(shell uname -s),Darwin)
+export TMPDIR := /tmp
+PYTEST := ulimit -S -n 4096; $(PYTEST)
+endif
+
 help:
 	@awk -F ':.*## ' '/^### / { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  make %-11s%s\n", $$1, $$2 }' Makefile
 	@echo; echo 'Pass arguments with ARGS, as in: make test ARGS="-k map". CONTRIBUTING.md lists further checks.'
 
 ### Every day
 
-run: $(STAMP)  ## Start three servers, kill them, and count what was lost
+run: $(DEMO)  ## Start three servers, kill them, and count what was lost
 	@$(BIN)/copycat demo
 
 test: $(STAMP)  ## Run the quick tests
@@ -92,18 +101,28 @@ release: check
 $(addprefix $(VENV)/., docs mutation fuzzing judges): $(VENV)/.%: $(STAMP)
 	@$(INSTALL) --quiet --no-build-isolation -e '.[$*]' && touch $@
 
-# pip is upgraded first, because older versions need three times the CPU. The log is printed only after a failure.
+# Creates .venv, and runs the commands in INSTALL_STEPS. Their log is printed only after a failure.
+define set-up
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
+    echo "Copycat needs Python 3.11 or later; '$(PYTHON)' is: $$($(PYTHON) --version 2>&1)." >&2; \
+    echo "Name another with: make PYTHON=python3.11 $(MAKECMDGOALS)" >&2; exit 1; }
+@printf ' setting up .venv (first time only) ............ '
+@{ { $(BIN)/python -c 'import pip' || $(PYTHON) -m venv $(VENV); } && $(INSTALL_STEPS); } \
+    > .set-up.log 2>&1 || { echo failed; cat .set-up.log >&2; exit 1; }
+@mv .set-up.log $(VENV)/set-up.log && touch $(DEMO) $@ && echo done
+endef
+
+# The demo needs only msgspec, and rich for its live display.
+$(DEMO): INSTALL_STEPS = $(INSTALL) --prefer-binary -e '.[cli]'
+$(DEMO): pyproject.toml
+	$(set-up)
+
+# pip is upgraded first, because older versions need three times the CPU.
+$(STAMP): INSTALL_STEPS = $(INSTALL) 'pip>=24.2' \
+    && $(INSTALL) -r requirements-dev.lock \
+    && $(INSTALL) --no-deps --no-build-isolation -e .
 $(STAMP): requirements-dev.lock pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	    echo "Copycat needs Python 3.11 or later; '$(PYTHON)' is: $$($(PYTHON) --version 2>&1)." >&2; \
-	    echo "Name another with: make PYTHON=python3.11 $(MAKECMDGOALS)" >&2; exit 1; }
-	@printf ' setting up .venv (first time only) ............ '
-	@{ $(PYTHON) -m venv $(VENV) \
-	    && $(INSTALL) 'pip>=24.2' \
-	    && $(INSTALL) -r requirements-dev.lock \
-	    && $(INSTALL) --no-deps --no-build-isolation -e . ; } \
-	    > .set-up.log 2>&1 || { echo failed; cat .set-up.log >&2; exit 1; }
-	@mv .set-up.log $(VENV)/set-up.log && touch $@ && echo done
+	$(set-up)
 
 .PHONY: help run test check fix docs test-long versions windows coverage bench clean
 .PHONY: lint types contracts search soak canaries mutants fuzz judges calls release

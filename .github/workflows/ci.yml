@@ -17,8 +17,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.11"
       - run: make check docs
@@ -28,16 +28,17 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest]
-        python: ["3.11", "3.14"]  # the oldest and the newest supported version
+        python: ["3.11", "3.15"]  # the oldest and the newest supported version
+        include:
+          - os: ubuntu-24.04-arm  # ARM has no local reads, so every read is a query
+            python: "3.14"
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
-    env:
-      TMPDIR: /tmp  # the default on macOS is too long for the path of a Unix socket, which some tests bind directly
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
           cache: pip
@@ -56,13 +57,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
     runs-on: windows-latest
     timeout-minutes: 60
     steps:
       - run: git config --global core.symlinks true  # the package links to the runbooks in the manual
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: ${{ matrix.python }}
           cache: pip

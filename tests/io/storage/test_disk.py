@@ -198,6 +198,7 @@ def test_sync_directory_fsyncs_and_closes_the_directory_descriptor(
     disk: OsDisk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[tuple[int, bool]] = []
+    monkeypatch.setattr(sys, "platform", "linux")  # macOS uses F_FULLFSYNC
     monkeypatch.setattr(
         os, "fsync", lambda descriptor: synced.append((descriptor, stat.S_ISDIR(os.fstat(descriptor).st_mode)))
     )
