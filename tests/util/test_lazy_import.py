@@ -70,10 +70,11 @@ def loaded(program: str, *rooms: str) -> set[str]:
 @pytest.mark.long
 def test_short_lived_shared_directory_client_imports_no_server_modules() -> None:
     """That would take twice as long. The rest is loaded later: see `ReplicaHost.schedule_server_import`."""
-    for program in (SHORT, GET):
+    # A command reads the metadata, to keep the options of the last serving process.
+    for program, extra in ((SHORT, ()), (GET, ("io.storage.metadata",))):
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}
         assert loaded(program, "io.storage") == {
-            *("io.storage", "io.storage.storage", "io.storage.disk", "io.storage.locks"),
+            *("io.storage", "io.storage.storage", "io.storage.disk", "io.storage.locks", *extra),
         }
 
 
