@@ -291,6 +291,8 @@ def _read_instructions(code: CodeType) -> list[_Instruction]:
             last.is_called |= name == "LOAD_METHOD" or "NULL|self" in each.argrepr
         elif name in ("LOAD_CONST", "KW_NAMES"):
             found.append(_Instruction("constant", code.co_consts[each.arg or 0]))
+        elif name in ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"):  # since Python 3.14
+            found.append(_Instruction("constant", each.argval))
         elif name not in ("EXTENDED_ARG", "NOP", "PRECALL"):
             # In Python 3.14, a NULL directly before the call stands for the missing `**kwargs`.
             if name == "PUSH_NULL" and last.name == "load" and not _NULL_PRECEDES_FUNCTION:
