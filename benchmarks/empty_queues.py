@@ -1,6 +1,6 @@
 """Measure the CPU time that a Celery task costs with and without empty queues before the busy queue.
 
-    python -m benchmarks.cases.host.empty_queues [--rounds 3] [--tasks 500] [--empty 99]
+    python -m benchmarks.empty_queues [--rounds 3] [--tasks 500] [--empty 99]
 
 A real worker with the solo pool consumes from one server. The program prints the median CPU time of worker and server
 together for each order strategy, for a backlog and for tasks that arrive one at a time. It needs Celery and psutil.
