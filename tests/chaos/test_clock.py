@@ -54,7 +54,7 @@ def test_clock_shift_immediately_changes_the_wall_clock_but_not_the_monotonic_cl
 
 
 def test_build_library_raises_clock_error_without_a_c_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr("copycat_trials.chaos.servers.HAS_LD_PRELOAD", True)
     monkeypatch.setattr(shutil, "which", lambda _name: None)
 
     with pytest.raises(ClockError, match="there is no C compiler"):
