@@ -1,4 +1,4 @@
-"""A CA for tests, and what it issues."""
+"""A certificate authority for tests."""
 
 import ssl
 from datetime import UTC, datetime, timedelta
@@ -11,7 +11,7 @@ from copycat.io.transport.transport import Role
 
 
 class Certificates:
-    """Files in a directory, all of one CA: `member("a")` makes a.pem, `user("orders")` orders.pem."""
+    """Issues certificates from one CA into a directory: `member("a")` writes a.pem, and `user("b")` writes b.pem."""
 
     def __init__(self, directory: Path, authority: CertificateAuthority | None = None) -> None:
         self.directory = directory
@@ -24,14 +24,14 @@ class Certificates:
         return self.write(name, Role.USER, days)
 
     def write(self, name: str, role: Role, days: float, host: str = "") -> Path:
-        """days: from now until it ends; it may have ended."""
+        """Write a certificate that expires in `days` days. A negative number gives an expired certificate."""
         began = datetime.now(UTC) - timedelta(days=100)
         file = self.directory / f"{name}.pem"
         file.write_bytes(self.authority.issue(role, name, began, 100 + days, host=host))
         return file
 
     def context(self, file: Path | None = None) -> ssl.SSLContext:
-        """For a caller that looks at nothing of its own, and trusts this CA. file: the certificate that it shows."""
+        """Return a client context that trusts this CA, and presents the certificate `file` without validating it."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.load_verify_locations(cadata=self.authority_text)
@@ -40,7 +40,7 @@ class Certificates:
         return context
 
     def listening(self, file: Path) -> ssl.SSLContext:
-        """For a listener that looks at nothing of its own, and shows this certificate."""
+        """Return a server context that trusts this CA, and presents the certificate `file` without validating it."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(file)
         context.load_verify_locations(cadata=self.authority_text)

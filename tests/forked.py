@@ -1,12 +1,11 @@
-"""Processes of Python that begin where Copycat is imported already, for the many tests that start some.
+"""Starts Python subprocesses quickly, by forking a template process that has already imported Copycat.
 
-`Popen` and `run` are used like those of `subprocess`. From the second start on a template, which has imported the
-package, forks instead: that takes a hundredth of a second of CPU instead of half a second. The fork gets the arguments,
-environment, folder and files that it would have had. Other programs, flags of Python and systems without `pidfd_open`
-are left to `subprocess`.
+Use `Popen` and `run` like those of `subprocess`. From the second start on, they fork the template, which takes a
+hundredth of a second of CPU instead of half a second. The child gets the requested arguments, environment, working
+directory and standard streams. Other programs, interpreter flags and systems without `pidfd_open` use `subprocess`.
 
-What differs: the parent is the template, `ps` shows the arguments of that, sets have the same order in all forks, and
-`sys.modules` has more. Tests that ask about these start a process of their own.
+A forked child differs in four ways: its parent is the template, `ps` shows the template's arguments, all children share
+one hash seed, and `sys.modules` has more entries. A test that depends on any of these must use `subprocess`.
 """
 
 import atexit
@@ -31,43 +30,43 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).parent.parent
 REQUEST_BYTES_MAX: Final = 1 << 17
 NUMBER_BYTES: Final = 4
-OPTIONS: Final = {"stdin", "stdout", "stderr", "text", "env", "cwd", "start_new_session"}
-"""What a fork knows of the options of `subprocess.Popen`."""
-INTERPRETER: Final = ("PYTHON", "LC_", "LANG", "TZ")
-"""So begins what Python reads from the environment when it starts: each such surrounding has a template of its own."""
+SUPPORTED_OPTIONS: Final = {"stdin", "stdout", "stderr", "text", "env", "cwd", "start_new_session"}
+"""The options of `subprocess.Popen` that a forked child supports."""
+STARTUP_VARIABLE_PREFIXES: Final = ("PYTHON", "LC_", "LANG", "TZ")
+"""Prefixes of the variables that Python reads at startup. Each combination of values needs its own template."""
 Settings = tuple[tuple[str, str], ...]
 
-IMPORTED: Final = (
+PRELOADED_MODULES: Final = (
     "copycat.blocking",
     "copycat.client",
     "copycat.replica",
     "copycat.cli.main",
     *(f"copycat.cli.{name}" for name in ("server", "status", "member", "get", "put", "lock", "locks", "export")),
 )
-"""What the template imports, as far as its release has it."""
+"""The modules that the template imports, if its release has them."""
 
-_asked: set[Settings] = set()
+_seen_settings: set[Settings] = set()
 
 
-def Popen(command: Sequence[str], **options: Any) -> "subprocess.Popen[Any]":  # noqa: N802  # instead of that class
-    """Start a program, by a fork if it is one in Python."""
-    settings = _settings(options.get("env") or os.environ)
+def Popen(command: Sequence[str], **options: Any) -> "subprocess.Popen[Any]":  # noqa: N802  # replaces `subprocess.Popen`
+    """Start a program, by forking the template if possible."""
+    settings = _startup_settings(options.get("env") or os.environ)
     can_fork = (
         hasattr(os, "pidfd_open")
         and command[0] == sys.executable
         and (command[1] in ("-m", "-c") or not command[1].startswith("-"))
-        and options.keys() <= OPTIONS
+        and options.keys() <= SUPPORTED_OPTIONS
     )
-    if can_fork and settings in _asked:
-        return _Fork(command, **options)
-    _asked.add(settings)
+    if can_fork and settings in _seen_settings:
+        return _ForkedProcess(command, **options)
+    _seen_settings.add(settings)
     return subprocess.Popen(command, **options)
 
 
 def run(
     command: Sequence[str], *, input: Any = None, timeout: float | None = None, check: bool = False, **options: Any
 ) -> "subprocess.CompletedProcess[Any]":
-    """Run a program to its end."""
+    """Run a program and wait for it to exit, like `subprocess.run`."""
     if options.pop("capture_output", False):
         options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     if input is not None:
@@ -84,28 +83,30 @@ def run(
     return done
 
 
-def _settings(environment: Mapping[str, str]) -> Settings:
-    return tuple(sorted(each for each in environment.items() if each[0].startswith(INTERPRETER)))
+def _startup_settings(environment: Mapping[str, str]) -> Settings:
+    return tuple(sorted(each for each in environment.items() if each[0].startswith(STARTUP_VARIABLE_PREFIXES)))
 
 
-class _Fork(subprocess.Popen[Any]):
-    """Overrides where `subprocess` starts a program, and where it asks the system for its end."""
+class _ForkedProcess(subprocess.Popen[Any]):
+    """A `Popen` that asks the template to start the process and to report its exit status."""
 
     def _execute_child(self, args: Sequence[str], *more: Any) -> None:
         _, _, _, _, cwd, env, _, _, _, p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite, *_, session, _ = more
         environment = dict(env or os.environ)
         request = args[1:], environment, cwd or os.getcwd(), session
-        files = [own if own != -1 else usual for usual, own in enumerate((p2cread, c2pwrite, errwrite))]
-        self._reports, reports = os.pipe()  # there the template writes the process's id, and in the end its status
+        files = [given if given != -1 else standard for standard, given in enumerate((p2cread, c2pwrite, errwrite))]
+        self._reports, reports = os.pipe()  # the template writes the child's pid here, and later its exit status
         try:
-            socket.send_fds(_template(_settings(environment)).requests, [pickle.dumps(request)], [*files, reports])
+            socket.send_fds(
+                _template(_startup_settings(environment)).requests, [pickle.dumps(request)], [*files, reports]
+            )
         finally:
             os.close(reports)
             self._close_pipe_fds(p2cread, p2cwrite, c2pread, c2pwrite, errread, errwrite)
-        self.pid = self._report()
+        self.pid = self._read_report()
         self._child_created = True
 
-    def _report(self) -> int:
+    def _read_report(self) -> int:
         report = os.read(self._reports, NUMBER_BYTES)
         if not report:
             raise ChildProcessError("the template of processes has ended")
@@ -116,7 +117,7 @@ class _Fork(subprocess.Popen[Any]):
         poll.register(self._reports, select.POLLIN)
         if not poll.poll(0 if wait_flags & os.WNOHANG else None):
             return 0, 0
-        status = self._report()
+        status = self._read_report()
         os.close(self._reports)
         return self.pid, status
 
@@ -133,10 +134,12 @@ class _Fork(subprocess.Popen[Any]):
 
 
 class _Template:
-    """A process that forks for this one until this one ends."""
+    """A process that forks on request, until the test process exits."""
 
     def __init__(self, settings: Settings) -> None:
-        usual = {name: value for name, value in os.environ.items() if not name.startswith(INTERPRETER)}
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith(STARTUP_VARIABLE_PREFIXES)
+        }
         self.requests, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other:
             self._process = subprocess.Popen(
@@ -144,13 +147,13 @@ class _Template:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 cwd=ROOT,
-                env=usual | dict(settings),
+                env=inherited | dict(settings),
                 pass_fds=[other.fileno()],
                 start_new_session=True,
             )
-        atexit.register(self._end)
+        atexit.register(self._stop)
 
-    def _end(self) -> None:
+    def _stop(self) -> None:
         self.requests.close()
         self._process.wait()
 
@@ -161,11 +164,11 @@ _template = cache(_Template)
 # -- in the template ---------------------------------------------------------------------------------------------------
 
 
-def _begin(requests: socket.socket) -> tuple[list[str], dict[str, str], str, bool]:
-    """Fork for each request; returns in the forks alone, with what was requested."""
+def _serve_fork_requests(requests: socket.socket) -> tuple[list[str], dict[str, str], str, bool]:
+    """Fork for each request. Only the children return, each with its request."""
     poll = select.poll()
     poll.register(requests, select.POLLIN)
-    running: dict[int, tuple[int, int]] = {}  # by the descriptor of the process
+    running: dict[int, tuple[int, int]] = {}  # the pid and the report pipe, by pidfd
     while True:
         for ready, _ in poll.poll():
             if ready in running:
@@ -173,44 +176,44 @@ def _begin(requests: socket.socket) -> tuple[list[str], dict[str, str], str, boo
                 poll.unregister(ready)
                 os.close(ready)
                 _, status = os.waitpid(process, 0)
-                _write(reports, status)
+                _write_report(reports, status)
                 os.close(reports)
                 continue
             data, files, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
             if not data:
                 os._exit(0)
-            *usual, reports = files
+            *streams, reports = files
             process = os.fork()
             if not process:
                 for file in (reports, *running, *(each for _, each in running.values())):
                     os.close(file)
-                for number, file in enumerate(usual):
+                for number, file in enumerate(streams):
                     os.dup2(file, number)
                     os.close(file)
                 return pickle.loads(data)
-            for file in usual:
+            for file in streams:
                 os.close(file)
-            _write(reports, process)
+            _write_report(reports, process)
             descriptor = os.pidfd_open(process)
             poll.register(descriptor, select.POLLIN)
             running[descriptor] = process, reports
 
 
-def _write(reports: int, number: int) -> None:
-    with suppress(BrokenPipeError):  # nothing waits for it
+def _write_report(reports: int, number: int) -> None:
+    with suppress(BrokenPipeError):  # the test no longer waits for this child
         os.write(reports, number.to_bytes(NUMBER_BYTES, "little"))
 
 
 def _main() -> None:
     with socket.socket(fileno=int(sys.argv[1])) as requests:
-        arguments, environment, folder, has_session = _begin(requests)
-    if has_session:
+        arguments, environment, folder, starts_new_session = _serve_fork_requests(requests)
+    if starts_new_session:
         os.setsid()
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
     for number, name in enumerate(("stdin", "stdout", "stderr")):
-        file = _text(number, getattr(sys, name))
+        file = _open_standard_stream(number, getattr(sys, name))
         setattr(sys, name, file)
         setattr(sys, f"__{name}__", file)
     try:
@@ -218,20 +221,22 @@ def _main() -> None:
     except SystemExit as end:
         if end.code is not None and not isinstance(end.code, int):
             raise
-        _end(end.code or 0)
-    _end(0)
+        _exit_without_teardown(end.code or 0)
+    _exit_without_teardown(0)
 
 
-def _text(number: int, usual: io.TextIOWrapper) -> io.TextIOWrapper:
-    """One of the three files, as Python opens them."""
-    file = open(number, "rb" if number == 0 else "wb", closefd=False)  # noqa: SIM115  # as long as the process
-    is_for_errors = number == 2
-    has_lines = is_for_errors or os.isatty(number)
-    return io.TextIOWrapper(file, usual.encoding, usual.errors, line_buffering=has_lines, write_through=is_for_errors)
+def _open_standard_stream(number: int, original: io.TextIOWrapper) -> io.TextIOWrapper:
+    """Open a standard stream with the settings that Python uses at startup."""
+    file = open(number, "rb" if number == 0 else "wb", closefd=False)  # noqa: SIM115  # stays open until the exit
+    is_stderr = number == 2
+    is_line_buffered = is_stderr or os.isatty(number)
+    return io.TextIOWrapper(
+        file, original.encoding, original.errors, line_buffering=is_line_buffered, write_through=is_stderr
+    )
 
 
 def _execute(arguments: list[str]) -> None:
-    """Do as `python` does with these arguments."""
+    """Run a module, a command or a script, as `python` would with these arguments."""
     first, *rest = arguments
     sys.modules["__main__"] = main = ModuleType("__main__")
     if first == "-m":
@@ -249,18 +254,18 @@ def _execute(arguments: list[str]) -> None:
         exec(compile(Path(first).read_bytes(), first, "exec"), main.__dict__)
 
 
-def _end(status: int) -> None:
-    """End as Python does, but keep the modules: to take them apart costs more than all before, for it copies memory."""
+def _exit_without_teardown(status: int) -> None:
+    """Exit as Python does, but skip the teardown of modules, which would copy most of the template's memory."""
     threading._shutdown()
     atexit._run_exitfuncs()
-    gc.collect()  # for what complains when it is dropped
+    gc.collect()  # so that finalizers emit their warnings
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(status)
 
 
 if __name__ == "__main__":
-    for module in IMPORTED:
+    for module in PRELOADED_MODULES:
         with suppress(ImportError):
             import_module(module)
     gc.collect()

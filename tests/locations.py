@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 def close_plugin_locations() -> None:
-    """Close these Copycats, so that they neither log during later tests nor keep a directory locked."""
+    """Close the plug-ins' Copycats, so that they neither log during later tests nor keep a directory locked."""
     if stale := sys.modules.get("copycat.django.stale"):
         for keys in stale._stale_keys_by_cache.values():
             keys.reset()  # or its thread would open the location again

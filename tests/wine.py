@@ -7,10 +7,10 @@ from typing import Self
 
 
 class Wine:
-    """What the `wine` fixture returns.
+    """Runs Windows Python for the `wine` fixture.
 
     Attributes:
-        directory: An empty directory that both systems can reach, which `tmp_path` is not.
+        directory: An empty directory that both systems can reach, unlike `tmp_path`.
     """
 
     def __init__(self) -> None:

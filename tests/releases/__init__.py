@@ -1,1 +1,1 @@
-"""Members and clients of released states of this repository, beside new ones."""
+"""Tests of compatibility with earlier releases: their programs, stored data, members and clients."""

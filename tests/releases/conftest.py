@@ -1,4 +1,4 @@
-"""What the tests of this folder take: each runs for every released state, at every change for the latest of them."""
+"""Fixtures that run a test once per release. All releases but the latest are marked `long`."""
 
 import pytest
 from tools.release.keep import ReleaseArchive
@@ -6,18 +6,18 @@ from tools.release.keep import ReleaseArchive
 from tests.releases.commits import COMMITS
 from tests.releases.released import Release, released
 
-STATES = [
+RELEASE_PARAMS = [
     pytest.param(each, id=name, marks=[pytest.mark.long] * (each != [*COMMITS][-1])) for each, name in COMMITS.items()
 ]
 
 
-@pytest.fixture(params=STATES)
+@pytest.fixture(params=RELEASE_PARAMS)
 def old(request: pytest.FixtureRequest) -> Release:
-    """A released state. Skips the test without a history."""
+    """An earlier release. Skips the test if the git history is missing."""
     return released(request.param)
 
 
-@pytest.fixture(scope="module", params=STATES)
+@pytest.fixture(scope="module", params=RELEASE_PARAMS)
 def kept(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> ReleaseArchive:
-    """What a released state has stored."""
+    """The archived data of an earlier release."""
     return ReleaseArchive(request.param, tmp_path_factory.mktemp("kept"))

@@ -1,4 +1,4 @@
-"""Modules of which each was several, up to release 0.8: what tests ask of them is found there in earlier releases."""
+"""Maps modules to the smaller modules that defined their names up to release 0.8."""
 
 from typing import Final
 

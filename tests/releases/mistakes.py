@@ -54,7 +54,7 @@ MISTAKES: Final = {
     "await lock.lock(); await lock.release()": WORKS,
     'asyncio.create_task(users.put("a", 1))': "await it, or use asyncio.gather",
 }
-"""A line of a program, and what the answer is to contain."""
+"""Maps a line of a program to the text that its error or warning must contain."""
 
 GUESSES: Final = {
     'users.set("a", 1)': "write await users.put(key, value)",
@@ -66,7 +66,7 @@ GUESSES: Final = {
     'await cc.get("a")': "cc.create(path, DistributedMap)",
     'cc.lock("x")': "cc.create(path, DistributedLock)",
     'await with_thread(lambda users: users.put("a", 1, ex=60))': "write users.put(key, value, ttl=seconds)",
-    'users.put("a", 1, ex=60)': "unexpected keyword argument 'ex'",  # as Python says it: see `first_guesses.explain`
+    'users.put("a", 1, ex=60)': "unexpected keyword argument 'ex'",  # Python's own message
     'users.delete("a")': "write await users.remove(key)",
     "lock.acquire()": "write async with lock.hold(timeout=5)",
     "gpus.acquire()": "write async with gpus.hold(",
@@ -99,11 +99,11 @@ GUESSES: Final = {
     'await cc.create("users", dict)': "cc.create(path, DistributedMap)",
     'await users.get("a", consistency="strong")': "write copycat.ConsistencyLevel.LINEARIZABLE",
 }
-"""Likewise."""
+"""More lines, each with the text that its error or warning must contain."""
 
 
-class Lines(logging.Handler):
-    """Keeps what Copycat warns of, but for the warning that each cluster in memory begins with."""
+class WarningCollector(logging.Handler):
+    """Collects Copycat's warnings, except the warning that every in-memory cluster logs at startup."""
 
     def __init__(self, said: list[str]) -> None:
         super().__init__(logging.WARNING)
@@ -115,23 +115,23 @@ class Lines(logging.Handler):
 
 
 @contextmanager
-def listening() -> Iterator[list[str]]:
-    """Everything that a person would read: the error, warnings and lines of the log."""
+def capture_messages() -> Iterator[list[str]]:
+    """Collect all the text that a user would see: the error, warnings and log messages."""
     said: list[str] = []
-    logging.root.handlers = [Lines(said)]
+    logging.root.handlers = [WarningCollector(said)]
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("default")
         try:
             yield said
         except Exception as error:
             said.insert(0, f"{type(error).__name__}: {error}")
-            error.__traceback__ = error.obj = None  # type: ignore[attr-defined]  # which keep what was never awaited
+            error.__traceback__ = error.obj = None  # type: ignore[attr-defined]  # they keep coroutines alive
         gc.collect()
     said += [f"{each.category.__name__}: {each.message}" for each in warned]
 
 
 async def answer(line: str, nowhere: str) -> str:
-    """Type a line into a program that has one of each resource. nowhere: an address at which no server listens."""
+    """Run `line` in a program that has one resource of each type. No server listens at the address `nowhere`."""
     import copycat
     from copycat import blocking, collections, coordination
 
@@ -155,7 +155,7 @@ async def answer(line: str, nowhere: str) -> str:
             "gpus": await cc.create("gpus", coordination.DistributedSemaphore),
             "jobs": await cc.create("jobs", coordination.DistributedQueue),
         }
-        with listening() as said:
+        with capture_messages() as said:
             running = eval(compile(line, "program", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
             if inspect.iscoroutine(running):
                 await running
@@ -163,7 +163,7 @@ async def answer(line: str, nowhere: str) -> str:
 
 
 def answers() -> dict[str, str]:
-    """The answer to each line."""
+    """Return the output of each line."""
     with tempfile.TemporaryDirectory() as directory, socket.socket() as deaf:
         os.chdir(directory)
         deaf.bind(("127.0.0.1", 0))

@@ -15,11 +15,11 @@ from tests.process.test_members import Replaced
 from tests.releases.released import HERE, Release
 
 OPTIONS = ("--check-interval", "1", "--snapshot-log-size", "1")
-"""Members compare their states all the time, and take snapshots soon."""
+"""Server flags for frequent state checks and early snapshots."""
 
 
 class MixedCluster(Replaced):
-    """Members of these releases, in order. `releases` may be changed: it counts for whatever starts from then on."""
+    """A cluster with one member per given release. A change to `releases` applies when the member next starts."""
 
     def __init__(self, directory: Path, releases: Sequence[Release]) -> None:
         super().__init__(directory, len(releases), options=OPTIONS)
@@ -32,23 +32,23 @@ class MixedCluster(Replaced):
         self.releases[name] = release
         super().join(name, port)
 
-    def of(self, release: Release) -> list[str]:
-        """The members that run it."""
-        return [name for name, mine in self.releases.items() if mine is release]
+    def members_running(self, release: Release) -> list[str]:
+        """Return the names of the members that run `release`."""
+        return [name for name, running in self.releases.items() if running is release]
 
-    async def lead(self, name: str) -> None:
-        """Let this member lead, as its own release asks for it: again when it comes to nothing."""
+    async def make_leader(self, name: str) -> None:
+        """Transfer leadership to a member, using the code of its own release. Retry until it is the leader."""
         await self.wait_for_leader()
         module = self.releases[name].module
         configuration, transport = module("raft.protocol.configuration"), module("io.transport.tcp").TcpTransport()
         addresses = [Address(member.host, member.port) for member in self.members.values()]
-        asked = configuration.ChangeRequest(configuration.Change.TRANSFER, name)
+        request = configuration.ChangeRequest(configuration.Change.TRANSFER, name)
 
         async def leads() -> dict[str, Any] | None:
             cluster = summary(await self.query_statuses())
             if cluster["leader"] == name:
                 return cluster
-            await module("raft.inquiry").change_members(transport, addresses, asked, WAIT_TIMEOUT_S)
+            await module("raft.inquiry").change_members(transport, addresses, request, WAIT_TIMEOUT_S)
             return None
 
         try:
@@ -56,8 +56,8 @@ class MixedCluster(Replaced):
         finally:
             await transport.close()
 
-    async def equal(self) -> None:
-        """Wait until all members know that their states are equal, as of everything that there is now."""
+    async def wait_for_equal_states(self) -> None:
+        """Wait until every member has passed a state check that covers the current end of the log."""
         end = max(status["last_index"] for status in (await self.query_statuses()).values())
 
         async def checked() -> dict[str, Any] | None:
@@ -68,35 +68,39 @@ class MixedCluster(Replaced):
 
 
 class Load:
-    """Clients that write all the time. Each put returns the value before it: see `copycat.cli.writers`."""
+    """Clients that write continuously. Each put returns the previous value: see `copycat.cli.writers`."""
 
     def __init__(self, cluster: MixedCluster, writers: Sequence[Writer]) -> None:
         self.pace = WriteRate(batch=10, rest=0.005)
         self._cluster = cluster
         self._writers = writers
-        self._tallies = [AckTracker() for _ in writers]
+        self._trackers = [AckTracker() for _ in writers]
 
     async def run(self) -> None:
-        """Write until the pace is over."""
+        """Write until `pace.is_over` is set."""
         await asyncio.gather(
-            *(writer.run(self.pace, tally) for writer, tally in zip(self._writers, self._tallies, strict=True))
+            *(writer.run(self.pace, tracker) for writer, tracker in zip(self._writers, self._trackers, strict=True))
         )
 
-    async def goes_on(self, count: int = 50) -> None:
-        """Wait until each client has had so many more puts acknowledged."""
-        wanted = [tally.acknowledged + count for tally in self._tallies]
+    async def wait_for_writes(self, count: int = 50) -> None:
+        """Wait until `count` more puts of each client have been acknowledged."""
+        wanted = [tracker.acknowledged + count for tracker in self._trackers]
 
-        async def came() -> dict[str, Any] | None:
-            is_there = all(tally.acknowledged >= so for tally, so in zip(self._tallies, wanted, strict=True))
-            return {} if is_there else None
+        async def has_progressed() -> dict[str, Any] | None:
+            is_reached = all(
+                tracker.acknowledged >= target for tracker, target in zip(self._trackers, wanted, strict=True)
+            )
+            return {} if is_reached else None
 
-        await self._cluster.wait_until(came, "writes of every client to be acknowledged")
+        await self._cluster.wait_until(has_progressed, "writes of every client to be acknowledged")
 
 
 @asynccontextmanager
 async def writing(cluster: MixedCluster, releases: Iterable[Release], **options: Any) -> AsyncIterator[Load]:
-    """A client of each release, with these options, that writes until the block ends. Then each reads what all had
-    acknowledged: it is there, and took effect once."""
+    """Write with one client per release until the block ends.
+
+    Each client then verifies that every acknowledged write of all clients took effect exactly once.
+    """
     writers = {release: await _open_writer(cluster, release, options) for release in releases}
     load = Load(cluster, list(writers.values()))
     try:

@@ -1,4 +1,4 @@
-"""What `make release` says and refuses before it builds anything."""
+"""Tests of the release notes, and of the checks that `make release` runs before it builds."""
 
 import pytest
 from tools.release.build import ReleaseError, check_committed_and_untagged, release_notes
@@ -22,13 +22,13 @@ What people notice.
 """
 
 
-def test_the_notes_are_the_latest_section_and_how_to_upgrade_without_links_that_lead_nowhere() -> None:
+def test_release_notes_have_latest_section_and_upgrade_steps_without_broken_links() -> None:
     assert release_notes(CHANGELOG, "2.1.0") == (
         "# Copycat 2.1.0\n\n**To upgrade**, restart it.\n\n### Fixed\n\n- A lock is free.\n"
     )
 
 
-def test_a_release_has_one_number() -> None:
+def test_version_numbers_must_agree() -> None:
     with pytest.raises(ReleaseError, match=r"CHANGELOG.md is 2.1.0, and src/copycat/util/release.py says 2.2.0"):
         release_notes(CHANGELOG, "2.2.0")
 
@@ -37,7 +37,7 @@ def test_a_release_has_one_number() -> None:
     ("status", "tags", "message"),
     [(" M src/copycat/handle.py", "", "not committed"), ("", "v2.0.0\nv2.1.0", "2.1.0 was released at the tag v2.1.0")],
 )
-def test_what_is_not_committed_and_what_was_released_is_no_release(status: str, tags: str, message: str) -> None:
+def test_uncommitted_changes_and_released_versions_are_rejected(status: str, tags: str, message: str) -> None:
     with pytest.raises(ReleaseError, match=message):
         check_committed_and_untagged(status, tags, "2.1.0")
 

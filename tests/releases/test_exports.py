@@ -1,4 +1,4 @@
-"""What released members hold goes into new clusters by an export, and what new ones hold into released ones."""
+"""Exports move data from earlier releases to this release, and back."""
 
 import json
 import tarfile

@@ -16,7 +16,7 @@ def test_an_earlier_release_opens_and_inspects_a_directory_with_a_gitignore(old:
     async def main() -> None:
         async with old.module("").open(str(tmp_path)) as cc:
             await (await cc.create("users", old.module("collections").DistributedMap[str, int])).put("ann", 41)
-        (tmp_path / ".gitignore").write_bytes(GITIGNORE)  # one that we create has too high a level for it
+        (tmp_path / ".gitignore").write_bytes(GITIGNORE)  # a new directory's level would be too high
         async with old.module("").open(str(tmp_path)) as cc:
             assert await (await cc.get("users", old.module("collections").DistributedMap[str, int])).get("ann") == 41
         found = old.module("io.storage.inspection").inspect_directory(

@@ -1,4 +1,4 @@
-"""Whoever has upgraded a directory can go back within the first minutes: everything written meanwhile is there."""
+"""A directory can be downgraded in the first minutes after an upgrade, and keeps everything written meanwhile."""
 
 import asyncio
 import json
@@ -17,28 +17,26 @@ from tests.releases.released import released
 pytestmark = pytest.mark.simulation
 
 PROCESSES = "abcdef"
-EACH_S = 13.0  # the interest of a minute is paid in the midst of it, not at the end
+EACH_S = 13.0  # so that the one-minute interest timer fires during a process's turn, not at its end
 
 
 def load(disk: FaultyDisk, directory: Path) -> None:
-    """Put real files onto a simulated disk."""
+    """Copy real files to a simulated disk."""
     disk.make_directory(DIRECTORY)
     for path in directory.iterdir():
         disk.open(f"{DIRECTORY}/{path.name}", create=True).write_at(0, path.read_bytes())
 
 
 def save(disk: FaultyDisk, directory: Path) -> None:
-    """Write them out again, as they are now."""
+    """Copy the files of a simulated disk to a real directory."""
     directory.mkdir()
     for name in disk.list(DIRECTORY):
         directory.joinpath(name).write_bytes(disk.contents(f"{DIRECTORY}/{name}"))
 
 
 @pytest.mark.long
-def test_after_a_minute_in_which_processes_took_over_the_earlier_release_opens_the_directory(
-    kept: ReleaseArchive, tmp_path: Path
-) -> None:
-    """Each takeover is a start of the member, and no sign that somebody is satisfied with the release."""
+def test_earlier_release_opens_directory_after_a_minute_of_takeovers(kept: ReleaseArchive, tmp_path: Path) -> None:
+    """A takeover restarts the member, but must not count as the operator's acceptance of the new release."""
 
     async def work(machine: SharedMachine) -> dict[str, Any]:
         load(machine.disk, kept.directory / "alone")

@@ -1,4 +1,4 @@
-"""What d370359, which knows of no levels, has in common with members that do, and what it does where one is raised."""
+"""Release 0.1 has no feature levels. Tests of how it works with current members, before and after a level rises."""
 
 import asyncio
 from functools import partial
@@ -32,32 +32,32 @@ def old() -> Release:
     return released("d370359")
 
 
-def log_of(which: Release) -> ReplicatedLog[Any]:
-    """A log that replicas of this release apply."""
-    machines = LEVEL_2_KNOWN if which is HERE else which.module("replica").machine_factory()
-    serializer = which.module("io.serializer").Serializer
-    context = which.module("raft.machine.host").ReplicaContext
-    replica = which.module("testing.replicas").Replica
+def log_of(release: Release) -> ReplicatedLog[Any]:
+    """Return a log that replicas of the given release apply."""
+    machines = LEVEL_2_KNOWN if release is HERE else release.module("replica").machine_factory()
+    serializer = release.module("io.serializer").Serializer
+    context = release.module("raft.machine.host").ReplicaContext
+    replica = release.module("testing.replicas").Replica
 
     def make() -> Replica:
         works = context()
         made: Replica = replica(works, machines(works, serializer()))
         return made
 
-    log: ReplicatedLog[Any] = which.module("testing.replicas").ReplicatedLog(make)
+    log: ReplicatedLog[Any] = release.module("testing.replicas").ReplicatedLog(make)
     return log
 
 
-def snapshot_of(which: Release) -> bytes:
-    """The snapshot that a release takes of a state with a session."""
-    log = log_of(which)
+def snapshot_of(release: Release) -> bytes:
+    """Return the release's snapshot of a state with one session."""
+    log = log_of(release)
     log.register()
-    return msgspec.msgpack.encode(list(which.module("raft.machine.snapshot").capture(log.replicas[0].executor)))
+    return msgspec.msgpack.encode(list(release.module("raft.machine.snapshot").capture(log.replicas[0].executor)))
 
 
-def saved(which: Release, disk: FaultyDisk, **more: Any) -> bytes:
-    """The metadata that a release writes."""
-    metadata = which.module("io.storage.metadata")
+def metadata_of(release: Release, disk: FaultyDisk, **more: Any) -> bytes:
+    """Return the metadata that the release writes."""
+    metadata = release.module("io.storage.metadata")
     disk.make_directory("a")
     store = metadata.MetadataStore(disk, "a")
     store.load()
@@ -66,8 +66,8 @@ def saved(which: Release, disk: FaultyDisk, **more: Any) -> bytes:
 
 
 @pytest.mark.long
-def test_while_no_level_is_above_one_members_write_and_say_what_they_always_did(old: Release) -> None:
-    assert saved(HERE, FaultyDisk()) == saved(old, FaultyDisk())
+def test_stored_and_sent_bytes_are_unchanged_at_level_one(old: Release) -> None:
+    assert metadata_of(HERE, FaultyDisk()) == metadata_of(old, FaultyDisk())
 
     assert snapshot_of(HERE) == snapshot_of(old)
 
@@ -81,7 +81,7 @@ def test_while_no_level_is_above_one_members_write_and_say_what_they_always_did(
 
 
 @pytest.mark.long
-def test_an_earlier_release_halts_at_a_level_and_takes_neither_its_snapshot_nor_its_directory(old: Release) -> None:
+def test_earlier_release_halts_at_raised_level_and_rejects_its_snapshot_and_directory(old: Release) -> None:
     with pytest.raises(InvariantError, match="an item of unknown kind 9: a newer version wrote it"):
         log_of(old).append(ItemKind.LEVEL, 0, 0, 0, 1, LEVEL_2)
 
@@ -91,13 +91,13 @@ def test_an_earlier_release_halts_at_a_level_and_takes_neither_its_snapshot_nor_
         old.module("raft.machine.snapshot").restore(log_of(old).make().executor, capture(log.replicas[0].executor))
 
     disk = FaultyDisk()
-    saved(HERE, disk, levels=Levels({CORE_LEVEL_NAME: 2}))
+    metadata_of(HERE, disk, levels=Levels({CORE_LEVEL_NAME: 2}))
     with pytest.raises(ForeignDirectoryError, match="format version 2; this release knows 1: start the release that"):
         old.module("io.storage.metadata").MetadataStore(disk, "a").load()
 
 
-class Upgraded(MixedCluster):
-    """All members begin as the release, and go on as this one when they start again. They compare their states."""
+class UpgradingCluster(MixedCluster):
+    """A cluster with state checks, whose members start on the earlier release and are upgraded when they restart."""
 
     def __init__(self, old: Release) -> None:
         super().__init__(old, 3, machines=LEVEL_2_KNOWN, quiet_ms=3000)
@@ -112,9 +112,9 @@ class Upgraded(MixedCluster):
 
 
 @pytest.mark.long
-def test_members_of_an_earlier_release_are_upgraded_one_by_one_and_then_rise(old: Release) -> None:
+def test_level_rises_after_rolling_upgrade(old: Release) -> None:
     async def main() -> None:
-        async with Upgraded(old) as cluster:
+        async with UpgradingCluster(old) as cluster:
             users = await (await cluster.client("client-2")).create("users", DistributedMap[str, int])
             for count, name in enumerate("abc"):
                 await users.put("ann", count)
@@ -138,8 +138,8 @@ def note(keys: list[Any], change: MapChange[int, bytes]) -> None:
     keys.append(change.key)
 
 
-class Renewed(MixedCluster):
-    """All members are of this release, and every other client is of the earlier one."""
+class ClusterWithOldClients(MixedCluster):
+    """A cluster of current members, in which every second client runs the earlier release."""
 
     def __init__(self, old: Release) -> None:
         super().__init__(old, 3)
@@ -148,11 +148,11 @@ class Renewed(MixedCluster):
 
 
 @pytest.mark.long
-def test_a_client_of_an_earlier_release_is_told_too_much_at_once_and_one_of_this_release_hears_it_all(
+def test_event_burst_overflows_old_client_but_reaches_current_client(
     old: Release,
 ) -> None:
     async def main() -> None:
-        async with Renewed(old) as cluster:
+        async with ClusterWithOldClients(old) as cluster:
             heard: dict[str, list[int]] = {"client-1": [], "client-2": []}
             gaps: list[str] = []
             for name, keys in heard.items():
@@ -178,13 +178,13 @@ def test_a_client_of_an_earlier_release_is_told_too_much_at_once_and_one_of_this
 
 
 @pytest.mark.long
-def test_too_slow_a_client_of_an_earlier_release_loses_its_session_and_one_of_this_release_its_place(
+def test_slow_old_client_loses_session_and_slow_current_client_only_misses_events(
     old: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 100)
 
     async def main() -> None:
-        async with Renewed(old) as cluster:
+        async with ClusterWithOldClients(old) as cluster:
             names = ["client-1", "client-2"]
             heard: dict[str, list[int | str]] = {name: [] for name in names}
             later_sessions: dict[str, list[int]] = {name: [] for name in names}

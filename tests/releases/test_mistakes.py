@@ -1,4 +1,4 @@
-"""Each mistake and each first guess works, or is answered with the call to write."""
+"""Each common mistake either works, or produces a message that shows the correct call."""
 
 import json
 from functools import cache
@@ -18,5 +18,5 @@ def answers() -> dict[str, str]:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("line", "answer"), (mistakes.MISTAKES | mistakes.GUESSES).items())
-def test_a_line_is_answered(line: str, answer: str) -> None:
+def test_mistake_produces_expected_message(line: str, answer: str) -> None:
     assert answer in answers()[line]

@@ -1,4 +1,4 @@
-"""A plain cluster of a released state moves to TLS while clients write: nothing stops, and nothing is lost."""
+"""A cluster of an earlier release migrates to TLS while clients write, without an outage or a lost write."""
 
 from pathlib import Path
 from typing import Any
@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
 class MovingCluster(MixedCluster):
-    """Members that were given options of their own are started with them."""
+    """A cluster in which each member can have its own flags."""
 
     def __init__(self, directory: Path, old: Release) -> None:
         super().__init__(directory, [old] * 3)
-        self.tls: str | None = None  # with which members are asked
+        self.tls: str | None = None  # the certificate for status requests
         self.own: dict[str, list[str]] = {name: [] for name in self.members}
 
     def command(self, name: str) -> list[str]:
@@ -30,22 +30,22 @@ class MovingCluster(MixedCluster):
         return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.tls)
 
     async def restart(self, name: str, *options: str) -> None:
-        """Stop the member, and start it as it is at hand, with these options."""
+        """Restart a member on the current release, with these flags."""
         assert await self.stop(name) == 0
         self.releases[name], self.own[name] = HERE, list(options)
         self.start([name])
         await self.wait_for_leader()
 
 
-async def test_a_cluster_moves_to_tls_member_by_member_while_it_is_written_to(old: Release, tmp_path: Path) -> None:
+async def test_rolling_migration_to_tls_loses_no_writes(old: Release, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     files = {name: str(certificates.member(name)) for name in "abc"}
     async with started(MovingCluster(tmp_path, old)) as cluster:
         async with writing(cluster, (old, HERE)) as load:
             for name, file in files.items():
-                await load.goes_on()
+                await load.wait_for_writes()
                 await cluster.restart(name, "--tls", file, "--tls-optional")
-            await load.goes_on()
+            await load.wait_for_writes()
 
         cluster.tls = str(certificates.user("admin"))
 
@@ -56,9 +56,9 @@ async def test_a_cluster_moves_to_tls_member_by_member_while_it_is_written_to(ol
         await cluster.wait_until(all_have_moved, "the last connection without TLS to end")
         async with writing(cluster, (HERE,), tls=cluster.tls) as load:
             for name, file in files.items():
-                await load.goes_on()
+                await load.wait_for_writes()
                 await cluster.restart(name, "--tls", file)
-            await load.goes_on()
-        await cluster.equal()
+            await load.wait_for_writes()
+        await cluster.wait_for_equal_states()
         with pytest.raises(AuthenticationError):
             await client_of(cluster)

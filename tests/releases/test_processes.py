@@ -1,4 +1,4 @@
-"""Real servers and clients of released states beside new ones: nothing acknowledged is lost, and states are equal."""
+"""Real servers and clients of two releases lose no acknowledged write, and their states stay equal."""
 
 import asyncio
 import sys
@@ -23,43 +23,41 @@ VALUE_BYTES, VALUES = 1 << 16, 16
 
 
 @pytest.mark.parametrize("old_members", [1, 2])
-async def test_members_of_two_releases_lead_one_another_whoever_dies_or_stands_still(
-    old_members: int, old: Release, tmp_path: Path
-) -> None:
+async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int, old: Release, tmp_path: Path) -> None:
     releases = [old] * old_members + [HERE] * (3 - old_members)
     async with started(MixedCluster(tmp_path, releases)) as cluster, writing(cluster, (old, HERE)) as load:
-        one, other = cluster.of(old)[0], cluster.of(HERE)[0]
+        one, other = cluster.members_running(old)[0], cluster.members_running(HERE)[0]
         killed, paused = (one, other) if old_members == 1 else (other, one)
 
-        await cluster.lead(killed)
+        await cluster.make_leader(killed)
         cluster.kill([killed])
-        await load.goes_on()
+        await load.wait_for_writes()
         cluster.start([killed])
 
-        await cluster.lead(paused)
+        await cluster.make_leader(paused)
         cluster.pause(paused)
-        await load.goes_on()
+        await load.wait_for_writes()
         cluster.resume(paused)
 
-        await cluster.lead(killed)
-        await cluster.lead(paused)
-        await load.goes_on()
-        await cluster.equal()
+        await cluster.make_leader(killed)
+        await cluster.make_leader(paused)
+        await load.wait_for_writes()
+        await cluster.wait_for_equal_states()
 
 
-async def test_a_cluster_is_upgraded_member_by_member_and_one_goes_back(old: Release, tmp_path: Path) -> None:
+async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_path: Path) -> None:
     async with started(MixedCluster(tmp_path, [old] * 3)) as cluster, writing(cluster, (old, HERE)) as load:
         for name, release in [*zip("abc", cycle([HERE])), ("b", old)]:
             assert await cluster.stop(name) == 0
-            await load.goes_on()
+            await load.wait_for_writes()
             cluster.releases[name] = release
             cluster.start([name])
             await cluster.wait_for_leader()
-            await cluster.equal()
+            await cluster.wait_for_equal_states()
 
 
 @pytest.mark.parametrize("old_leads", [True, False])
-async def test_a_member_that_was_away_and_one_that_joins_go_on_from_the_snapshot_of_another_release(
+async def test_lagging_and_joining_members_install_snapshot_of_other_release(
     old_leads: bool, old: Release, tmp_path: Path
 ) -> None:
     leads, follows = (old, HERE) if old_leads else (HERE, old)
@@ -67,7 +65,7 @@ async def test_a_member_that_was_away_and_one_that_joins_go_on_from_the_snapshot
         started(MixedCluster(tmp_path, [leads, leads, follows])) as cluster,
         client_at(cluster, "a") as client,
     ):
-        await cluster.lead("a")
+        await cluster.make_leader("a")
         end = (await cluster.query_statuses())["c"]["last_index"]
         cluster.kill(["c"])
         large = await client.create("large", DistributedMap[int, bytes])
@@ -78,15 +76,15 @@ async def test_a_member_that_was_away_and_one_that_joins_go_on_from_the_snapshot
         cluster.join("d", *free_ports(1), release=follows)
 
         await cluster.wait_for_leader()
-        await cluster.equal()
+        await cluster.wait_for_equal_states()
         for name in "cd":
             assert "from its leader's snapshot" in cluster.log_file(name).read_text()
-        await cluster.lead("c")
+        await cluster.make_leader("c")
         assert await large.get(0) == bytes(VALUE_BYTES)
 
 
-async def backed_up(release: Release, tmp_path: Path) -> None:
-    """A backup of a cluster of this release, with one user."""
+async def create_backup(release: Release, tmp_path: Path) -> None:
+    """Back up a cluster of the given release that stores one user."""
     (tmp_path / "before").mkdir()
     async with started(MixedCluster(tmp_path / "before", [release])) as before, client_at(before, "a") as client:
         await (await client.create("users", DistributedMap[str, int])).put("ann", 41)
@@ -94,15 +92,15 @@ async def backed_up(release: Release, tmp_path: Path) -> None:
 
 
 def restore(release: Release, backup: Path, cluster: MixedCluster, name: str) -> None:
-    """Make this member's directory, as an operator does."""
+    """Restore a member's directory from the backup, as an operator would."""
     arguments = ["--id", name, "--members", cluster.addresses, "--data", str(cluster.directory / name)]
     command = [sys.executable, "-m", "copycat", "restore", str(backup), *arguments]
     forked.run(command, env=release.environment(), check=True, capture_output=True)
 
 
-async def test_a_backup_of_an_earlier_release_is_restored_for_members_of_two(old: Release, tmp_path: Path) -> None:
-    """What is restored here runs with either; each member's directory is made at a moment of its own."""
-    await backed_up(old, tmp_path)
+async def test_backup_of_earlier_release_restores_into_mixed_cluster(old: Release, tmp_path: Path) -> None:
+    """Both releases can run the restored directories, although each is restored at a different time."""
+    await create_backup(old, tmp_path)
     cluster = MixedCluster(tmp_path, [old, HERE, old])
     for name in cluster.members:
         restore(HERE, tmp_path / "backup", cluster, name)
@@ -110,15 +108,13 @@ async def test_a_backup_of_an_earlier_release_is_restored_for_members_of_two(old
     async with started(cluster), client_at(cluster, "a") as client:
         assert await (await client.get("users", DistributedMap[str, int])).get("ann") == 41
         for name in "ab":
-            await cluster.lead(name)
-        await cluster.equal()
+            await cluster.make_leader(name)
+        await cluster.wait_for_equal_states()
 
 
 @pytest.mark.parametrize("old", list(COMMITS)[:1], ids=list(COMMITS.values())[:1], indirect=True)
-async def test_members_restored_by_releases_that_make_other_states_form_no_cluster_and_say_why(
-    old: Release, tmp_path: Path
-) -> None:
-    await backed_up(old, tmp_path)
+async def test_members_with_different_restored_states_refuse_to_form_cluster(old: Release, tmp_path: Path) -> None:
+    await create_backup(old, tmp_path)
     cluster = MixedCluster(tmp_path, [old, old, HERE])
     for name, release in cluster.releases.items():
         restore(release, tmp_path / "backup", cluster, name)

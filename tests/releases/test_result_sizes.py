@@ -186,7 +186,7 @@ def test_etcd_transactions_have_the_same_sizes_and_effects(kept: int) -> None:
 
 
 @pytest.mark.long
-def test_the_keys_of_a_lease_are_too_large_alike() -> None:
+def test_oversized_key_list_of_a_lease_fails_in_both_releases() -> None:
     pair = Pair()
     member = pair.new
     pair.run([member.etcd, 0, etcd.GRANT, 1, 60])
@@ -224,7 +224,7 @@ async def test_a_directory_of_0_9_with_an_oversized_result_starts_with_little_me
             with pytest.raises(TooLargeError) as raised:
                 await store.txn(TxnRequest(success=(PutRequest(b"done"), *[ranges] * 4)))
             assert raised.value.outcome is Outcome.APPLIED
-            await cluster.equal()
+            await cluster.wait_for_equal_states()
 
         cluster.kill()
         cluster.releases["a"] = HERE
@@ -233,7 +233,7 @@ async def test_a_directory_of_0_9_with_an_oversized_result_starts_with_little_me
         async with client_at(cluster, "a") as client:
             store = await client.create("etcd", EtcdStore)
             assert (await store.range(RangeRequest(b"done"))).count == 1
-        await cluster.equal()
+        await cluster.wait_for_equal_states()
         for name in cluster.members:
             status = Path(f"/proc/{cluster.process_id(name)}/status").read_text()
             assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 150 * MIB

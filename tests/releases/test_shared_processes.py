@@ -1,4 +1,4 @@
-"""Processes of a released state and new ones use one directory together, and take over from one another."""
+"""Processes of two releases share one directory, and take over from each other."""
 
 import subprocess
 import sys
@@ -27,8 +27,8 @@ with blocking.open(sys.argv[1], shared=True, session_timeout=3600) as cc:  # non
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
-def test_whoever_is_killed_the_other_release_goes_on_with_its_lock_and_all_data(commit: str, tmp_path: Path) -> None:
-    """The directory changes hands each time. The lock is free because the next holder reads the will of the dead."""
+def test_other_release_takes_over_lock_and_data_after_kill(commit: str, tmp_path: Path) -> None:
+    """Each kill causes a takeover. The new serving process reads the last-will file, which releases the lock."""
     old = released(commit)
     with ExitStack() as processes:
 

@@ -1,4 +1,4 @@
-"""Members and clients of released states beside new ones, under the faults of `copycat simulate`, in virtual time."""
+"""Members and clients of two releases run together under the faults of `copycat simulate`, in virtual time."""
 
 from dataclasses import replace
 from functools import partial
@@ -20,8 +20,11 @@ SECONDS = 20.0
 
 
 def settings_of(seed: int) -> Settings:
-    """What the seed draws, but for what d370359 cannot bear by itself: work so much or slow that a leader seems dead,
-    narrow links, members that are renewed before there is a cluster, and faults that are never mended."""
+    """Return the seed's settings, without the conditions under which release 0.1 fails even on its own.
+
+    These are load that makes a leader seem dead, slow links, members that are replaced before the cluster has formed,
+    and permanent faults.
+    """
     drawn = Settings.draw(Random(f"{seed}/settings"))
     work = tuple(kind for kind in drawn.work if kind in STANDARD_WORKLOADS)
     return replace(drawn, work=work, bandwidth=0.0, forming=0.0, former=0, mixed=0, last=())
@@ -31,9 +34,7 @@ def settings_of(seed: int) -> Settings:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 4), 103, 104))]
 )
-def test_members_and_clients_of_two_releases_keep_every_promise_together(
-    seed: int, old: Release, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mixed_cluster_keeps_guarantees_under_faults(seed: int, old: Release, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "SimulatedCluster", partial(MixedCluster, old))
 
     report = run.run_seed(seed, seconds=SECONDS, settings=settings_of(seed))
@@ -49,13 +50,13 @@ SINCE_0_2 = [
         for works in (("transactions", "counter"), ("permits", "read-write"), ("watch", "group"), ("guards", "bulk"))
     ),
 ]
-"""Kinds of work that clients of these releases do, too. Requests of etcd's clients are objects of one release."""
+"""Workloads that these releases' clients support. The etcd workload's requests are objects of a single release."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)
-def test_so_they_do_for_queues_transactions_and_what_else_came_with_0_2(
+def test_mixed_cluster_keeps_guarantees_for_workloads_added_in_0_2(
     works: tuple[str, ...], commit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster, "SimulatedCluster", partial(MixedCluster, released(commit)))

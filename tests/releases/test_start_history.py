@@ -13,7 +13,7 @@ from tests.releases.simulated import MixedCluster
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
-def test_members_that_change_their_release_at_every_start_are_not_taken_for_copies(
+def test_switching_release_at_every_start_is_not_mistaken_for_rollback(
     old: Release, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(simulator, "SimulatedCluster", partial(MixedCluster, old))

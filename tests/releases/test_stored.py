@@ -33,15 +33,13 @@ from tests.releases.released import released
 
 
 def formats(directory: Path) -> dict[str, int]:
-    """The format versions of the files: each begins with a magic of 8 bytes, then has its version."""
+    """Return the format version of each file, which follows its 8-byte magic number."""
     begins = {path.name: path.read_bytes()[:12] for path in directory.rglob("*") if path.is_file()}
     return {name: struct.unpack_from("<I", data, 8)[0] for name, data in begins.items() if data[:7] == b"COPYCAT"}
 
 
 @pytest.mark.long
-async def test_a_member_alone_has_everything_and_writes_what_its_release_could_read(
-    kept: ReleaseArchive, tmp_path: Path
-) -> None:
+async def test_standalone_member_reads_all_data_and_keeps_file_formats(kept: ReleaseArchive, tmp_path: Path) -> None:
     async with alone(kept.copy(tmp_path, "alone")) as cc:
         assert await read(cc) == kept.expected["alone"]
         assert await (await cc.get("lock", DistributedLock)).lock() > 0
@@ -53,9 +51,7 @@ async def test_a_member_alone_has_everything_and_writes_what_its_release_could_r
 
 
 @pytest.mark.long
-async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(
-    kept: ReleaseArchive, tmp_path: Path
-) -> None:
+async def test_cluster_reads_all_data_and_keeps_grants_of_silent_client(kept: ReleaseArchive, tmp_path: Path) -> None:
     registry, members = LocalRegistry(), list(MOVED.values())
     kept.copy(tmp_path, *MOVED)
     cluster = [replica(name, tmp_path, registry, members) for name in MOVED]
@@ -71,7 +67,7 @@ async def test_a_cluster_has_everything_and_holds_what_a_silent_client_held(
 def assert_state(
     kept: ReleaseArchive, state: str, members: list[str], to: Path, resources: Sequence[str] = RESOURCE_ARGUMENTS
 ) -> None:
-    """What the logs of these members come to is what it was for their release, to the byte."""
+    """Assert that replaying these members' logs gives exactly the state that their release had."""
     directories = [str(kept.directory / name) for name in members]
 
     assert main(["repair", *directories, "--to", str(to / state), *resources]) == 0
@@ -80,28 +76,28 @@ def assert_state(
 
 
 @pytest.mark.parametrize(("state", "members"), [("alone.state", ["alone"]), ("cluster.state", ["a", "b", "c"])])
-def test_sessions_timers_and_waiting_events_are_the_same_to_the_byte(
+def test_sessions_timers_and_pending_events_are_byte_identical(
     state: str, members: list[str], kept: ReleaseArchive, tmp_path: Path
 ) -> None:
     assert_state(kept, state, members, tmp_path)
 
 
 since_0_2 = pytest.mark.parametrize("kept", list(COMMITS)[1:], indirect=True, ids=list(COMMITS.values())[1:])
-"""These releases have stored what `threaded.py` writes, too."""
+"""Selects the releases whose archives also contain the data of `threaded.py`."""
 
 
 @pytest.mark.long
 @since_0_2
 @pytest.mark.parametrize("directory", ["shared", "etcd"])
-def test_so_are_queues_semaphores_histories_and_leases(directory: str, kept: ReleaseArchive, tmp_path: Path) -> None:
+def test_queues_semaphores_histories_and_leases_are_byte_identical(
+    directory: str, kept: ReleaseArchive, tmp_path: Path
+) -> None:
     assert_state(kept, f"{directory}.state", [directory], tmp_path, THREADED_RESOURCE_ARGUMENTS)
 
 
 @pytest.mark.long
 @since_0_2
-def test_a_shared_directory_and_the_keys_of_etcd_s_clients_have_everything_and_the_release_goes_on_with_them(
-    kept: ReleaseArchive, tmp_path: Path
-) -> None:
+def test_shared_directory_and_etcd_keys_survive_upgrade_and_downgrade(kept: ReleaseArchive, tmp_path: Path) -> None:
     told = {name: kept.expected[name] for name in ("shared", "etcd")}
     kept.copy(tmp_path, *told)
     cc = threaded.shared(tmp_path)
@@ -121,9 +117,7 @@ def lines(export: Path) -> list[str]:
 
 @pytest.mark.long
 @since_0_2
-async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_lines(
-    kept: ReleaseArchive, tmp_path: Path
-) -> None:
+async def test_old_export_is_imported_and_exported_unchanged(kept: ReleaseArchive, tmp_path: Path) -> None:
     kept.copy(tmp_path, "shared")
     before, again, imported = kept.directory / "export.jsonl", tmp_path / "again.jsonl", tmp_path / "imported.jsonl"
     async with copycat.open(tmp_path / "shared", shared=True, resources=[threaded.Bank]) as cc:
@@ -139,7 +133,9 @@ async def test_an_export_is_imported_and_the_same_state_is_exported_in_the_same_
 
 @pytest.mark.long
 @pytest.mark.parametrize("file", ["backup", "a/*.snapshot"])
-async def test_a_backup_and_a_snapshot_make_a_new_cluster(file: str, kept: ReleaseArchive, tmp_path: Path) -> None:
+async def test_old_backup_and_snapshot_restore_into_new_cluster(
+    file: str, kept: ReleaseArchive, tmp_path: Path
+) -> None:
     (source,) = kept.directory.glob(file)
     member = ["--id", STANDALONE_MEMBER.id, "--members", str(STANDALONE_MEMBER), "--data", str(tmp_path / "alone")]
 
@@ -147,45 +143,45 @@ async def test_a_backup_and_a_snapshot_make_a_new_cluster(file: str, kept: Relea
 
     async with alone(tmp_path) as cc:
         found = await read(cc)
-    free = {"lock": False, "epoch": 0}  # whoever held them belongs to the old cluster
+    free = {"lock": False, "epoch": 0}  # their holders were sessions of the old cluster
     assert found | free == found
     for name in ("paths", "values", "set", "tally"):
         assert found[name] == kept.expected["alone"][name]
 
 
-def test_inspect_says_whatever_it_said(
+def test_inspect_keeps_all_released_fields(
     kept: ReleaseArchive, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(kept.directory)
     for arguments, told in kept.expected["inspect"]:
         assert main(["inspect", *arguments, "--json"]) == 0
-        assert_said(told, json.loads(capsys.readouterr().out), " ".join(arguments))
+        assert_fields_kept(told, json.loads(capsys.readouterr().out), " ".join(arguments))
 
 
-def assert_said(old: Any, new: Any, where: str) -> None:
-    """What was told is told. There may be more fields now, and what is a sentence, for people, may have other words."""
+def assert_fields_kept(old: Any, new: Any, where: str) -> None:
+    """Assert that `new` has every field and value of `old`. New fields and reworded messages are allowed."""
     if isinstance(old, dict):
         assert old.keys() <= new.keys(), where
         for name, value in old.items():
-            assert_said(value, new[name], f"{where}: {name}")
+            assert_fields_kept(value, new[name], f"{where}: {name}")
     elif isinstance(old, list):
         assert len(old) == len(new), where
         for number, (one, other) in enumerate(zip(old, new, strict=True)):
-            assert_said(one, other, f"{where}: {number}")
+            assert_fields_kept(one, other, f"{where}: {number}")
     else:
         assert old == new or " " in str(old), where
 
 
-def test_a_field_that_is_gone_and_a_value_that_has_changed_are_missed() -> None:
+def test_field_comparison_detects_removed_fields_and_changed_values() -> None:
     old = {"segments": [{"index": 1}], "notes": ["in these words"]}
-    assert_said(old, {"segments": [{"index": 1, "more": 2}], "notes": ["in other words"]}, "")
+    assert_fields_kept(old, {"segments": [{"index": 1, "more": 2}], "notes": ["in other words"]}, "")
     for new in ({"segments": old["segments"]}, {"segments": [{"index": 2}], "notes": old["notes"]}):
         with pytest.raises(AssertionError):
-            assert_said(old, new, "")
+            assert_fields_kept(old, new, "")
 
 
 @pytest.mark.long
-async def test_the_release_goes_on_with_what_was_opened_here(kept: ReleaseArchive, tmp_path: Path) -> None:
+async def test_earlier_release_reopens_directory_after_this_release(kept: ReleaseArchive, tmp_path: Path) -> None:
     old = released(kept.commit)
     async with alone(kept.copy(tmp_path, "alone")) as cc:
         await (await cc.get("set", DistributedSet[str])).clear()

@@ -1,7 +1,7 @@
-"""Released states and this one are one and the same state machine up to the levels that the release knows.
+"""An earlier release and this release implement the same state machine, at the levels that both support.
 
-Whatever log there is, replicas of both come to the same results, events and states at every index, also those that go
-on from a snapshot of the other.
+For any log, their replicas produce the same results, events and states at every index, even after one installs a
+snapshot of the other.
 """
 
 from random import Random
@@ -19,7 +19,7 @@ from tests.releases.commits import COMMITS
 from tests.releases.released import HERE, Release, released
 from tests.resource.histories import COMMANDS, History, long_plan
 
-pytestmark = pytest.mark.timeout(180)  # two releases, two replicas of each, and every state of theirs hashed
+pytestmark = pytest.mark.timeout(180)  # hashes every state of four replicas
 
 SHIPPED = ["map", "set", "value", "lock", "election", "topic"]
 SINCE_0_2 = ["number", "permits", "queue", "etcd"]
@@ -43,11 +43,11 @@ ACTS = [
         (AdminCommand.REVOKE_CERTIFICATE, "bob", "4F"),
     )
 ]
-"""What administrators do."""
+"""The admin commands that the logs contain."""
 
 
 class Twin:
-    """A replica as this release has it, of the shipped resources."""
+    """A replica of the built-in resources that runs the given release."""
 
     def __init__(self, release: Release) -> None:
         self._module = release.module
@@ -59,19 +59,19 @@ class Twin:
         self._executor = self._module("testing.replicas").Replica(context, machines).executor
 
     def apply(self, block: Any) -> list[Any]:
-        """What comes of it: for clients, for whom there are events, and the hashes of the state behind it."""
+        """Apply a block. Return its outcomes, the sessions that have events, and the resulting state hashes."""
         told = [_told(outcome) for outcome in self._executor.apply(block)]
         return [told, self._executor.take_published(), self.hashes()]
 
     def hashes(self) -> Any:
-        """Those by which members compare their states. Events that wait for clients are in it."""
+        """Return the hashes that state checks compare. They cover pending events, too."""
         hasher = self._module("raft.server.state_checks").StateHasher(self._executor)
         for piece in hasher.pieces():
             hasher.add(piece)
         return hasher.hashes()
 
     def install_snapshot(self, other: "Twin") -> "Twin":
-        """Begin with a snapshot of the other."""
+        """Install a snapshot of `other`."""
         chunks = other._module("raft.protocol.wire").encode_chunks(
             other._module("raft.machine.snapshot").capture(other._executor)
         )
@@ -85,7 +85,7 @@ RENAMED_FIELDS = {"first": "first_sequence", "act": "command", "found": "result"
 
 
 def _told(outcome: Any) -> list[Any]:
-    """An outcome by its name and fields, for each release has classes of its own. What failures say may change."""
+    """Return an outcome's name and fields, because each release has its own classes. Failure messages may differ."""
     name = type(outcome).__name__
     if name == SessionRegistered.__name__:
         return [name, outcome.session.id]
@@ -100,28 +100,31 @@ def _plain(value: Any) -> Any:
     return (value.kind, value.outcome) if type(value).__name__ == OperationFailure.__name__ else value
 
 
-def each_and_all(kinds: list[str]) -> pytest.MarkDecorator:
-    """One kind after another takes long. All in one log show what is wrong, too, but for grants at one index."""
+def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
+    """Parametrize a test with each resource type alone, which is slow, and with all types in one log.
+
+    The combined log finds the same bugs, except those of grants at the same index.
+    """
     alone = [pytest.param([kind], marks=[pytest.mark.long] * (kind != "permits"), id=kind) for kind in kinds]
     return pytest.mark.parametrize("kinds", [pytest.param(kinds, id="all"), *alone])
 
 
 @pytest.mark.long
-@each_and_all(SHIPPED)
-def test_replicas_of_two_releases_come_to_the_same_at_every_index(kinds: list[str], old: Release) -> None:
+@parametrize_resource_types(SHIPPED)
+def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Release) -> None:
     assert_same(kinds, old, {})
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
-@each_and_all(SHIPPED + SINCE_0_2)
-def test_they_do_so_at_the_highest_levels_of_the_earlier_one(kinds: list[str], commit: str) -> None:
+@parametrize_resource_types(SHIPPED + SINCE_0_2)
+def test_replicas_agree_at_highest_levels_of_earlier_release(kinds: list[str], commit: str) -> None:
     old = released(commit)
     assert_same(kinds, old, Twin(old).levels)
 
 
 def assert_same(kinds: list[str], old: Release, levels: dict[str, int]) -> None:
-    """Replicas of both do the same with a log at these levels, also those that join with a snapshot of the other."""
+    """Assert that both releases apply a log identically at these levels, also after exchanging snapshots."""
     history, random = History(kinds, levels=levels), Random(" ".join(kinds))
     for number, (verb, *arguments) in enumerate(long_plan(random, kinds, STEPS)):
         getattr(history, verb)(*arguments)
@@ -138,7 +141,7 @@ def assert_same(kinds: list[str], old: Release, levels: dict[str, int]) -> None:
 
 
 @pytest.mark.parametrize("kind", SHIPPED + SINCE_0_2)
-def test_every_command_of_a_shipped_resource_is_tried(kind: str) -> None:
+def test_workload_covers_every_command_of_builtin_resources(kind: str) -> None:
     history = History([kind], levels={})
 
     assert history.executor.machines.hosts[history.target(kind)].table.commands.keys() == COMMANDS[kind].keys()

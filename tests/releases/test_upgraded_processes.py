@@ -1,4 +1,4 @@
-"""Real servers of d370359 that are upgraded until a level rises, and what they do when they are put back then."""
+"""Real servers of release 0.1 are upgraded until a level rises, after which a downgraded server refuses to start."""
 
 from pathlib import Path
 from typing import Any
@@ -46,15 +46,15 @@ sys.exit(main(sys.argv[1:]))
 
 
 class Bank(StateMachine, name="acme.bank"):
-    """As clients know it."""
+    """The clients' definition of the state machine."""
 
 
 class Account(Resource, machine=Bank):
-    """A handle on one."""
+    """A handle for a `Bank`."""
 
 
-class Banks(MixedCluster):
-    """Members with a bank: that of the release which each runs."""
+class BankCluster(MixedCluster):
+    """A cluster in which each member runs the version of the bank that belongs to its release."""
 
     def command(self, name: str) -> list[str]:
         command = [*super().command(name), "--resources", "bank:Bank"]
@@ -70,9 +70,9 @@ class Banks(MixedCluster):
         return {**environment, "PYTHONPATH": f"{environment['PYTHONPATH']}:{folder}"}
 
 
-async def test_a_bank_is_upgraded_with_its_members_and_an_old_member_does_not_start_any_more(tmp_path: Path) -> None:
+async def test_state_machine_is_upgraded_with_members_and_old_member_cannot_restart(tmp_path: Path) -> None:
     old = released("d370359")
-    async with started(Banks(tmp_path, [old] * 3)) as cluster, client_at(cluster, "a", discover=True) as client:
+    async with started(BankCluster(tmp_path, [old] * 3)) as cluster, client_at(cluster, "a", discover=True) as client:
         account = await client.create("account", Account)
         for name in "abc":
             assert await account.command(1, 1) < 1000
@@ -87,7 +87,7 @@ async def test_a_bank_is_upgraded_with_its_members_and_an_old_member_does_not_st
 
         await cluster.wait_until(raised, "the level")
         assert await account.command(1, 1) == 1004
-        await cluster.equal()
+        await cluster.wait_for_equal_states()
 
         assert await cluster.stop("c") == 0
         cluster.releases["c"] = old
@@ -97,4 +97,4 @@ async def test_a_bank_is_upgraded_with_its_members_and_an_old_member_does_not_st
         cluster.releases["c"] = HERE
         cluster.start(["c"])
         await cluster.wait_for_leader()
-        await cluster.equal()
+        await cluster.wait_for_equal_states()
