@@ -8,7 +8,7 @@ import pytest
 
 from copycat import CopycatReplica
 from copycat.util.address import Address
-from copycat.util.lazy_import import paused_collector
+from copycat.util.collector import paused_collector
 from copycat.util.statistics import Latencies
 
 ROOT = Path(__file__).parent.parent.parent

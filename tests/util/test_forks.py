@@ -20,7 +20,7 @@ from copycat.io.storage.storage import Storage
 from copycat.testing.processes import free_ports
 from copycat.util import open_files
 from copycat.util import open_files as forks
-from copycat.util.lazy_import import paused_collector
+from copycat.util.collector import paused_collector
 from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
 from tests import forked
 

@@ -12,7 +12,7 @@ from copycat.io.storage.storage import Storage
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.server.server import RaftServer
 from copycat.replica import CopycatReplica
-from copycat.util.lazy_import import paused_collector
+from copycat.util.collector import paused_collector
 
 
 def run(program: str) -> str:

@@ -12,7 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from copycat.errors import ClosedError, ForkedError, ThreadError
-from copycat.util.loop_thread import Context, Gate, LoopThread, run_in_new_thread
+from copycat.util.gate import Gate
+from copycat.util.loop_thread import Context, LoopThread
+from copycat.util.threads import run_in_new_thread
 
 NAME = "the thread of this test"
 

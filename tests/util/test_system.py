@@ -11,7 +11,7 @@ import pytest
 
 from copycat.util import system
 from copycat.util.clock import monotonic
-from copycat.util.loop_thread import Gate, Mailbox
+from copycat.util.gate import Gate, Mailbox
 
 
 def test_files_are_binary_and_a_lock_keeps_out_lockers_but_not_readers(tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from copycat.channels.inboxes import Message
 from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
 from copycat.errors import ClosedError, ConnectError, CopycatError, OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, is_switching, key_text
-from copycat.util.loop_thread import to_thread
+from copycat.util.threads import to_thread
 from copycat.util.waiting import Backoff
 
 __all__ = ["Layer"]

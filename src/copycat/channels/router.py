@@ -46,8 +46,8 @@ from copycat.plugins import (
     stored_ttl,
 )
 from copycat.util.clock import SystemClock
-from copycat.util.loop_thread import to_thread
 from copycat.util.tasks import shielded
+from copycat.util.threads import to_thread
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)

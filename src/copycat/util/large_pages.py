@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from copycat.util import system
-from copycat.util.loop_thread import ManagedThread
+from copycat.util.threads import ManagedThread
 
 PAGE_BYTES: Final = 2 << 20
 POLL_INTERVAL_SECONDS: Final = 10.0

@@ -46,8 +46,8 @@ from copycat.raft.protocol.wire import (
     unpack,
 )
 from copycat.util.address import Address
-from copycat.util.loop_thread import run_in_new_thread
 from copycat.util.tasks import shielded
+from copycat.util.threads import run_in_new_thread
 
 CHUNK_BYTES = 256 << 10
 TRANSFER_ATTEMPTS_MAX = 5  # a cluster that changes its leader more often has bigger problems

@@ -13,7 +13,7 @@ from operator import call
 from types import BuiltinFunctionType
 from typing import Final
 
-from copycat.util.lazy_import import paused_collector
+from copycat.util.collector import paused_collector
 
 SYS_CLOSE_RANGE: Final = 436
 """The Linux system call number of close_range(2) on every architecture that Python supports, except Alpha."""
