@@ -93,8 +93,8 @@ async def request_status(
         QueryTimeoutError: When the server does not respond in time.
         ClosedError: When the transport is closed.
     """
-    question = HEADER_STATUS.pack(Tag.STATUS, REQUEST_ID) + (b"" if details is None else encode_msgpack(details))
-    answer = await _send_request(transport, address, question, Tag.STATUS_ANSWER, timeout)
+    request = HEADER_STATUS.pack(Tag.STATUS, REQUEST_ID) + (b"" if details is None else encode_msgpack(details))
+    answer = await _send_request(transport, address, request, Tag.STATUS_ANSWER, timeout)
     try:
         status = msgspec.msgpack.decode(answer, type=StatusDocument)
     except DECODE_ERRORS as error:
@@ -110,8 +110,8 @@ async def request_membership_change(
     This raises the same errors as `request_status`. After any error other than `DialError` and `HandshakeError`, the
     change may or may not have been made.
     """
-    question = HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
-    return decode_change_outcome(await _send_request(transport, address, question, Tag.MEMBERS_CHANGED, timeout))
+    request = HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
+    return decode_change_outcome(await _send_request(transport, address, request, Tag.MEMBERS_CHANGED, timeout))
 
 
 async def request_admin_command(
@@ -121,8 +121,8 @@ async def request_admin_command(
 
     This raises the same errors as `request_change`.
     """
-    question = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST_ID) + encode_msgpack(command)
-    return decode_access_outcome(await _send_request(transport, address, question, Tag.ACCESS_ANSWER, timeout))
+    request = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST_ID) + encode_msgpack(command)
+    return decode_access_outcome(await _send_request(transport, address, request, Tag.ACCESS_ANSWER, timeout))
 
 
 async def _send_request(transport: Transport, address: Address, request: bytes, tag: Tag, timeout: float) -> bytes:
@@ -468,8 +468,8 @@ def _reports_contact_with(answer: StatusView, name: str) -> bool:
     follower may take a long time to notice that another follower is suspended.
     """
     leader = answer.get("leader")
-    hears = leader is not None and leader in (answer["id"], name)
-    return hears and name in answer.get("members", ()) and name not in answer.get("unreachable", ())
+    has_leader_link = leader is not None and leader in (answer["id"], name)
+    return has_leader_link and name in answer.get("members", ()) and name not in answer.get("unreachable", ())
 
 
 def _mark_other_clusters_unreachable(answers: StatusByMember, cluster: str) -> StatusByMember:

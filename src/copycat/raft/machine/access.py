@@ -459,12 +459,12 @@ class AccessMachine(StateMachine, name="copycat.access"):
         To evict a session means that leaders stop responding to its client. The returned function is valid until the
         next admin command.
         """
-        enders = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
+        ended_by = {act[5][0]: act[2] for act in self.admin_history if act[4] == AdminCommand.END_SESSION and act[5]}
 
         def eviction_reason(session_id: int) -> str:
             owner = self.owners.get(session_id, UNKNOWN_CALLER)
-            if session_id in enders:
-                return f"{quote_unprintable(enders[session_id]) or 'an operator'} ended it"
+            if session_id in ended_by:
+                return f"{quote_unprintable(ended_by[session_id]) or 'an operator'} ended it"
             if self.is_revoked(owner):
                 return f"certificate {owner.serial} of {quote_unprintable(owner.name)} is revoked"
             return f"{quote_unprintable(owner.name) or 'its user'} has lost a right, or permissions were turned on"
@@ -583,10 +583,10 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if mode not in list(Mode):
             raise ConfigurationError(f"permissions are {', '.join(Mode)}, not {mode!r}")
         if mode == Mode.ON != self.mode:
-            strangers = sum(session.id not in self.owners for session in self._sessions)
-            if strangers:
+            unowned = sum(session.id not in self.owners for session in self._sessions)
+            if unowned:
                 raise StrangersError(
-                    f"{strangers} sessions are not known to be anybody's: their clients show no certificate, or have "
+                    f"{unowned} sessions are not known to be anybody's: their clients show no certificate, or have "
                     "not been heard since permissions were first spoken of"
                 )
             # A user who has any right keeps all sessions, because releasing something requires no right.

@@ -104,26 +104,26 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
         LogError: When no state can be rebuilt from any of the directories.
     """
     candidates: list[RepairCandidate] = []
-    useless: list[str] = []
+    rejections: list[str] = []
     for found in inspections:
         candidate = _make_candidate(disk, found)
         if candidate is None:
-            useless.append(f"{found.path}: {describe_replayable_indices(found)}")
+            rejections.append(f"{found.path}: {describe_replayable_indices(found)}")
         else:
             candidates.append(candidate)
     if not candidates:
-        raise LogError(f"nothing can be saved. {'; '.join(useless)}. Restore a backup: `copycat restore`")
+        raise LogError(f"nothing can be saved. {'; '.join(rejections)}. Restore a backup: `copycat restore`")
     _require_one_cluster(candidates)
     hellos = _build_hellos_from_directories(inspections, candidates)
-    outgrown = [each for each in candidates if _why_directory_is_stale_copy(each, hellos)]
-    current = [each for each in candidates if each not in outgrown] or candidates
+    stale_copies = [each for each in candidates if _why_directory_is_stale_copy(each, hellos)]
+    current = [each for each in candidates if each not in stale_copies] or candidates
     agreeing = [each for each in current if not each.diverged_at_index]
     best = max(agreeing or current, key=_last_term_and_index)
     furthest = max(current, key=_last_term_and_index)
     forks = [
         f"{each.inspection.path}: this older copy has continued alone, to index {each.log_end.index} of term "
         f"{each.log_end.term}. Writes that only this copy acknowledged are not included"
-        for each in outgrown
+        for each in stale_copies
         if _last_term_and_index(each) > _last_term_and_index(furthest)
     ]
     forks += [
@@ -135,7 +135,7 @@ def plan_repair(disk: Disk, inspections: Sequence[Inspection]) -> RepairPlan:
     ]
     losses = _list_possible_losses(best, furthest.configuration, candidates, inspections, hellos)
     return RepairPlan(
-        best_candidate=best, possible_losses=_divergence_warnings(best, furthest) + forks + losses + useless
+        best_candidate=best, possible_losses=_divergence_warnings(best, furthest) + forks + losses + rejections
     )
 
 

@@ -95,9 +95,11 @@ def load_oldest_state(found: Inspection, make_machines: MakeMachines, codec: Val
 
 def describe_replayable_indices(found: Inspection) -> str:
     """Describe the log indices at which a state can be rebuilt from this directory, for an error message."""
-    sound = sorted(report.index for report in found.snapshots if report.is_sound)
-    starts = [each for each in ([0] if found.first_index == 1 else []) + sound if each >= found.first_index - 1]
-    alone = [str(each) for each in sound if not starts or each < starts[0]]
+    intact_indices = sorted(report.index for report in found.snapshots if report.is_sound)
+    starts = [
+        each for each in ([0] if found.first_index == 1 else []) + intact_indices if each >= found.first_index - 1
+    ]
+    alone = [str(each) for each in intact_indices if not starts or each < starts[0]]
     ranges = [f"from {max(starts[0], 1)} to {max(found.last_index, *starts)}"] if starts and found.last_index else []
     if not alone and not ranges:
         return "the state cannot be rebuilt at any index: there is neither a valid snapshot nor a log from index 1"

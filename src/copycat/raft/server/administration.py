@@ -80,11 +80,11 @@ def _find_pattern_in_grant_path(path: str, paths: Iterable[str]) -> str:
         return ""
     if any(each == path or each.startswith(f"{path}/") for each in paths):
         return ""
-    meant = path.removesuffix("*").strip("/")
-    instead = f"write {meant!r}" if meant else "leave the path out"
+    intended_path = path.removesuffix("*").strip("/")
+    suggestion = f"write {intended_path!r}" if intended_path else "leave the path out"
     return (
         f"there is nothing at {path!r}, and a star or a leading slash has no special meaning. A right holds at a "
-        f"path and all below it: {instead}"
+        f"path and all below it: {suggestion}"
     )
 
 
@@ -169,8 +169,8 @@ class Administration:
         access = self._state.executor.access
         hosts = self._state.executor.machines.hosts
         if command.act == AdminCommand.QUOTAS and not access.is_revoked(origin.caller):
-            tell_usage = partial(self._send_quota_usage, admission, origin, request)
-            self._after_leadership_confirmed(origin, partial(admission.call_when_quota_usage_known, tell_usage))
+            send_usage = partial(self._send_quota_usage, admission, origin, request)
+            self._after_leadership_confirmed(origin, partial(admission.call_when_quota_usage_known, send_usage))
             return
         certificate = _revoked_certificate(command.act, command.arguments)
         administers = access.is_administrator(origin.caller)

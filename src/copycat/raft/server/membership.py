@@ -404,8 +404,8 @@ class MembershipChanges:
             if change.change == Change.TRANSFER:
                 self._transfer_leadership(raft, origin, request, change.member)
                 return
-            if change.change == Change.ADD and (unfit := self._why_cannot_join(change)):
-                raise ConfigurationError(unfit)
+            if change.change == Change.ADD and (join_refusal := self._why_cannot_join(change)):
+                raise ConfigurationError(join_refusal)
             wanted = apply_membership_change(configuration, change)
         except ConfigurationError as error:
             # While the configuration is uncommitted, another leader may decide differently.
