@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from copycat.client import CopycatClient
-from copycat.collections import DistributedMap
+from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import OverloadedError
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.options import ServerLimits
 from copycat.raft.server.quotas import Quotas
-from copycat.raft.server.usage import UsageMeter
+from copycat.raft.server.usage import PathUsage, UsageMeter
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from copycat_trials.seeds.backups import start_backups
@@ -427,3 +427,39 @@ def test_usage_counts_for_many_quotas_are_spread_over_event_loop_iterations(monk
 
     simulate(scenario, members=1, step_seconds=0.002)
     assert 0 < max(durations) < 0.01
+
+
+@pytest.mark.parametrize("kind", [DistributedMap, DistributedCache, DistributedSet, DistributedQueue])
+def test_a_removal_makes_room_for_exactly_one_write_without_a_count(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
+    scan, scans = PathUsage._scan_bytes, []
+    monkeypatch.setattr(PathUsage, "_scan_bytes", lambda usage: scans.append(usage) or scan(usage))
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        handle = await client.create("shop", kind)
+
+        def put(number: int) -> Awaitable[Any]:
+            key = f"{number:01000}"
+            if kind is DistributedSet:
+                return handle.add(key)
+            return handle.put(key) if kind is DistributedQueue else handle.put(key, 1)
+
+        def remove(number: int) -> Awaitable[Any]:
+            return handle.get() if kind is DistributedQueue else handle.remove(f"{number:01000}")
+
+        await asyncio.gather(*map(put, range(12)))
+        await remove(11)  # the count includes this removal, so it must not be subtracted again
+        await client.access.set_quota(path="shop", size_bytes=1 << 30)
+        limit = await used_bytes(client) + 800
+        await client.access.set_quota(path="shop", size_bytes=limit)
+        await used_bytes(client)
+        scans.clear()
+        for number in range(10):
+            await remove(number)
+            await put(20 + number)
+        assert not scans
+        with pytest.raises(OverloadedError):
+            await put(99)
+        assert await used_bytes(client) <= limit
+
+    simulate(scenario, members=1)
