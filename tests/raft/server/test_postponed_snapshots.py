@@ -8,7 +8,6 @@ import asyncio
 import pytest
 
 from copycat.coordination import DistributedQueue
-from copycat.coordination.queue_machine import QueueMachine
 from copycat.raft.machine import timers
 from copycat.raft.machine.executor import CommittedBlock, LogExecutor, Outcome
 from copycat.raft.server import snapshots
@@ -19,7 +18,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
     version: int, postpone_ms: int, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(QueueMachine, "latest_version", version)
+    options = {"level_max": {4: 19, 5: 22}[version]}  # the releases that had these versions
     monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
     monkeypatch.setattr(snapshots, "SNAPSHOT_POSTPONEMENT_MS_MAX", postpone_ms)
     apply = LogExecutor.apply
@@ -46,7 +45,7 @@ def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
         await asyncio.sleep(3)
         return asked[0].result() > late[-1]
 
-    assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue]) == waits
+    assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue], options=options) == waits
 
 
 def test_receiving_leader_snapshot_resets_postponement_deadline(
