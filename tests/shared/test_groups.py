@@ -76,7 +76,12 @@ def test_new_files_are_private_after_the_directory_is_made_private(tmp_path: Pat
     assert modes(tmp_path / "next") == {0o600}
 
 
-def test_group_permissions_are_not_applied_to_links_or_unrelated_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("as_on_macos", [False, True])
+def test_group_permissions_are_not_applied_to_links_or_unrelated_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, as_on_macos: bool
+) -> None:
+    if as_on_macos:
+        monkeypatch.delattr(os, "O_PATH", raising=False)
     data = tmp_path / "data"
     data.mkdir()
     for secret in (tmp_path / "linked", tmp_path / "named twice", data / "settings"):

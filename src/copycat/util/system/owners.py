@@ -162,13 +162,14 @@ def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
     """
     mode = 0o660 if owner.grants_group_access else 0o600
     if not hasattr(os, "O_PATH"):  # as on macOS, where a socket cannot be opened
-        os.chown(name, owner.user, owner.group, dir_fd=directory, follow_symlinks=False)
-        os.chmod(name, mode, dir_fd=directory, follow_symlinks=False)
+        if _is_file_with_one_name(os.stat(name, dir_fd=directory, follow_symlinks=False)):
+            os.chown(name, owner.user, owner.group, dir_fd=directory, follow_symlinks=False)
+            os.chmod(name, mode, dir_fd=directory, follow_symlinks=False)
         return
     file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
     try:
         there = os.fstat(file)
-        if there.st_nlink != 1 or not (stat.S_ISSOCK(there.st_mode) or stat.S_ISREG(there.st_mode)):
+        if not _is_file_with_one_name(there):
             return
         if os.path.exists(f"/proc/self/fd/{file}"):
             os.chown(f"/proc/self/fd/{file}", owner.user, owner.group)
@@ -177,6 +178,10 @@ def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
             _set_owner_without_proc(name, directory, there, owner, mode)
     finally:
         os.close(file)
+
+
+def _is_file_with_one_name(status: os.stat_result) -> bool:
+    return status.st_nlink == 1 and (stat.S_ISSOCK(status.st_mode) or stat.S_ISREG(status.st_mode))
 
 
 def _set_owner_without_proc(name: str, directory: int, there: os.stat_result, owner: Owner, mode: int) -> None:
