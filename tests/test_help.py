@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec import convert
 from tools.site import commands, interface, settings
+from tools.site.public_names import PUBLIC
 
 import copycat
 from copycat.coordination import DistributedLock
@@ -63,7 +64,8 @@ def test_promises_page_and_api_reference_agree_on_provisional_names() -> None:
 
     named = set(re.findall(r"`([\w.]+)`", row.partition(";")[0]))
 
-    assert named == {*interface.PROVISIONAL, *interface.STABILITY_EXCEPTIONS["copycat"]}
+    provisional = {name for name, module in PUBLIC.items() if module.is_provisional}
+    assert named == {name for name in provisional if not name.startswith("copycat.testing.")} | {"Executor"}
 
 
 def test_every_stable_public_method_is_documented() -> None:
@@ -71,7 +73,7 @@ def test_every_stable_public_method_is_documented() -> None:
     silent = [
         f"{name}.{member}"
         for module in interface.MODULES
-        for name, kind in interface.section_entries(module)
+        for name, kind in interface.documented_names(module)
         if isinstance(kind, type) and not interface.is_provisional(module, name)
         for member, each in interface.public_members(kind).items()
         if (inspect.isfunction(each) or isinstance(each, property)) and not inspect.getdoc(getattr(kind, member))

@@ -1,8 +1,6 @@
-"""What programs rely on: the documented names, and of whatever `copycat` is at hand the values behind them, as JSON.
+"""Prints, as JSON, the values that programs rely on: defaults, enum values, stored ids, flags and exit statuses.
 
-    python interface.py
-
-It is run for every release. What one does not have is left out, and missed if an older one had it.
+The script runs with the `copycat` package of each release, and omits the names that this release does not have.
 """
 
 import asyncio
@@ -23,6 +21,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from tools.site.public_names import MODULES
+
 signature = inspect.signature
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -30,51 +30,7 @@ if sys.version_info >= (3, 14):
     # An earlier release has annotations that 3.14 cannot evaluate. They are not looked at.
     signature = partial(inspect.signature, annotation_format=Format.STRING)
 
-DOCUMENTED: dict[str, tuple[str, ...]] = {
-    "copycat": (),
-    "copycat.access": (),
-    "copycat.collections": (),
-    "copycat.atomic": (),
-    "copycat.coordination": (),
-    "copycat.blocking": (),
-    "copycat.plugins": (),
-    "copycat.testing": (),
-    "copycat.testing.recorder": ("Caller", "Recorder"),
-    "copycat.testing.history": ("Event", "History", "HistoryError", "Operation", "join", "parse", "read"),
-    "copycat.testing.linearizability": (
-        *("Conclusion", "Failure", "IMPOSSIBLE", "Model", "Verdict", "WHOLE", "check"),
-    ),
-    "copycat.testing.models": ("CounterModel", "LockModel", "MapModel", "SetModel", "ValueModel"),
-    "copycat.testing.delivery": ("check_delivery",),
-    "copycat.testing.simulator": ("Report", "run_seed"),
-    "copycat.testing.script": ("Script", "ScriptError", "parse", "run_script"),
-    "copycat.testing.shrink": ("shrink",),
-    "copycat.testing.chaos.run": ("Settings", "Verdict", "run"),
-    "copycat.testing.pytest_plugin": ("copycat_cluster",),
-    "copycat.portable": (),
-    "copycat.web": (),
-    "copycat.etcd": (),
-    "copycat.resource": (),
-    "copycat.raft": (),
-    "copycat.io.serializer": ("CopycatSerializable", "Serializer", "TypeSerializer"),
-    "copycat.io.transport": ("LocalRegistry", "LocalTransport", "NettyTransport", "TcpTransport"),
-    "copycat.io.storage.storage": ("Storage", "StorageLevel"),
-    "copycat.errors": (),
-    # What calls hand to programs, wherever it is defined.
-    "copycat.collections.map": ("MapView",),
-    "copycat.collections.set": ("SetView",),
-    "copycat.atomic.value": ("ValueView",),
-    "copycat.atomic.counter": ("CounterView",),
-    "copycat.coordination.queue": ("QueueView",),
-    "copycat.blocking.transaction": ("CounterView", "MapView", "QueueView", "SetView", "ValueView"),
-    "copycat.blocking.collections": ("StartDistributedMap", "StartDistributedSet"),
-    "copycat.blocking.atomic": ("StartDistributedAtomicValue", "StartDistributedCounter"),
-    "copycat.blocking.coordination": ("StartDistributedQueue", "StartDistributedTopic"),
-    "copycat.raft.protocol.health": ("Health", "Problem"),
-    "copycat.raft.client.backup": ("Backup",),
-    "copycat.resource.event_stream": ("ChangeWatch",),
-}
-"""What docs/reference/python.md lists, by module; nothing: all that the module offers."""
+DOCUMENTED = MODULES
 
 NUMBERED = (
     "copycat.raft.protocol.entries",
@@ -110,13 +66,13 @@ FORMER = {
     "copycat.raft.protocol.hashes": "copycat.raft.protocol.status",
     "copycat.raft.server.problems": "copycat.raft.server.status",
 }
-"""Where the contents of some of them are, in releases that do not have them any more."""
+"""The module that replaces each removed module."""
 
 PLAIN = (type(None), bool, int, float, str, bytes, tuple, Enum, type(...))
 
 
 def modules(names: Iterable[str]) -> Iterator[tuple[str, ModuleType]]:
-    """Those that there are."""
+    """Yield the modules that exist in this release."""
     for name in names:
         for place in (name, FORMER.get(name, name)):
             try:
@@ -141,13 +97,13 @@ def classes_of(module: ModuleType) -> list[str]:
 
 
 def members(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
-    """The values of an enum, by all their names; of anything else nothing."""
+    """Yield the names, aliases included, and values of `thing` if it is an enum."""
     if isinstance(thing, type) and issubclass(thing, Enum):
         yield from ((f"{name}.{each}", found.value) for each, found in thing.__members__.items())
 
 
 def former_names(thing: Any) -> dict[str, str]:
-    """What the objects of a class still answer to, out of sight, and what that is called now."""
+    """Return the current name for each alias that `formerly` has added to a class."""
     known: dict[str, str] = getattr(thing, "_former", {}) if isinstance(thing, type) else {}
     return {name: now for name, now in known.items() if not hasattr(thing, name)}
 
@@ -163,7 +119,7 @@ def numbers() -> Iterator[tuple[str, Any]]:
 
 
 def defaults() -> Iterator[tuple[str, Any]]:
-    """Of arguments, with the values that names stand for; and the values of enums."""
+    """Yield the evaluated defaults of parameters, and the values of enums."""
     for name, thing in documented():
         yield from members(name, thing)
         functions = {} if isinstance(thing, EnumType) else {name: thing}
@@ -182,7 +138,7 @@ def defaults() -> Iterator[tuple[str, Any]]:
 
 
 def errors() -> Iterator[tuple[str, Any]]:
-    """What catches each error, and whether what it speaks of took effect."""
+    """Yield the base classes and the default outcome of each error."""
     module = import_module("copycat.errors")
     for name in classes_of(module):
         kind = getattr(module, name)

@@ -185,6 +185,7 @@ def _make_read_method(struct_format: str) -> Any:
     packed = struct.Struct(struct_format)
 
     def read(self: "BufferReader", offset: int | None = None) -> Any:
+        """Read one value at `offset`, or otherwise at the position, which then advances."""
         start = self._check_bounds_and_advance(packed.size, offset, self._readable_end(), BufferUnderflow)
         return packed.unpack_from(self._shared_bytes.data, start)[0]
 
@@ -195,6 +196,7 @@ def _make_write_method(struct_format: str) -> Any:
     packed = struct.Struct(struct_format)
 
     def write(self: "BufferWriter", value: float, offset: int | None = None) -> "BufferWriter":
+        """Write one value at `offset`, or otherwise at the position, which then advances."""
         try:
             data = packed.pack(value)
         except (struct.error, OverflowError) as error:
