@@ -134,8 +134,8 @@ LATER: tuple[Canary, ...] = (
     ),
     Canary(
         name="A worker of several queues gives an item back to the first of them",
-        module="copycat.coordination.items",
-        before="return HeldScope(queues[claims.index(claim)], partial(_identity, claim))",
+        module="copycat.coordination.queue_selection",
+        before="return HeldScope(queue, partial(_identity, claim))",
         after="return HeldScope(queues[0], partial(_identity, claim))",
         danger="an item that has failed once is done by nobody while that worker lives",
         judges=("25",),
