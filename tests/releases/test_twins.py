@@ -60,7 +60,7 @@ class Twin:
 
     def apply(self, block: Any) -> list[Any]:
         """Apply a block. Return its outcomes, the sessions that have events, and the resulting state hashes."""
-        told = [_told(outcome) for outcome in self._executor.apply(block)]
+        told = [_comparable_outcome(outcome) for outcome in self._executor.apply(block)]
         return [told, self._executor.take_published(), self.hashes()]
 
     def hashes(self) -> Any:
@@ -84,7 +84,7 @@ RENAMED_FIELDS = {"first": "first_sequence", "act": "command", "found": "result"
 """Fields of outcomes that earlier releases call differently."""
 
 
-def _told(outcome: Any) -> list[Any]:
+def _comparable_outcome(outcome: Any) -> list[Any]:
     """Return an outcome's name and fields, because each release has its own classes. Failure messages may differ."""
     name = type(outcome).__name__
     if name == SessionRegistered.__name__:
