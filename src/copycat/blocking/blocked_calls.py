@@ -16,13 +16,13 @@ PRIORITY_SECONDS: Final = 0.25
 """How long readers pause for one call. A longer call, such as the wait for a lock, is not waiting for the GIL."""
 
 PAUSE_SECONDS: Final = 0.0001
-"""Enough time for a waiting thread to wake up. Without a real sleep, the reader would take the GIL right back."""
+"""How long a polling thread sleeps. With no sleep, it would retake the GIL before a waiting thread wakes up."""
 
 SKIPPED_PAUSES: Final = 32
 """How many pauses a thread skips after a call of its own, which has released the GIL. That is 1 to 2 ms of reading."""
 
 POLLING_GAP_SECONDS_MAX: Final = 0.002
-"""A thread that takes longer to reach its next pause does other work between its reads, and skips that pause."""
+"""A thread counts as polling, and may be paused, only if its calls of `pause_reader` are at most this far apart."""
 
 
 class _ThreadState(threading.local):
