@@ -221,7 +221,7 @@ async def test_member_halts_when_log_creates_a_type_it_lacks(replicas: Replicas)
     replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types([("acme.other", 3)]))
     blob = encode_operations([[CATALOG, 0, CREATE, "a", "acme.other", 3, 1]])
 
-    with pytest.raises(MissingTypeError, match=r"'acme\.other' version 3 at .a., and this member was started"):
+    with pytest.raises(MissingTypeError, match=r"'acme\.other' version 3 at .a., and this process was started"):
         replicas.append(ItemKind.COMMANDS, session, 1, 0, 1, blob)
 
 
