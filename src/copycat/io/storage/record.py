@@ -53,7 +53,7 @@ class Block(msgspec.Struct, gc=False):
 
     Attributes:
         time: The log time, in milliseconds.
-        wall_ms: The leader's wall-clock time in milliseconds since 1970, for display only.
+        wall_ms: The leader's wall-clock time in milliseconds since 1970, from which `Commit.time` is derived.
         chain: The log's running checksum after this block, `zlib.crc32(body, chain_before)`.
     """
 
