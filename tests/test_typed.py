@@ -55,6 +55,7 @@ NOT_HERE: Final = {
     "copycat access": "needs certificates; tests/cli/test_administration.py",
     "copycat grant": "needs certificates; tests/cli/test_administration.py",
     "copycat member remove": "needs a fourth member; tests/process/test_members.py",
+    "copycat member transfer eu": "needs members in three regions; tests/cli/test_member.py",
     "copycat locks": "shows what two hosts do; tests/cli/test_shell.py",
     "copycat bench": "takes a minute; tests/cli/test_bench.py",
     "copycat simulate": "takes a minute; tests/cli/test_simulate.py",
@@ -77,6 +78,8 @@ HOSTS: Final = {
     "c": "10.0.0.3:5001|127.0.0.1:5003",
 }
 """The members of this cluster, and where they are on the pages."""
+
+ADDRESS: Final = re.compile(r"(?:[\w.-]+|\[[\da-f:]+\]):\d+\b")
 
 
 def typed(page: Path) -> Iterator[tuple[str, str]]:
@@ -119,10 +122,22 @@ class Cluster:
         asyncio.run_coroutine_threadsafe(work, self._thread.loop).result(30)
 
     def words(self, line: str) -> list[str]:
-        """Those of a line of a page, with the addresses of this cluster."""
+        """Split a line of a page, and replace its addresses with those of this cluster.
+
+        Any other address fails the test before the command runs, because it may belong to somebody else's host.
+        """
         for each, places in HOSTS.items():
             line = re.sub(places, self.addresses[each], line)
-        return shlex.split(TLS.sub("", line), comments=True)
+        words = shlex.split(TLS.sub("", line), comments=True)
+        foreign = set(ADDRESS.findall(" ".join(words))) - set(self.addresses.values())
+        assert not foreign, f"{line}: {sorted(foreign)} is not in HOSTS; add it there, or add the line to NOT_HERE"
+        return words
+
+
+@pytest.mark.parametrize("address", ["10.1.0.1:5001", "127.0.0.1:7", "eu.example.com:5001", "[::1]:5001"])
+def test_command_with_an_address_outside_the_test_cluster_is_not_run(address: str) -> None:
+    with pytest.raises(AssertionError, match=re.escape(f"['{address}'] is not in HOSTS")):
+        Cluster().words(f"copycat status --members a=10.0.0.1:5001,eu={address}")
 
 
 def test_documented_shell_commands_produce_documented_output(
