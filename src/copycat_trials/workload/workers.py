@@ -143,7 +143,8 @@ class WorkersWorkload(ResourceWorkload):
                 continue
             self._acknowledged_items.add(item)
             self.record_observation(ITEM_PUT_EVENT_NAME, item)
-            if is_there and was_put:
+            # A put replaces a dead item that has its id, and a poison item may be dead by now.
+            if is_there and was_put and not item.startswith(POISON_ITEM_PREFIX):
                 self.report_violation(f"15: {item} was put twice, with one id")
             if is_there or not is_unsure:
                 return

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from copycat_trials.seeds.run import run_seed
 from copycat_trials.seeds.script import parse
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
@@ -42,3 +43,11 @@ def test_saved_scripts_have_a_description_and_canonical_formatting(file: Path) -
 
 def test_at_least_five_saved_scripts_exist() -> None:
     assert len(SCRIPTS) >= 5
+
+
+@pytest.mark.long
+def test_workers_workload_accepts_a_put_that_replaces_a_dead_item() -> None:
+    # In this run, the repeated put of an item is delayed until after the item has been set aside.
+    report = run_seed(8000500, seconds=5)
+
+    assert not report.problems, report
