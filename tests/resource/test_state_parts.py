@@ -168,3 +168,55 @@ async def test_state_attribute_gets_session_close_hook_after_restore() -> None:
     local_client(cc).expire()
 
     assert [replica.machine(3).leavers.count for replica in replicas.replicas] == [1, 1]
+
+
+class Visitors(StatePart):
+    def __init__(self) -> None:
+        self.departures = 0
+
+    def snapshot(self) -> Iterable[Any]:
+        return [self.departures]
+
+    def restore(self, executor: Executor, part: Any) -> None:
+        self.departures = part
+
+    def leave(self, session: Session) -> None:
+        self.departures += 1
+
+
+class OldMuseum(StateMachine, name="test.museum"):
+    @command
+    def visit(self) -> None: ...
+
+
+class Museum(OldMuseum, name="test.museum", version=2, upgrades=1):
+    visitors: Visitors
+
+    def upgrade(self, version: int) -> None:
+        self.visitors = Visitors()
+
+    @query(since=2)
+    def departures(self) -> int:
+        return self.visitors.departures
+
+
+async def test_state_part_of_a_later_version_logs_no_error_before_the_upgrade(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for release in (OldMuseum, Museum, Museum):
+        async with copycat.open(tmp_path, resources=[release]) as cc:
+            await (await cc.create("museum", release)).visit()
+
+    assert "AttributeError" not in caplog.text
+
+
+def test_state_part_of_a_later_version_gets_hooks_after_the_upgrade() -> None:
+    harness = StateMachineHarness(Museum, version=1)
+    harness.close(harness.session())
+    harness.expire(harness.session())
+
+    harness.upgrade()
+    harness.close(harness.session())
+
+    assert harness.query(Museum.departures()) == 1
+    harness.check_replay()

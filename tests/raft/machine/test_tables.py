@@ -218,7 +218,7 @@ def test_snapshot_fails_if_it_would_omit_machine_state(make: Callable[[], StateM
 @pytest.mark.parametrize(
     ("part", "message"),
     [
-        (["gone", b"\x01"], "Kept has no attribute 'gone', which an older version of the class"),
+        (["gone", b"\x01"], "Kept has no attribute 'gone', which another version of the class"),
         (["count", b"\xa1x"], r"attribute 'count' of Kept \(int\): the value is not int"),
     ],
 )
