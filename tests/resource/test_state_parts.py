@@ -220,3 +220,17 @@ def test_state_part_of_a_later_version_gets_hooks_after_the_upgrade() -> None:
 
     assert harness.query(Museum.departures()) == 1
     harness.check_replay()
+
+
+async def test_state_part_from_upgrade_gets_session_close_hook_after_restore() -> None:
+    replicas = Replicas(Museum)
+    cc = await connect(replicas)
+    museum: Any = await cc.create("museum", Museum)
+    await museum.visit()
+    again = ResourceReplica([Museum])
+    restore(again.executor, capture(replicas.replicas[0].executor))
+    replicas.replicas.append(again)
+
+    local_client(cc).expire()
+
+    assert [replica.machine(3).visitors.departures for replica in replicas.replicas] == [1, 1]
