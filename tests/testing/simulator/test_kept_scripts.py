@@ -46,8 +46,14 @@ def test_at_least_five_saved_scripts_exist() -> None:
 
 
 @pytest.mark.long
-def test_workers_workload_accepts_a_put_that_replaces_a_dead_item() -> None:
-    # In this run, the repeated put of an item is delayed until after the item has been set aside.
-    report = run_seed(8000500, seconds=5)
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(8000500, id="a delayed put replaces a dead item"),
+        pytest.param(9000970, id="a deposed leader receives a removal"),
+    ],
+)
+def test_seeds_that_reach_a_rare_state_run_without_problems(seed: int) -> None:
+    report = run_seed(seed, seconds=5)
 
     assert not report.problems, report
