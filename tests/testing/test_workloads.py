@@ -11,6 +11,7 @@ from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.workload.rights import open_unprivileged_client
+from copycat_trials.workload.watching import _consistency_violations
 from copycat_trials.workload.work import WorkloadContext
 from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
@@ -56,3 +57,19 @@ def test_open_guest_retries_until_the_cluster_is_available() -> None:
         assert (await guest.status())["leader"] == "a"
 
     simulate(scenario, members=1, resources=MACHINES)
+
+
+@pytest.mark.parametrize(
+    ("expiring", "copies", "violation_count"),
+    [
+        pytest.param({"x"}, [(5, {}, True), (6, {"b": "y"}, False)], 0, id="expired before the mirror was loaded"),
+        pytest.param(set(), [(5, {}, True)], 1, id="no time to live"),
+        pytest.param({"x"}, [(5, {"a": "x"}, True), (6, {"b": "y"}, False)], 1, id="dropped without a removal"),
+        pytest.param({"y"}, [(5, {"a": "x"}, True), (6, {"a": "x"}, False)], 1, id="a later write is missed"),
+    ],
+)
+def test_mirror_may_lack_only_entries_that_had_expired_when_it_was_loaded(expiring, copies, violation_count) -> None:
+    seen = {"ann": [(5, [("a", None, "x")]), (6, [("b", None, "y")]), (7, [("a", "x", None)])]}
+    observed = [("bob", version, entries.items(), is_new) for version, entries, is_new in copies]
+
+    assert len(list(_consistency_violations(seen, observed, expiring))) == violation_count

@@ -12,7 +12,7 @@ that outage.
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 from random import Random
 
@@ -35,6 +35,7 @@ from copycat_trials.workload.work import (
 
 WATCHED_CHANGE_EVENT_NAME = "change"
 MIRROR_CONTENTS_EVENT_NAME = "copy"
+EXPIRING_VALUE_EVENT_NAME = "expiring"
 KEY_COUNT = 5
 BURST_SIZES = (1, 1, 2, 4)
 END_OF_RUN_KEY = "the last"  # the key of the final change, which all watchers wait for
@@ -76,6 +77,8 @@ class WatchWorkload(ResourceWorkload):
             else:
                 mode = PersistenceMode.EPHEMERAL if action == "ephemeral" else PersistenceMode.PERSISTENT
                 ttl = rng.uniform(0.1, 2.0) if action == "ttl" else None
+                if ttl is not None:
+                    self.record_observation(EXPIRING_VALUE_EVENT_NAME, value)
                 await flags.put(key, value, ttl=ttl, mode=mode, timeout=CALL_TIMEOUT_SECONDS)
 
         async def run_step(calls: int) -> None:
@@ -112,7 +115,7 @@ class WatchWorkload(ResourceWorkload):
         while True:
             try:
                 async with flags.mirror(on_change=lambda _: self._record_mirror(name, local)) as local:
-                    self._record_mirror(name, local)
+                    self._record_mirror(name, local, is_new=True)
                     await local.wait_for(lambda flags: END_OF_RUN_KEY in flags)
                     return
             except ClosedError:
@@ -120,14 +123,14 @@ class WatchWorkload(ResourceWorkload):
             except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
-    def _record_mirror(self, name: str, local: MapMirror[str, str]) -> None:
-        self.record_observation(MIRROR_CONTENTS_EVENT_NAME, [name, local.version, dict(local)])
+    def _record_mirror(self, name: str, local: MapMirror[str, str], *, is_new: bool = False) -> None:
+        self.record_observation(MIRROR_CONTENTS_EVENT_NAME, [name, local.version, dict(local), is_new])
 
     async def read_final_state(self, client: Copycat) -> None:
         flags: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
         try:
             async with flags.mirror() as local:
-                self._record_mirror(FINAL_READER_CLIENT_NAME, local)
+                self._record_mirror(FINAL_READER_CLIENT_NAME, local, is_new=True)
         except NotYetSupportedError:
             return
         await flags.put(END_OF_RUN_KEY, "")
@@ -150,12 +153,13 @@ class WatchWorkload(ResourceWorkload):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
         copies = [event.value for event in find_observations(history, cls.path, MIRROR_CONTENTS_EVENT_NAME)]
+        expiring = {event.value for event in find_observations(history, cls.path, EXPIRING_VALUE_EVENT_NAME)}
         violations = [*reported_violations(history, cls.path), *_gap_violations(seen)]
         yield make_check_result(
             f"{cls.path}: no change missed", sum(map(len, seen.values())), violations, parts=len(seen)
         )
         yield make_check_result(
-            f"{cls.path}: mirrors match the map", len(copies), _consistency_violations(seen, copies)
+            f"{cls.path}: mirrors match the map", len(copies), _consistency_violations(seen, copies, expiring)
         )
 
 
@@ -170,12 +174,19 @@ def _gap_violations(seen: Mapping[str, Sequence[VersionWithChanges]]) -> Iterato
 
 
 def _consistency_violations(
-    seen: Mapping[str, Sequence[VersionWithChanges]], copies: Iterable[tuple[str, int, Iterable[tuple[str, str]]]]
+    seen: Mapping[str, Sequence[VersionWithChanges]],
+    copies: Iterable[tuple[str, int, Iterable[tuple[str, str]], bool]],
+    expiring: Set[str],
 ) -> Iterator[str]:
     """Yield a violation for each inconsistency among the observed changes and mirrors of the map.
 
     The old value in each change of a key must be the new value of the key's previous change. Each mirror must equal the
-    map at the mirror's version.
+    map at the mirror's version. However, a mirror does not load an entry that has expired, even if the timer that
+    removes the entry is overdue, so that watchers learn of the removal only at a later version.
+
+    Args:
+        copies: The client, the version and the entries of each observed mirror, and whether it was just loaded.
+        expiring: The values that were written with a time to live.
     """
     whole = dict(step for steps in seen.values() for step in steps)
     versions = sorted(whole)
@@ -189,14 +200,15 @@ def _consistency_violations(
             if changes and changes[-1][2] != old:
                 yield f"38: no client saw how {key} became {old!r} before {version}: it was {changes[-1][2]!r}"
             changes.append((version, old, new))
-    for name, version, pairs in copies:
-        if version >= began:
-            copy = dict(pairs)
-            expected = {
-                key: value for key, changes in by_key.items() if (value := _value_at(changes, version)) is not None
-            }
-            if {key: copy[key] for key in copy if key in by_key} != expected:
-                yield f"38: the copy of {name} at {version} is {copy}, and the map was {expected}"
+    never_loaded: dict[str, Set[str]] = {}  # by client
+    for name, version, pairs, is_new in copies:
+        copy = dict(pairs)
+        expected = {key: value for key, changes in by_key.items() if (value := _value_at(changes, version)) is not None}
+        if is_new:
+            never_loaded[name] = {value for key, value in expected.items() if value in expiring and key not in copy}
+        expected = {key: value for key, value in expected.items() if value not in never_loaded.get(name, ())}
+        if version >= began and {key: copy[key] for key in copy if key in by_key} != expected:
+            yield f"38: the copy of {name} at {version} is {copy}, and the map was {expected}"
 
 
 def _is_end_of_run_change(step: VersionWithChanges) -> bool:

@@ -185,7 +185,9 @@ class WorkersWorkload(ResourceWorkload):
             for item in found:
                 self.record_observation(REMAINING_ITEM_EVENT_NAME, item)
                 missing.discard(item)
-            if not found and (not missing or self.environment.now > until):
+            if found:
+                until = self.environment.now + FINAL_READ_TIMEOUT_SECONDS  # a slow cluster needs long for many items
+            elif not missing or self.environment.now > until:
                 return
             await asyncio.sleep(0 if found else 1)
 
