@@ -120,6 +120,34 @@ async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_lineari
 
 
 @pytest.mark.long
+async def test_lease_read_waits_until_the_leader_has_applied_its_commit_index() -> None:
+    clock = StoppableClock()
+    async with Cluster(3, clock=clock) as cluster:
+        leader = await cluster.elected()
+        writer, reader, other = [await cluster.client(name, to=[leader]) for name in ("one", "two", "three")]
+        await put(writer, "k", 1)
+        await get(reader, "k", ConsistencyLevel.LINEARIZABLE_LEASE)  # the first one asks for the lease
+        await wait_until(lambda: has_lease(cluster, leader))
+        clock.stop()
+        driver = cluster.servers[leader].driver
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(driver), "_apply_committed", skipping(type(driver)._apply_committed, driver))
+            before = driver.raft.commit_index
+            written = put(writer, "k", 2)
+            await wait_until(lambda: driver.log.last_index == driver.raft.commit_index > before)
+            leased = get(reader, "k", ConsistencyLevel.LINEARIZABLE_LEASE)
+            assert await get(other, "k", ConsistencyLevel.SERIALIZABLE) == 1  # arrived last, and is answered
+        clock.go_on()
+        assert await leased == 2
+        await written
+
+
+def skipping(method, skipped):
+    """Wrap a method so that it does nothing for the object `skipped`."""
+    return lambda self, *arguments: None if self is skipped else method(self, *arguments)
+
+
+@pytest.mark.long
 async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
