@@ -50,6 +50,7 @@ def test_at_least_five_saved_scripts_exist() -> None:
     "seed",
     [
         pytest.param(8000500, id="a delayed put replaces a dead item"),
+        pytest.param(10000574, id="a learner is dead for good"),
         pytest.param(9000970, id="a deposed leader receives a removal"),
     ],
 )
