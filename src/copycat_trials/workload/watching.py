@@ -152,7 +152,9 @@ class WatchWorkload(ResourceWorkload):
         for event in find_observations(history, cls.path, WATCHED_CHANGE_EVENT_NAME):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
-        copies = [event.value for event in find_observations(history, cls.path, MIRROR_CONTENTS_EVENT_NAME)]
+        mirrors = [event.value for event in find_observations(history, cls.path, MIRROR_CONTENTS_EVENT_NAME)]
+        # A history from an earlier release does not say whether a mirror was just loaded.
+        copies = [(name, version, pairs, any(is_new)) for name, version, pairs, *is_new in mirrors]
         expiring = {event.value for event in find_observations(history, cls.path, EXPIRING_VALUE_EVENT_NAME)}
         violations = [*reported_violations(history, cls.path), *_gap_violations(seen)]
         yield make_check_result(
