@@ -314,6 +314,9 @@ MEMBERS = "a=h:1,b=h:2"
         ),
         ("copycat://h:1?timeout=5", {}, "'timeout=5' is not a URL option"),
         ("copycat://h:1", {"tls": "a.pem", "transport": TcpTransport()}, "transport= and tls= cannot be combined"),
+        ("copycat://h:1", {"transport": "tcp"}, "transport= is an object such as TcpTransport.., not 'tcp'"),
+        ("data/", {"id": "a", "members": MEMBERS, "transport": TcpTransport}, "transport= is an object .* not <class"),
+        ("data/", {"id": "a", "members": MEMBERS, "tls": True}, "tls= is the path of a PEM file .* not True"),
         ("data/", {"id": "c", "members": MEMBERS}, "member 'c' is not in the member list a=h:1, b=h:2"),
         ("data/", {"id": "a", "members": "a=h:1,a=h:2"}, "two members have the id 'a': every id must be listed once"),
         ("data/", {"id": "a", "members": "a=h:1,b=h:1"}, "two members have the address 'h:1'"),
@@ -331,6 +334,20 @@ def test_conflicting_arguments_are_rejected_before_opening(
     assert list(tmp_path.iterdir()) == []
     at_fault = refused.value.option
     assert at_fault in ({*options, "id", "members", "tls"} if options else {"", "members"})
+
+
+@pytest.mark.parametrize("tls", [True, False, b"a.pem", ("tls.crt", "tls.key"), ["tls.crt"], {"ca": "ca.crt"}])
+def test_error_for_tls_of_the_wrong_type_says_what_to_pass(tls: Any) -> None:
+    with pytest.raises(ConfigurationError, match="tls= is the path of a PEM file or a directory"):
+        copycat.open("copycat://h:1", tls=tls)
+    with pytest.raises(ConfigurationError, match="tls= is the path of a PEM file or a directory"):
+        TcpTransport(tls=tls)
+
+
+async def test_resources_none_allows_only_the_built_in_resources(tmp_path: Path) -> None:
+    async with copycat.open(tmp_path, resources=None) as cc:
+        await cc.create("users", DistributedMap)
+        assert await cc.exists("users")
 
 
 async def test_connect_error_lists_each_unreachable_server_with_reason() -> None:

@@ -30,7 +30,14 @@ from copycat.errors import (
     TransportError,
 )
 from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
-from copycat.io.transport.transport import PeerCertificate, Principal, Role, TlsSource, principal_from_certificate
+from copycat.io.transport.transport import (
+    PeerCertificate,
+    Principal,
+    Role,
+    TlsSource,
+    principal_from_certificate,
+    validate_tls_source,
+)
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.options import tag_errors_with_option
 
@@ -257,6 +264,7 @@ class Credentials:
     """
 
     def __init__(self, source: TlsSource, clock: Clock | None = None) -> None:
+        validate_tls_source(source)
         self.clock = clock if clock is not None else SystemClock()
         self._reloader: CertificateReloader[TlsContexts] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop that checks the files
