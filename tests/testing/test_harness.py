@@ -13,7 +13,7 @@ import pytest
 
 from copycat.errors import ApplicationError, ConfigurationError, DecodeError, SnapshotError
 from copycat.io.serializer import Serializer
-from copycat.resource import Command, Commit, Derived, Executor, Query, Session, StateMachine
+from copycat.resource import Audience, Command, Commit, Derived, Executor, Query, Session, StateMachine
 from copycat.testing import Event, StateMachineHarness
 from copycat.testing.state_dump import differences, dump
 from tests.resource.machines import ADD, TELL, Balance, Bank, Broken, CounterMachine, Deposit, Receipt
@@ -211,6 +211,22 @@ def test_exceptions_from_hooks_and_timers_propagate() -> None:
     session = harness.session()
     with pytest.raises(RuntimeError, match="of the hook"):
         harness.close(session)
+
+
+def test_exception_from_the_leave_hook_of_a_state_part_propagates() -> None:
+    class Visitors(Audience):
+        def leave(self, session: Session) -> None:
+            raise RuntimeError("of the part")
+
+    class Museum(StateMachine):
+        visitors: Visitors
+
+        def __init__(self) -> None:
+            self.visitors = Visitors()
+
+    harness = StateMachineHarness(Museum)
+    with pytest.raises(RuntimeError, match="of the part"):
+        harness.close(harness.session())
 
 
 # -- replays -----------------------------------------------------------------------------------------------------------
