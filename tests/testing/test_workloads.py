@@ -11,7 +11,7 @@ from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.workload.rights import open_unprivileged_client
-from copycat_trials.workload.watching import _consistency_violations
+from copycat_trials.workload.watching import WatchWorkload, _consistency_violations
 from copycat_trials.workload.work import WorkloadContext
 from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
@@ -73,3 +73,14 @@ def test_mirror_may_lack_only_entries_that_had_expired_when_it_was_loaded(expiri
     observed = [("bob", version, entries.items(), is_new) for version, entries, is_new in copies]
 
     assert len(list(_consistency_violations(seen, observed, expiring))) == violation_count
+
+
+@pytest.mark.parametrize(("entries", "has_passed"), [({"a": "x"}, True), ({}, False)])
+def test_mirrors_are_checked_in_a_history_of_an_earlier_release(entries, has_passed) -> None:
+    recorder = Recorder()
+    notes = recorder.caller(f"{WatchWorkload.path}/notes")
+    for name, value in [("change", ["ann", 5, [["a", None, "x"]]]), ("copy", ["bob", 5, entries])]:
+        notes.invoke(name)
+        notes.ok(value)
+
+    assert [check.has_passed for check in WatchWorkload.check_history(recorder.history)] == [True, has_passed]
