@@ -130,25 +130,38 @@ def test_parallel_run_reproduces_the_trace_of_a_seed(report: Report) -> None:
     assert whole["invoked"] == sum(each["invoked"] for each in whole["reports"])
 
 
+def count_workers(process: "subprocess.Popen[str]") -> int:
+    listing = subprocess.run(["ps", "-ww", "-eo", "pgid,command"], capture_output=True, text=True, check=True)
+    lines = [line.split(maxsplit=1) for line in listing.stdout.splitlines()]
+    return sum(group == str(process.pid) and "spawn_main" in str(command) for group, *command in lines)
+
+
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.slow
 def test_ctrl_c_stops_simulate_and_all_its_workers() -> None:
     process = start("simulate", "--seeds", "100", "--jobs", "2")
-
-    def workers() -> int:
-        listing = subprocess.run(["ps", "-ww", "-eo", "pgid,command"], capture_output=True, text=True, check=True)
-        lines = [line.split(maxsplit=1) for line in listing.stdout.splitlines()]
-        return sum(group == str(process.pid) and "spawn_main" in str(command) for group, *command in lines)
-
     try:
-        wait_until(lambda: workers() == 2)
+        wait_until(lambda: count_workers(process) == 2)
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
         said = process.communicate()
     finally:
         finish(process)
     assert (process.returncode, said) == (130, ("", ""))
-    wait_until(lambda: workers() == 0)
+    wait_until(lambda: count_workers(process) == 0)
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.slow
+def test_workers_exit_when_simulate_is_terminated() -> None:
+    process = start("simulate", "--seeds", "100", "--jobs", "2")
+    try:
+        wait_until(lambda: count_workers(process) == 2)
+        process.terminate()
+        wait_until(lambda: count_workers(process) == 0)
+    finally:
+        finish(process)
 
 
 # -- simulate script ---------------------------------------------------------------------------------------------------

@@ -12,9 +12,10 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
 from math import ceil
-from multiprocessing import active_children, get_context
+from multiprocessing import active_children, get_context, parent_process
 from pathlib import Path
 from statistics import median
+from threading import Thread
 
 from copycat import __version__
 from copycat.cli.command import (
@@ -147,7 +148,7 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
         yield from map(work, seeds)
         return
     others = active_children()
-    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn")) as pool:
+    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=_exit_with_parent) as pool:
         try:
             # Ctrl-C reaches every process of the terminal, but only this process should handle it.
             with shield_children_from_interrupts():
@@ -160,6 +161,17 @@ def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | Non
                 if worker not in others:
                     worker.kill()
             raise
+
+
+def _exit_with_parent() -> None:
+    """Make this worker exit when the command is killed. It would otherwise wait forever for its next seed."""
+
+    def wait_and_exit() -> None:
+        if (parent := parent_process()) is not None:
+            parent.join()
+            os._exit(1)
+
+    Thread(target=wait_and_exit, daemon=True).start()
 
 
 def _run_one_seed(seed: int, seconds: float, schedule: str | None) -> Report:
