@@ -49,7 +49,7 @@ def _stop_member_gracefully(cluster: SimulatedCluster, member: str) -> EndFaultC
 def _draw_restart_storm(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:
     election = picker.cluster.config.election_timeout_ms / 1000
     return {
-        "members": tuple(picker.cluster._there_()),
+        "members": tuple(picker.cluster.there()),
         "pause": picker.seconds(0.1 * election, 2 * election),
         "times": float(picker.rng.randrange(3, 9)),
         "power": float(picker.rng.random() < 0.5),
@@ -89,7 +89,7 @@ def _draw_killed_client(picker: FaultArgumentPicker[FaultTarget]) -> Arguments |
 def _draw_partition(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     names = picker.hosts()
     at = picker.rng.randrange(1, len(names))
-    there = picker.cluster._there_()
+    there = picker.cluster.there()
     members = [name for name in names if name in there]
     if len(members) % 2 == 0 and picker.rng.random() < 0.7:
         # Split the members evenly. Neither half is a quorum, but a bug could treat both as one.
@@ -103,7 +103,7 @@ def _draw_bridged_partition(picker: FaultArgumentPicker[FaultTarget]) -> Argumen
 
     Clients can reach all members.
     """
-    names = picker.cluster._there_()
+    names = picker.cluster.there()
     if len(names) < 3:
         return None
     picker.rng.shuffle(names)
@@ -116,8 +116,8 @@ def _draw_leader_partition(picker: FaultArgumentPicker[FaultTarget]) -> dict[str
 
     One side has a single member, usually the leader, and some or all clients. The other side has all remaining hosts.
     """
-    names = picker.cluster._there_()
-    clients = picker.cluster._living_clients_()
+    names = picker.cluster.there()
+    clients = picker.cluster.living_clients()
     if len(names) < 3:
         return None
     alone = picker.cluster.leader() if picker.rng.random() < 0.8 else picker.member()
@@ -179,7 +179,7 @@ def _draw_stall_leader_arguments(picker: FaultArgumentPicker[SimulatedCluster]) 
     visit = rng.choice((0.0, picker.seconds(1, 2)))
     return sides and {
         **sides,
-        "turned": (sides["side"][0], *(name for name in picker.cluster._living_clients_() if rng.random() < 0.5)),
+        "turned": (sides["side"][0], *(name for name in picker.cluster.living_clients() if rng.random() < 0.5)),
         "disk": rng.choice((0.0, 0.5, 2.0)),
         "asleep": picker.seconds(3, 6) if visit else picker.seconds(0.6, 4),
         "visit": visit,
@@ -240,7 +240,7 @@ def _stall_leader(
 
 def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentValue]:
     """Draw the source and target of a link. At least one is a member, because clients do not connect to each other."""
-    member = picker.rng.choice(picker.cluster._there_())
+    member = picker.rng.choice(picker.cluster.there())
     pair = [member, next(name for name in picker.hosts() if name != member)]
     picker.rng.shuffle(pair)
     return {"source": pair[0], "target": pair[1]}
@@ -308,7 +308,7 @@ def _wipe(cluster: SimulatedCluster, member: str) -> None:
 def _draw_delayed_snapshot(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     """Draw a follower to partition, and a duration in which the other members can take two snapshots."""
     leader = picker.cluster.leader()
-    names = [name for name in picker.cluster._there_() if name != leader]
+    names = [name for name in picker.cluster.there() if name != leader]
     if len(names) < 2:
         return None
     seconds = picker.rng.choice((1.0, 2.0))
@@ -328,7 +328,7 @@ def _delay_snapshot(cluster: SimulatedCluster, member: str, seconds: float, cut:
 
     def take_snapshot(name: str) -> None:
         node = cluster.nodes[name]
-        if node.server is not None and node.host is not None and node.server._driver_ is not None:
+        if node.server is not None and node.host is not None and node.server.driver is not None:
             node.host.start(_call_ignoring_errors(node.server.take_snapshot), name=f"{name}-snapshot")
 
     others = [name for name in cluster.nodes if name != member]
@@ -449,7 +449,7 @@ FEATURE_LEVEL_CAP_PROBABILITY = 0.25  # the fraction of upgraded members that ge
 
 def _draw_join(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     nodes = picker.cluster.nodes
-    if len(picker.cluster._there_()) >= MEMBERS_MAX or len(nodes) == len(MEMBER_NAMES):
+    if len(picker.cluster.there()) >= MEMBERS_MAX or len(nodes) == len(MEMBER_NAMES):
         return None
     is_calm = not picker.cluster.membership.is_changing
     return {"member": MEMBER_NAMES[len(nodes)], "vote": float(is_calm and picker.rng.random() < 0.7)}
@@ -501,7 +501,7 @@ def _remove_member(cluster: SimulatedCluster, member: str, kind: str) -> None:
 
 
 def _draw_promotion_or_demotion(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
-    name = picker.rng.choice(picker.cluster._there_())
+    name = picker.rng.choice(picker.cluster.there())
     for change in (Change.PROMOTE, Change.DEMOTE):
         if picker.cluster.membership.is_change_safe(change, name):
             return {"member": name, "kind": str(change), "cut": _draw_isolation_seconds(picker, 0.5)}
@@ -532,7 +532,7 @@ def _isolate_from_members(cluster: SimulatedCluster, leader: str, seconds: float
 def _draw_transferee(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:
     if picker.cluster.membership.is_changing:
         return None
-    return {"member": picker.rng.choice(picker.cluster._there_()), "cut": _draw_isolation_seconds(picker, 0.8)}
+    return {"member": picker.rng.choice(picker.cluster.there()), "cut": _draw_isolation_seconds(picker, 0.8)}
 
 
 def _transfer_leadership(cluster: SimulatedCluster, member: str, cut: float) -> None:
@@ -583,7 +583,7 @@ def _request_unsafe_change(
     cluster: SimulatedCluster, members: tuple[str, ...], member: str, kind: str
 ) -> EndFaultCallback:
     """Crash `members`, wait until the leader has noticed, and then request a change that would lose the quorum."""
-    cluster.crash(*(name for name in members if name not in cluster._hindrances_.members))
+    cluster.crash(*(name for name in members if name not in cluster.hindrances.members))
 
     def request_change() -> None:
         if cluster.membership.unavailable_voters == frozenset(members) and not cluster.membership.is_changing:
@@ -616,15 +616,15 @@ def _transfer_to_unresponsive_member(cluster: SimulatedCluster, member: str, kin
     node = cluster.nodes[cluster.leader()]
     silenced = cluster.nodes[member].host
     cluster.note(UNRESPONSIVE_TRANSFEREE_FAULT_NAME, member, kind)
-    cluster._rush_.set()
-    cluster._rush_.clear()
+    cluster.rush.set()
+    cluster.rush.clear()
 
     def request_transfer() -> None:
         if kind == "dead":
             cluster.crash(member, power=True)
         elif silenced is not None:
             silenced.pause()
-        if node.server is not None and node.host is not None and node.server._driver_ is not None:
+        if node.server is not None and node.host is not None and node.server.driver is not None:
             node.host.pause()
             node.host.start(
                 _call_ignoring_errors(partial(node.server.transfer_leadership, member)), name=f"{node.name}-hand-over"
@@ -650,12 +650,12 @@ def _draw_upgrade(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | 
     4. All members.
     """
     releases = picker.cluster.releases
-    hindered = picker.cluster._hindrances_.members
+    hindered = picker.cluster.hindrances.members
     earlier = [name for name in releases.members_to_upgrade if releases[name].machines is not releases.latest.machines]
     voting = [member.id for member in picker.cluster.membership.voters if member.id in earlier]
     names = [
         name
-        for name in voting or earlier or releases.members_to_upgrade or picker.cluster._there_()
+        for name in voting or earlier or releases.members_to_upgrade or picker.cluster.there()
         if name not in hindered
     ]
     if not names:

@@ -44,13 +44,13 @@ class FaultTarget(Protocol):
     def leader(self) -> str:
         """Return the name of the leader, or a best guess if the leader is unknown."""
 
-    def _there_(self) -> list[str]:
+    def there(self) -> list[str]:
         """Return the names of the members that have been started and have not left the cluster."""
 
-    def _living_clients_(self) -> list[str]:
+    def living_clients(self) -> list[str]:
         """Return the names of the clients that are still alive."""
 
-    def _knows_(self, name: str) -> bool:
+    def knows(self, name: str) -> bool:
         """Return whether a member or client with this name has ever been started."""
 
     def crash(self, *names: str, power: bool = False) -> None:
@@ -102,22 +102,22 @@ class FaultArgumentPicker(Generic[G_co]):
 
     def member(self) -> str:
         """Pick a random member, with a bias towards the leader."""
-        return self.cluster.leader() if self.rng.random() < 0.4 else self.rng.choice(self.cluster._there_())
+        return self.cluster.leader() if self.rng.random() < 0.4 else self.rng.choice(self.cluster.there())
 
     def members(self) -> tuple[str, ...]:
         """Pick one random member, or occasionally two or all members."""
-        names = self.cluster._there_()
+        names = self.cluster.there()
         count = self.rng.choice((1, 1, 1, 1, 2, len(names)))
         return (self.member(),) if count == 1 else tuple(self.rng.sample(names, min(count, len(names))))
 
     def client(self, *, alive_min: int = 1) -> str | None:
         """Pick a random live client, or return None if fewer than `alive_min` clients are alive."""
-        alive = self.cluster._living_clients_()
+        alive = self.cluster.living_clients()
         return self.rng.choice(alive) if len(alive) >= alive_min else None
 
     def hosts(self) -> list[str]:
         """Return the names of all members and live clients, in random order."""
-        names = [*self.cluster._there_(), *self.cluster._living_clients_()]
+        names = [*self.cluster.there(), *self.cluster.living_clients()]
         self.rng.shuffle(names)
         return names
 
@@ -244,7 +244,7 @@ class Nemesis:
         """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
         now = self.cluster.now
         fault = self._faults[name]
-        arguments = fault.draw(picker) if self.cluster._there_() else None
+        arguments = fault.draw(picker) if self.cluster.there() else None
         if arguments is None:
             return False
         until = (
@@ -279,7 +279,7 @@ class Nemesis:
         fault = self._faults[action.fault]
         # A replayed action may name a member that joined in the original run, but not in this run.
         if not fault.may_add_member and not all(
-            self.cluster._knows_(name) for key, name in action.hosts() if key in TARGET_HOST_ARGUMENT_NAMES
+            self.cluster.knows(name) for key, name in action.hosts() if key in TARGET_HOST_ARGUMENT_NAMES
         ):
             return
         end = fault.begin(self.cluster, **action.arguments)

@@ -114,7 +114,7 @@ async def test_member_keeps_running_while_its_etcd_gateway_cannot_start(
     try:
         async with cc:
             await cc.create("etcd", DistributedMap[str, int])
-            await gateway.open(server._authorizer_)
+            await gateway.open(server.authorizer)
             assert await status() == 503
             assert "clients of etcd are refused until this is solved: path 'etcd' holds" in caplog.text
             await cc.delete("etcd")
@@ -159,7 +159,7 @@ async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
     await server.open()
     try:
         async with Copycat(admin) as cc:
-            await gateway.open(server._authorizer_)
+            await gateway.open(server.authorizer)
             access = cc.access
             await access.set_mode("on")
             assert [await statuses(user) for user in users] == [[200, 200]] * 3, "no right was ever granted here"

@@ -97,11 +97,11 @@ def test_new_process_preloads_the_state_before_taking_over(monkeypatch: pytest.M
             watches.append(server.memory)
             return await read_ahead(server)
 
-        read_ahead = RaftServer._preload_snapshot_
+        read_ahead = RaftServer.preload_snapshot
         await machine.client("old", resources=[Old])
         await put(machine, "old", "x", 1)
         monkeypatch.setattr(beginning, "restore", reading)
-        monkeypatch.setattr(RaftServer, "_preload_snapshot_", foresee)
+        monkeypatch.setattr(RaftServer, "preload_snapshot", foresee)
         new = await machine.client("new", resources=[Old, Ledger])
         assert (holders, machine.serving_process()) == (["old"], "new")
         assert new.server is not None

@@ -74,7 +74,7 @@ async def test_later_openers_are_refused_before_they_open_any_data(
     async with OPENERS[first](tmp_path):
         text = (tmp_path / "lock").read_text()
         opened: list[Storage] = []
-        monkeypatch.setattr(Storage, "_open_metadata_", opened.append)
+        monkeypatch.setattr(Storage, "open_metadata", opened.append)
         for second, opener in OPENERS.items():
             if first == second == "shared":
                 continue  # it connects to the first

@@ -70,7 +70,7 @@ class PowerCutRun:
             await asyncio.sleep(rng.uniform(0, rng.choice((0.02, 0.3, 0.3, 0.8))))
             fault = rng.choice(("cut", "cut", "cut", "kill", "kill all", "reboot", "fill disk"))
             self._report.counts[fault] += 1
-            driver = machine.servers[name]._driver_ if (name := machine.serving_process()) else None
+            driver = machine.servers[name].driver if (name := machine.serving_process()) else None
             if driver is not None and rng.random() < 0.3:
                 # Make a snapshot due, which may get ahead of the synced log, and let the fault strike around its end.
                 driver.snapshots.taker.log_bytes_since_snapshot = sys.maxsize
@@ -133,7 +133,7 @@ class PowerCutRun:
                 else:
                     await self._change_or_read(ledger, pages, hits, f"{slot}-{self._rng.randrange(KEYS_PER_PROCESS)}")
                 await asyncio.sleep(self._rng.expovariate(50))
-        self._machine.loop._call_at_true_(self._machine.now, self._machine.kill, name)
+        self._machine.loop.call_at_true(self._machine.now, self._machine.kill, name)
 
     async def _open_and_check(self, cc: Copycat, slot: int) -> tuple[Any, Any, Any]:
         ledger = await cc.create("ledger", DistributedMap[str, int])

@@ -170,21 +170,21 @@ class ProcessPool:
 
     def call_at(self, at: float, call: Callable[[*Ts], object], *arguments: *Ts) -> None:
         """Schedule `call(*arguments)` for the simulation time `at`."""
-        self.machine.loop._call_at_true_(at, call, *arguments)
+        self.machine.loop.call_at_true(at, call, *arguments)
 
     def leader(self) -> str:
         """Return the process that serves the directory, or the first live process if none does."""
         return self.machine.serving_process() or self.machine.live_processes[0]
 
-    def _there_(self) -> list[str]:
+    def there(self) -> list[str]:
         """Return the names of the processes that have been neither killed nor closed."""
         return self.machine.live_processes
 
-    def _living_clients_(self) -> list[str]:
+    def living_clients(self) -> list[str]:
         """Return an empty list, because the nemesis treats every process as a member and none as a pure client."""
         return []
 
-    def _knows_(self, name: str) -> bool:
+    def knows(self, name: str) -> bool:
         """Return whether a process with this name has ever been started."""
         return name in self.machine.hosts
 

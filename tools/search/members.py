@@ -138,12 +138,12 @@ class FaultInjectingTrace(Trace):
         number, self.outcome.steps = self.outcome.steps, self.outcome.steps + 1
         loop = self.cluster.loop
         if number in self._forker.faults_by_step:
-            loop._call_at_true_(loop.now, self._forker.fork, number, self._inject_fault)
+            loop.call_at_true(loop.now, self._forker.fork, number, self._inject_fault)
         elif self.pending_faults:
             fault = self.pending_faults[0]
             if fault.step <= number and (fault.member, fault.event) == (name, event):
                 self.pending_faults.pop(0)
-                loop._call_at_true_(loop.now, self._inject_fault, fault.kind, name)
+                loop.call_at_true(loop.now, self._inject_fault, fault.kind, name)
         elif self.faults_left and (outline := self._state_summary(name)) != self._last_faulted_states.get(name):
             self._last_faulted_states[name] = outline
             faults = [
@@ -173,9 +173,9 @@ class FaultInjectingTrace(Trace):
     def _state_summary(self, name: str) -> Any:
         """Summarize a member's term, vote, role and log. Faults are equivalent while this summary is unchanged."""
         server = self.cluster.nodes[name].server
-        if server is None or server._driver_ is None:
+        if server is None or server.driver is None:
             return None
-        raft = server._driver_.raft
+        raft = server.driver.raft
         return raft.term, raft.vote, raft.role.name, raft.log.last_index, raft.durable_index, raft.commit_index
 
     def _inject_fault(self, kind: str, name: str) -> None:
@@ -210,7 +210,7 @@ class FaultInjectingTrace(Trace):
                 cluster.invariants.forget_acknowledged_state(name)
                 corrupt_last_record(cluster, name)
         self.faults_end_at = max(self.faults_end_at, loop.now + FAULT_DURATIONS_SECONDS[kind])
-        loop._call_at_true_(loop.now + FAULT_DURATIONS_SECONDS[kind], undo)
+        loop.call_at_true(loop.now + FAULT_DURATIONS_SECONDS[kind], undo)
 
     def _resume(self, name: str) -> None:
         host = self.cluster.nodes[name].host
@@ -222,19 +222,19 @@ class FaultInjectingTrace(Trace):
         self.cluster.heal()
         self.cluster.start(*(name for name, node in self.cluster.nodes.items() if node.may_start))
         loop = self.cluster.loop
-        loop._call_at_true_(
+        loop.call_at_true(
             loop.now + self.cluster.config.lease_ms / 1000 + FORCED_ELECTION_DELAY_SECONDS, self._force_election
         )
 
     def _force_election(self) -> None:
         """Make leaderless members with outdated logs campaign immediately, now that the rolled-back member may vote."""
         nodes = self.cluster.nodes.values()
-        drivers = [(node.host, node.server._driver_) for node in nodes if node.server and node.server._driver_]
+        drivers = [(node.host, node.server.driver) for node in nodes if node.server and node.server.driver]
         ends = [(driver.raft.log.last_term, driver.raft.log.last_index) for _, driver in drivers]
         for (host, driver), end in zip(drivers, ends, strict=True):
             if driver.raft.leader is None and end < max(ends):
                 driver.raft.role.deadline_ms = driver.now_ms()
-                self.cluster.loop._call_at_true_(self.cluster.loop.now, driver.wake, on=host)
+                self.cluster.loop.call_at_true(self.cluster.loop.now, driver.wake, on=host)
 
 
 def corrupt_last_record(cluster: SimulatedCluster, name: str) -> None:
@@ -425,7 +425,7 @@ async def _check_final_state(cluster: SimulatedCluster, clients: WorkloadClients
             raise node.failure
 
     def has_single_leader() -> bool:
-        drivers = [node.server._driver_ for node in cluster.nodes.values() if node.server is not None]
+        drivers = [node.server.driver for node in cluster.nodes.values() if node.server is not None]
         return [driver.raft.is_ready_leader for driver in drivers if driver is not None and driver.raft.is_leader] == [
             True
         ]

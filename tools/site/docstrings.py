@@ -1,6 +1,8 @@
 """Griffe extensions that expose the signatures of constructors which are generated at run time."""
 
 from collections.abc import Iterator
+from pathlib import Path
+from runpy import run_path
 from typing import Any
 
 import griffe
@@ -41,6 +43,16 @@ class Taken(griffe.Extension):
                     # The fields of the options are arguments here.
                     text = "\n\n".join(told).replace("\nAttributes:\n", "\nArgs:\n")
                     construct.docstring = griffe.Docstring(text, parent=construct, parser="google")
+
+
+class PrivateMembers(griffe.Extension):
+    """Removes the private members that have no underscore."""
+
+    def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        private = run_path(str(Path(__file__).with_name("public_names.py")))["PRIVATE_MEMBERS"]  # not importable here
+        for kind in _classes(pkg):
+            for name in private.get(kind.name, "").split():
+                kind.members.pop(name, None)
 
 
 def _classes(place: griffe.Object) -> Iterator[griffe.Class]:

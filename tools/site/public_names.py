@@ -50,3 +50,39 @@ MODULES: Final = {
     if "plug-in" not in module.marks
 }
 """The listed modules other than plug-ins, each with its names. An empty tuple means all that the module exports."""
+
+PRIVATE_MEMBERS: Final = {
+    "CopycatFuture": (
+        "deadline decode fail_fast fails_if_blocking has_blocked_caller is_late is_overdue was_reordered what"
+    ),
+    "FaultyDisk": ("require_epoch step sync write"),
+    "GroupedTransport": ("add_server check_open dialling_group remove_server"),
+    "HandoverFuture": ("is_taken"),
+    "LocalClient": ("deliver handlers holders is_closing result_index returning"),
+    "LocalRegistry": ("dials find register unregister"),
+    "Method": (
+        "caller count count_min defaults encode encode_result kinds log_name mistake parameters precheck read "
+        "read_exactly reader within"
+    ),
+    "RaftClient": (
+        "away_since certain_for farewell floor give_up has_left holders is_certain_by_time is_closing is_outlived "
+        "is_owed notice obstacle result_index returning why_no_contact"
+    ),
+    "RaftServer": (
+        "authorizer driver identity links memory on_cluster_formed on_rejected_by_cluster preload_snapshot "
+        "preloaded_snapshot session_publisher status_frame"
+    ),
+    "Recorder": ("new_process take"),
+    "Serializer": (
+        "copy_attribute encode_attribute encode_by_type encode_comparable encode_lasting encode_plain encode_row "
+        "key_encoder register_built_in row_decoder stored_encoder value_decoder value_encoder"
+    ),
+    "SimulatedCluster": ("forsaken healings hindrances knows living_clients rush stranded there"),
+    "Storage": (
+        "check_place confirm_reserved free_space_wanted lock lock_threads log_until_snapshot may_move note "
+        "open_log open_metadata open_snapshots reserve spare_bytes update_gitignore write_gitignore"
+    ),
+    "Subscription": ("ask_again"),
+    "VirtualLoop": ("call_at_true has_failed take_timers"),
+}
+"""Private members that were released without an underscore, by class. The reference omits them. Add none."""

@@ -172,7 +172,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldToget
                 raise
             for claimant, claim in requests[-1:]:
                 if not claimant._is_request_confirmed_queued(claim):
-                    raise NoAnswerError(f"{claim._what_}: no answer in time; nothing is held") from error
+                    raise NoAnswerError(f"{claim.what}: no answer in time; nothing is held") from error
             raise LockTimeoutError(f"not all of {len(scopes)} locks were granted within {seconds:g} s") from error
         return tuple(held[scope] for scope in scopes)
 
@@ -200,7 +200,7 @@ def _acquire_nowait(acquire: Callable[[], LockRequestFuture]) -> LockRequestFutu
         if claim.command_future is not answered:  # the session was lost, and the request was resent
             claim.command_future.add_done_callback(on_response)
             return
-        claim.set_exception(LockTimeoutError(f"{claim._what_}: it is held by another client"))
+        claim.set_exception(LockTimeoutError(f"{claim.what}: it is held by another client"))
         claim.on_abandoned()
 
     claim.command_future.add_done_callback(on_response)

@@ -30,7 +30,6 @@ from copycat.testing.history import (
     to_hashable,
 )
 from copycat.util.clock import Clock, SystemClock
-from copycat.util.internal_names import now_internal
 
 if TYPE_CHECKING:
     from copycat.util.typedefs import JsonObject, JsonValue
@@ -38,7 +37,6 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 
-@now_internal("new_process", "take")
 class Recorder:
     """A thread-safe recorder of client operations, which writes a history to memory or to a file.
 
@@ -104,9 +102,9 @@ class Recorder:
 
     def fault(self, f: str, value: Any = None) -> None:
         """Record the start or end of a fault, for example `fault("stop", "a")`."""
-        self._take_(process=NEMESIS, type=INFO, f=f, value=value)
+        self.take(process=NEMESIS, type=INFO, f=f, value=value)
 
-    def _take_(self, *, value: Any = None, key: Any = None, **facts: Any) -> None:
+    def take(self, *, value: Any = None, key: Any = None, **facts: Any) -> None:
         """Record an event with the current time.
 
         Raises:
@@ -121,7 +119,7 @@ class Recorder:
             else:
                 self._file.write(event.to_json() + "\n")
 
-    def _new_process_(self) -> int:
+    def new_process(self) -> int:
         """Return an unused process number."""
         with self._lock:
             process = self._next_process_number
@@ -182,10 +180,10 @@ class Caller:
             HistoryError: If this caller already has an open operation.
         """
         if self._process_number is None:
-            self._process_number = self._recorder._new_process_()
+            self._process_number = self._recorder.new_process()
         path = self._resource if resource is None else resource
         about: JsonObject = {"process": self._process_number, "f": f, "resource": path, "key": key}
-        self._recorder._take_(type=INVOKE, value=value, **about)
+        self._recorder.take(type=INVOKE, value=value, **about)
         self._open_operation = about
 
     def ok(self, value: Any = UNSTATED, *, index: int | None = None, error: str | None = None) -> None:
@@ -216,4 +214,4 @@ class Caller:
         about, self._open_operation = self._open_operation, None
         if about is None:
             raise HistoryError(f"cannot record {kind}: this caller has no open operation")
-        self._recorder._take_(type=kind, **about, **facts)
+        self._recorder.take(type=kind, **about, **facts)

@@ -109,7 +109,7 @@ class MemberBackend:
         return await run_on_loop(loop, self._run_queries(queries), seconds=QUERY_TIMEOUT_SECONDS)
 
     async def _run_queries(self, queries: Sequence[QuerySpec]) -> QueryResults:
-        driver = self._server._driver_
+        driver = self._server.driver
         if driver is None:
             raise NoLeaderError("this member has no state yet: its cluster has not formed")
         caller = Caller(MEMBER_PREFIX + self._server.member.id)
@@ -129,7 +129,7 @@ class MemberBackend:
     async def _fetch_statuses(self, details: StatusDetailsRequest) -> tuple[str, StatusByMember]:
         own = {**self._server.status().as_dict(), "details": self._server.details(details)}
         transport = self._server.transport
-        others = [each for each in self._server._identity_.members if each.id != own["id"]]
+        others = [each for each in self._server.identity.members if each.id != own["id"]]
         answers = await asyncio.gather(
             *(
                 fetch_member_status(each, STATUS_TIMEOUT_SECONDS, transport=transport, details=details)
@@ -171,7 +171,7 @@ class MemberBackend:
 
     @property
     def _addresses(self) -> list[Address]:
-        return [member.endpoint for member in self._server._identity_.members]
+        return [member.endpoint for member in self._server.identity.members]
 
 
 class ClientBackend:

@@ -104,7 +104,7 @@ class ProcessEnvironment:
     def __init__(self, job: ChaosClientJob) -> None:
         self.streams = RandomStreams(job.seed)
         self.problems: list[str] = []
-        self._rush_ = asyncio.Event()
+        self.rush = asyncio.Event()
         self._job = job
         self._clock = SystemClock()
         self._clients: list[Copycat] = []

@@ -148,19 +148,19 @@ class ProcessFaultTarget:
 
     def leader(self) -> str:
         """Return the name of the leader, or of the first member if no leader is known."""
-        return self._get_known_leader() or self._there_()[0]
+        return self._get_known_leader() or self.there()[0]
 
-    def _there_(self) -> list[str]:
+    def there(self) -> list[str]:
         """Return the names of all members."""
         return list(self._servers.members)
 
-    def _living_clients_(self) -> list[str]:
+    def living_clients(self) -> list[str]:
         """Return the names of all clients. Killed clients are included, because they are replaced."""
         return [client_name(slot) for slot in range(self._clients.count)]
 
-    def _knows_(self, name: str) -> bool:
+    def knows(self, name: str) -> bool:
         """Return whether there is a member or client with this name."""
-        return name in self._there_() or name in self._living_clients_()
+        return name in self.there() or name in self.living_clients()
 
     # -- processes ---------------------------------------------------------------------------------------------------
 
@@ -198,7 +198,7 @@ class ProcessFaultTarget:
         return lambda: self._servers.resume(host)
 
     def _client_slots(self, names: Iterable[str]) -> list[int]:
-        clients = self._living_clients_()
+        clients = self.living_clients()
         return [clients.index(name) for name in names if name in clients]
 
     # -- links -------------------------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ class ProcessFaultTarget:
 
     def isolate(self, name: str) -> EndFaultCallback:
         """Partition one host from all other hosts, and return a function that heals the partition."""
-        return self.partition([name], [other for other in (*self._there_(), *self._living_clients_()) if other != name])
+        return self.partition([name], [other for other in (*self.there(), *self.living_clients()) if other != name])
 
     def slow_link(self, source: str, target: str, latency: float, rate: float) -> EndFaultCallback:
         """Slow down the traffic between two hosts, and return a function that restores it.
@@ -301,7 +301,7 @@ def _draw_leader_isolation_from_members(picker: FaultArgumentPicker[ProcessFault
     This exposes a leader that acknowledges writes without a quorum, because such writes would be lost.
     """
     leader = picker.cluster.leader()
-    return {"side": (leader,), "other": tuple(name for name in picker.cluster._there_() if name != leader)}
+    return {"side": (leader,), "other": tuple(name for name in picker.cluster.there() if name != leader)}
 
 
 def _make_one_shot_link_fault(damage_link: Callable[[Link, Direction], object]) -> Fault:
@@ -321,7 +321,7 @@ FAULTS_BY_CATEGORY: Final[Mapping[str, Mapping[str, Fault]]] = {
     "kill": {
         "one": replace(KILL, draw=lambda picker: {"members": (picker.member(),)}),
         "leader": replace(KILL, draw=lambda picker: {"members": (picker.cluster.leader(),)}),
-        "all": replace(KILL, draw=lambda picker: {"members": tuple(picker.cluster._there_())}),
+        "all": replace(KILL, draw=lambda picker: {"members": tuple(picker.cluster.there())}),
     },
     "pause": {
         "one": FAULTS["pause"],

@@ -58,7 +58,7 @@ def _check_backup(cluster: SimulatedCluster, disk: FaultyDisk, acknowledged: int
     file = open_snapshot(disk, BACKUP_PATH)
     check(file.header.index >= acknowledged, "27: a backup lacks acknowledged entries", file.header.index, acknowledged)
     server = cluster.nodes[cluster.leader()].server
-    if server is not None and server._driver_ is not None and server._driver_.raft.is_leader:
+    if server is not None and server.driver is not None and server.driver.raft.is_leader:
         executor = server._make_executor()  # a leader knows every feature level that is in force
         restore(executor, decode_chunks(file.chunks()))
         cluster.invariants.compare_state("a backup", executor)

@@ -357,7 +357,7 @@ BURST_PAUSE_SECONDS = 0.01  # between calls, so that the burst lasts a while
 
 
 class BurstWorkload(LedgerWorkload):
-    """A workload in which every client sends a rapid burst of appends whenever `environment._rush_` is set.
+    """A workload in which every client sends a rapid burst of appends whenever `environment.rush` is set.
 
     Fault injectors set that event just before a fault, so that commands are in flight when the fault occurs.
     """
@@ -367,7 +367,7 @@ class BurstWorkload(LedgerWorkload):
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         appender = None
         while not self.context.is_stopped:
-            await self.environment._rush_.wait()
+            await self.environment.rush.wait()
             if appender is None:
                 appender = await self.open(name, client)
             await asyncio.gather(*(self._append_burst(appender) for _ in range(BURST_TASKS_PER_CLIENT)))

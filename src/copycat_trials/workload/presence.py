@@ -63,7 +63,7 @@ class PresenceWorkload(ResourceWorkload):
         alive = set[str]()
         for _ in range(SETTLE_TIMEOUT_SECONDS):
             there = {name async for name in online.members()}
-            away = self.cluster._stranded_()
+            away = self.cluster.stranded()
             alive = {name for name in self._registered_clients if name not in away and not self.cluster.is_dead(name)}
             if there - set(away) == alive:
                 self.record_observation(PRESENT_CLIENTS_EVENT_NAME, sorted(alive))

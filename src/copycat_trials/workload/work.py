@@ -58,7 +58,7 @@ class ClientEnvironment(Protocol):
         """The failures that have been recorded so far. Workloads append to this list."""
 
     @property
-    def _rush_(self) -> asyncio.Event:
+    def rush(self) -> asyncio.Event:
         """An event that is set briefly to make all waiting clients send a burst of requests."""
 
     @property

@@ -160,7 +160,7 @@ class WorkloadRunner:
     def stop(self) -> None:
         """Make all clients stop starting new operations."""
         self.context.is_stopped = True
-        self.environment._rush_.set()
+        self.environment.rush.set()
 
     async def send_final_messages(self, client: Copycat) -> None:
         """Send the messages that tell each workload's listeners that the run is over.

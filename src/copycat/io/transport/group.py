@@ -15,7 +15,6 @@ from copycat.errors import ClosedError, ConfigurationError, ProtocolError, TooLa
 from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, MAX_FRAME
 from copycat.io.transport.transport import Connection, TransportStatistics
 from copycat.util.address import Address
-from copycat.util.internal_names import now_internal
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.system.sockets import CONNECTION_LIMIT_ADVICE
 
@@ -231,10 +230,9 @@ class GroupedServer:
         """Stop listening and close every connection that this server accepted. It is safe to call this twice."""
         self.close_nowait()
         await self._group.close()
-        self._transport._remove_server_(self)
+        self._transport.remove_server(self)
 
 
-@now_internal("add_server", "check_open", "dialling_group", "remove_server")
 class GroupedTransport:
     """The base class of transports, which tracks the servers and connections that a transport has created.
 
@@ -278,9 +276,9 @@ class GroupedTransport:
                 with contextlib.suppress(RuntimeError):  # that loop is closed, and its connections with it
                     group.loop.call_soon_threadsafe(each.close_nowait)
 
-    def _dialling_group_(self, hello: bytes) -> ConnectionGroup:
+    def dialling_group(self, hello: bytes) -> ConnectionGroup:
         """Return the group for outgoing connections on the running event loop, after checking the size of `hello`."""
-        self._check_open_()
+        self.check_open()
         if len(hello) > min(HANDSHAKE_BYTES_MAX, self._limits.max_frame):
             raise frame_too_large_error(len(hello), min(HANDSHAKE_BYTES_MAX, self._limits.max_frame))
         loop = asyncio.get_running_loop()
@@ -292,17 +290,17 @@ class GroupedTransport:
                 group = self._outgoing_groups_by_loop[loop] = ConnectionGroup(self._limits)
         return group
 
-    def _add_server_(self, server: GroupedServer, group: ConnectionGroup) -> None:
+    def add_server(self, server: GroupedServer, group: ConnectionGroup) -> None:
         with self._lock:
             self._groups_by_server[server] = group
 
-    def _remove_server_(self, server: GroupedServer) -> None:
+    def remove_server(self, server: GroupedServer) -> None:
         with self._lock:
             group = self._groups_by_server.pop(server, None)
             if group is not None:
                 self._closed_groups_statistics += group.statistics()
 
-    def _check_open_(self) -> None:
+    def check_open(self) -> None:
         if self._closed:
             raise ClosedError("the transport is closed")
 

@@ -17,10 +17,8 @@ from copycat.io.transport.frame import MAX_FRAME
 from copycat.io.transport.group import ConnectionGroup, GroupedServer, GroupedTransport, Limits
 from copycat.io.transport.transport import Accept, DialError, FrameHandler, Principal
 from copycat.util.address import Address
-from copycat.util.internal_names import now_internal
 
 
-@now_internal("dials", "find", "register", "unregister")
 class LocalRegistry:
     """A thread-safe table of in-process servers by address, which acts as the network for `LocalTransport`."""
 
@@ -28,9 +26,9 @@ class LocalRegistry:
         self._lock = threading.Lock()
         self._servers: dict[Address, LocalServer] = {}
         self._port_counter = itertools.count(49152)
-        self._dials_ = itertools.count(1)  # numbers the clients in log messages
+        self.dials = itertools.count(1)  # numbers the clients in log messages
 
-    def _register_(self, address: Address, make_server: Callable[[Address], "LocalServer"]) -> "LocalServer":
+    def register(self, address: Address, make_server: Callable[[Address], "LocalServer"]) -> "LocalServer":
         """Create a server with `make_server` and register it at `address`. Port 0 is replaced with a free port.
 
         Raises:
@@ -51,12 +49,12 @@ class LocalRegistry:
             server = self._servers[address] = make_server(address)
             return server
 
-    def _unregister_(self, server: "LocalServer") -> None:
+    def unregister(self, server: "LocalServer") -> None:
         with self._lock:
             if self._servers.get(server.address) is server:
                 del self._servers[server.address]
 
-    def _find_(self, address: Address) -> "LocalServer | None":
+    def find(self, address: Address) -> "LocalServer | None":
         with self._lock:
             return self._servers.get(address)
 
@@ -97,13 +95,13 @@ class LocalTransport(GroupedTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Connect to the in-process server at `address` and complete the handshake; see `Transport.connect`."""
-        group = self._dialling_group_(hello)
-        server = self.registry._find_(address)
+        group = self.dialling_group(hello)
+        server = self.registry.find(address)
         if server is None:
             raise DialError(address, self._get_refusal_reason(), refused=True)
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         near = Pipe(group.loop, connection, peer=str(address))
-        far = Pipe(server.loop, None, peer=f"local:{next(self.registry._dials_)}")
+        far = Pipe(server.loop, None, peer=f"local:{next(self.registry.dials)}")
         near.other, far.other, far.principal = far, near, self.principal
         try:
             server.loop.call_soon_threadsafe(server.accept_connection, far)
@@ -113,7 +111,7 @@ class LocalTransport(GroupedTransport):
             connection.connection_made(near)
             async with asyncio.timeout(timeout):
                 await connection.wait_open()
-            self._check_open_()
+            self.check_open()
         except BaseException as error:
             connection.abandon()
             if isinstance(error, TimeoutError):
@@ -123,10 +121,10 @@ class LocalTransport(GroupedTransport):
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> "LocalServer":
         """Listen on `address`; see `Transport.listen`."""
-        self._check_open_()
+        self.check_open()
         group = ConnectionGroup(self._limits)
-        server = self.registry._register_(address, lambda bound: LocalServer(self, bound, group, accept, handler))
-        self._add_server_(server, group)
+        server = self.registry.register(address, lambda bound: LocalServer(self, bound, group, accept, handler))
+        self.add_server(server, group)
         return server
 
 
@@ -160,7 +158,7 @@ class LocalServer(GroupedServer):
 
     def stop_listening(self) -> None:
         """Stop accepting new connections. It is safe to call this twice."""
-        self._registry._unregister_(self)
+        self._registry.unregister(self)
 
 
 class Pipe(asyncio.Transport):

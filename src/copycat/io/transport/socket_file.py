@@ -33,13 +33,13 @@ class SocketFileTransport(GroupedTransport):
 
         A DialError has `refused` set if no process is listening, but not if the listener's backlog is full.
         """
-        group = self._dialling_group_(hello)
+        group = self.dialling_group(hello)
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         try:
             async with asyncio.timeout(timeout):
                 await self._dial(group.loop, connection)
                 await connection.wait_open()
-            self._check_open_()
+            self.check_open()
         except BaseException as error:
             connection.abandon()
             if isinstance(error, TimeoutError):
@@ -56,12 +56,12 @@ class SocketFileTransport(GroupedTransport):
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> "SocketFileServer":
         """Listen for the users who may open the file; see `Transport.listen`."""
-        self._check_open_()
+        self.check_open()
         group = create_incoming_connection_group(self._limits)
         make_connection = partial(FramedConnection, group, handler, accept=accept, remote=str(address))
         server = self.server_class(self, address, group, make_connection)
         await server.rebind_socket()
-        self._add_server_(server, group)
+        self.add_server(server, group)
         return server
 
 

@@ -108,7 +108,7 @@ class StaleClient(RaftClient):
             AuthenticationError: If no member responds, and one rejects the client's certificate.
             NotYetSupportedError: If no member responds, and one runs a release that does not support stale reads.
         """
-        if self._is_closing_:
+        if self.is_closing:
             raise self._misuse_error()
         self._loop = asyncio.get_running_loop()
         try:
@@ -179,7 +179,7 @@ class StaleClient(RaftClient):
         seconds = check_timeout(self.timeout if timeout is ... else timeout)
         operation = encode_operation(target, instance, operation_id, arguments, what)
         future: CopycatFuture[R] = CopycatFuture(loop=loop)
-        future._what_, future._decode_, future._deadline_ = (
+        future.what, future.decode, future.deadline = (
             what,
             decode,
             inf if seconds is None else loop.time() + seconds,
@@ -214,7 +214,7 @@ class StaleClient(RaftClient):
 
     async def _run_batch(self, operations: list[bytes], futures: list[PendingCall]) -> None:
         """Run the queries in one request. If the results are too large for one response, run each half separately."""
-        left = min(future._deadline_ for future in futures) - asyncio.get_running_loop().time()
+        left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
         try:
             _, answer = await read_stale(self._transport, self._address, operations, max(left, 0.0))
             if answer.index < self.last_response.index:
@@ -230,7 +230,7 @@ class StaleClient(RaftClient):
             await self._run_batch(operations[:half], futures[:half])
             await self._run_batch(operations[half:], futures[half:])
         else:
-            _fail_futures(futures, TooLargeError(f"{futures[0]._what_}: the result does not fit in a frame"))
+            _fail_futures(futures, TooLargeError(f"{futures[0].what}: the result does not fit in a frame"))
 
 
 def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:

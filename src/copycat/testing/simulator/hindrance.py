@@ -43,7 +43,7 @@ class PermanentFaults:
             self.members[name] = hindrance
             cluster.nodes[name].is_permanently_down = hindrance in (Hindrance.DEAD, Hindrance.FULL)
             if hindrance is Hindrance.FULL:
-                loop._call_at_true_(loop.now + FULL_DISK_ISOLATION_SECONDS, self._restart_with_full_disk, name)
+                loop.call_at_true(loop.now + FULL_DISK_ISOLATION_SECONDS, self._restart_with_full_disk, name)
             self._apply_fault(name, is_cut=hindrance in (Hindrance.FULL, Hindrance.CUT))
 
     def reapply(self) -> None:
@@ -86,4 +86,4 @@ class PermanentFaults:
         if not cluster.nodes[name].is_up:
             cluster.start(name)
             cluster.nodes[name].disk.free_bytes = FULL_DISK_FREE_BYTES  # the limit was cleared when the process exited
-        loop._call_at_true_(loop.now + RESTART_DELAY_SECONDS, self._restart_with_full_disk, name)
+        loop.call_at_true(loop.now + RESTART_DELAY_SECONDS, self._restart_with_full_disk, name)

@@ -204,7 +204,7 @@ class SimulatedNetwork:
     def _start_ack_timeout(self, wire: "ConnectionEnd") -> None:
         if wire.unacknowledged_since is None:
             wire.unacknowledged_since = self.loop.now
-            self.loop._call_at_true_(
+            self.loop.call_at_true(
                 self.loop.now + ACK_TIMEOUT_SECONDS, self._on_ack_timeout, wire, wire.unacknowledged_since
             )
 
@@ -278,8 +278,8 @@ class SimulatedNetwork:
         if power_lost:
             self._powered_off_hosts[host.name] = None
         for address, place in self._hosts_by_address.items():
-            if place is host and (server := self.registry._find_(address)) is not None:
-                self.registry._unregister_(server)
+            if place is host and (server := self.registry.find(address)) is not None:
+                self.registry.unregister(server)
         for wire in self._connection_ends_by_host.pop(host, {}):
             wire.is_host_dead = True
             if not power_lost:
@@ -306,7 +306,7 @@ class SimulatedNetwork:
 
         def on_request_arrived() -> None:
             host = self._hosts_by_address.get(address)
-            server = self.registry._find_(address)
+            server = self.registry.find(address)
             if target in self._powered_off_hosts or self.link(source.name, target).blocking_fault_count:
                 return  # no answer
             if self.link(source.name, target).refusing_fault_count:
@@ -328,7 +328,7 @@ class SimulatedNetwork:
         self, link: Link, host: Host | None, callback: Callable[..., object], *arguments: object
     ) -> None:
         delay = self.rng.uniform(*(link.rule or self.rule).latency)
-        self.loop._call_at_true_(self.loop.now + delay, callback, *arguments, on=host)
+        self.loop.call_at_true(self.loop.now + delay, callback, *arguments, on=host)
 
     def connect(self, near: "ConnectionEnd", far: "ConnectionEnd") -> None:
         """Join two connection endpoints into one connection. `near` is the end that initiated it."""
@@ -399,7 +399,7 @@ class SimulatedNetwork:
         callback: Callable[[*Ts], object],
         arguments: tuple[*Ts],
     ) -> None:
-        self.loop._call_at_true_(when, self._on_arrival, link, number, wire, callback, arguments)
+        self.loop.call_at_true(when, self._on_arrival, link, number, wire, callback, arguments)
 
     def _on_arrival(
         self,
@@ -473,20 +473,20 @@ class SimulatedTransport(LocalTransport):
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> FramedConnection:
         """Dial `address`; see `Transport.connect`."""
-        group = self._dialling_group_(hello)
+        group = self.dialling_group(hello)
         network = self._network
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
         try:
             async with asyncio.timeout(timeout):
                 host, server = await network.dial(self._host, address)
                 near = ConnectionEnd(network, self._host, connection, peer=str(address))
-                far = ConnectionEnd(network, host, None, peer=f"{self._host.name}:{next(self.registry._dials_)}")
+                far = ConnectionEnd(network, host, None, peer=f"{self._host.name}:{next(self.registry.dials)}")
                 network.connect(near, far)
                 far.principal = self.principal
                 network.transmit(near, server.accept_connection, far)
                 connection.connection_made(near)
                 await connection.wait_open()
-            self._check_open_()
+            self.check_open()
         except BaseException as error:
             connection.abandon()
             if isinstance(error, TimeoutError):

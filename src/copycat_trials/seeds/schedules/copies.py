@@ -68,9 +68,9 @@ async def _roll_back_across_election(context: ScheduleContext) -> None:
 
 def _raft_core_of(context: ScheduleContext, name: str) -> Raft:
     server = context.cluster.nodes[name].server
-    if server is None or server._driver_ is None:
+    if server is None or server.driver is None:
         raise SimulationError(f"{name} does not run")
-    return server._driver_.raft
+    return server.driver.raft
 
 
 async def _roll_back_then_crash_leader(context: ScheduleContext) -> None:

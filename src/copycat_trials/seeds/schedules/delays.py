@@ -77,8 +77,8 @@ async def _check_step_down(context: ScheduleContext, leader: str, sent: "asyncio
     cluster = context.cluster
     server = context.cluster.nodes[leader].server
     seconds = ELECTION_TIMEOUTS_TO_STEP_DOWN_MAX * context.settings.election_timeout_ms / 1000
-    if server is not None and server._driver_ is not None:
-        raft = server._driver_.raft
+    if server is not None and server.driver is not None:
+        raft = server.driver.raft
         await cluster.until(lambda: not raft.is_leader, seconds, "a leader that is cut off to step down")
     await sent
 

@@ -131,7 +131,7 @@ async def _stop_all(context: ScheduleContext, seconds: float, wrong: list[str]) 
             cluster.stop(name)
         await asyncio.sleep(context.seconds(0, 0.2))
         cluster.crash(name, power=name in rebooted and context.with_probability(0.5))
-    resume = cluster.pause(*(cluster._living_clients_() if seconds > CLIENTS_AWAKE_SECONDS_MAX else ()))
+    resume = cluster.pause(*(cluster.living_clients() if seconds > CLIENTS_AWAKE_SECONDS_MAX else ()))
     await asyncio.sleep(seconds)
     for name in cluster.nodes:
         if name in rebooted:

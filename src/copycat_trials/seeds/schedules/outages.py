@@ -111,9 +111,7 @@ async def wait_for_new_leader(context: ScheduleContext, leads: Callable[[Raft], 
 
     def is_replaced() -> bool:
         servers = [cluster.nodes[name].server for name in names]
-        return any(
-            server is not None and server._driver_ is not None and leads(server._driver_.raft) for server in servers
-        )
+        return any(server is not None and server.driver is not None and leads(server.driver.raft) for server in servers)
 
     await cluster.until(is_replaced, ELECTION_WAIT_SECONDS, "another leader", every=POLL_SECONDS)
     context.leaderless_durations.append(cluster.loop.now - lost)

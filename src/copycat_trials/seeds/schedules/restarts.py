@@ -186,7 +186,7 @@ async def _restart_as_sole_voter(context: ScheduleContext) -> None:
     server = cluster.nodes[last].server
     cluster.membership.request_change_if_safe(Change.REMOVE, leader)
     await cluster.until(
-        lambda: server is not None and server._driver_ is not None and server._driver_.raft.voters == (last,),
+        lambda: server is not None and server.driver is not None and server.driver.raft.voters == (last,),
         5,
         "a single voter",
         every=0.0005,
