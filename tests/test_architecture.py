@@ -37,6 +37,7 @@ def files_named(heading: str) -> set[str]:
     "heading",
     [
         "A put",
+        "A command of your own",
         "A blocking get",
         "A lost lock",
         "Failover of a shared directory",

@@ -17,6 +17,7 @@ from tests.releases.interface import DOCUMENTED
 
 from tools.site import search
 from tools.site.menu import MENU, MOVED_PAGES, Entries
+from tools.site.public_names import PUBLIC
 
 ROOT: Final = Path(__file__).parents[2]
 HERE: Final = Path(__file__).parent
@@ -132,6 +133,7 @@ class SiteSources:
         options = {
             "show_source": False,
             "inherited_members": False,
+            "show_if_no_docstring": True,
             "show_root_heading": False,
             "show_root_toc_entry": False,
             "separate_signature": True,
@@ -177,7 +179,12 @@ def api_page(name: str, members: tuple[str, ...]) -> str:
         members: The names to document. An empty tuple means all public names of the module.
     """
     chosen = f"    options:\n      members: {json.dumps(members)}\n" if members else ""
-    return f"# {name}\n\n::: {name}\n{chosen}"
+    provisional = []
+    for owner, listed in PUBLIC[name].children.items():
+        inner = [f"`{owner}.{member}`" for member, each in listed.children.items() if each.is_provisional]
+        provisional += [f"`{owner}`"] if listed.is_provisional else inner
+    note = f"**[Provisional](../reference/promises.md#what-1x-keeps):** {', '.join(provisional)}.\n\n"
+    return f"# {name}\n\n{note if provisional else ''}::: {name}\n{chosen}"
 
 
 def fill_menu(entries: Entries, sections: dict[str, Entries]) -> Entries:

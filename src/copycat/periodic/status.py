@@ -48,8 +48,9 @@ class JobStatus:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last finished run, or an attempt at the current run, has failed."""
-        return bool(self.record.error or self.crashes or (self.record.current and self.record.current.error))
+        """Whether the last finished run, or an attempt at the current run, has failed, or the run keeps restarting."""
+        run = self.record.current
+        return bool(self.record.error or self.crashes or (run and (run.error or run.attempts > 5)))
 
     @property
     def next_run(self) -> datetime:
