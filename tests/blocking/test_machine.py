@@ -51,8 +51,8 @@ def test_invalid_state_machine_calls_raise_descriptive_errors(cc: blocking.Copyc
         bank(Bank.deposit)  # type: ignore[call-arg]  # wrong on purpose
     with pytest.raises(SerializationError):
         bank(Bank.deposit, "ann", "5")  # type: ignore[arg-type]  # wrong on purpose
-    with pytest.raises(AttributeError, match=r"has no 'deposit': .* handle\(Bank\.deposit, "):
-        bank.deposit("ann", 5)  # type: ignore[attr-defined]  # wrong on purpose
+    with pytest.raises(AttributeError, match="'accounts' is not one: the state is on the servers"):
+        _ = bank.accounts  # type: ignore[attr-defined]  # wrong on purpose
     bank.close()
     with pytest.raises(ClosedError):
         bank(Bank.balance, "ann")

@@ -9,6 +9,7 @@ import logging
 import sys
 from collections import Counter, defaultdict, deque
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 
 from copycat import FunctionCache
@@ -24,8 +25,11 @@ VALUES_PER_TYPE = 5
 RESOURCES = DistributedMap, DistributedCache, DistributedAtomicValue, DistributedQueue, DistributedTopic
 
 
-def describe(value, converted=()):
-    """Return all that a program can observe of a value. The classes in `converted` count as their first member."""
+def describe(value, converted=(), *, keeps_unset=True):
+    """Return all that a program can observe of a value. The classes in `converted` count as their first member.
+
+    Without `keeps_unset`, only a model for partial updates, which has no required field, shows which fields were set.
+    """
     cls = type(value)
     for classes in converted:
         cls = classes[0] if cls in classes else cls
@@ -38,10 +42,11 @@ def describe(value, converted=()):
     elif cls.__name__.startswith(("Record", "Special", "Key")):
         names = {name for base in cls.__mro__ if base.__module__ == cls.__module__ for name in base.__annotations__}
         parts = [(name, getattr(value, name)) for name in sorted({*names, *getattr(value, "__dict__", ())})]
-        parts.append(getattr(value, "model_fields_set", None))
+        if keeps_unset or not any(each.is_required() for each in getattr(cls, "model_fields", {}).values()):
+            parts.append(getattr(value, "model_fields_set", None))
     else:
         return repr(value)
-    texts = [describe(each, converted) for each in parts]
+    texts = [describe(each, converted, keeps_unset=keeps_unset) for each in parts]
     return f"{cls.__name__}({', '.join(sorted(texts) if isinstance(value, set | frozenset) else texts)})"
 
 
@@ -92,8 +97,9 @@ async def find_outcome(cc, kind, hint, value):
     # Each value must cause its own warning.
     cc.serializer._type_cache.clear()
     warn_time_zone_lost.cache_clear()
-    expected = describe(value)
     is_function = kind is FunctionCache
+    observe = partial(describe, keeps_unset=is_function)
+    expected = observe(value)
     with recorded_warnings() as warnings:
         try:
             copy = await (
@@ -103,12 +109,12 @@ async def find_outcome(cc, kind, hint, value):
             return "warned" if warnings else "SILENT"
         except SerializationError:
             return "refused"
-    if describe(copy) == expected:
+    if observe(copy) == expected:
         return "exact" if not warnings else "uncached" if is_function else "FALSE ALARM"
     if warnings and not is_function:
         return "warned"
     conversions = [(float, int), *[(tuple, list)] * is_function]
-    return "converted" if describe(copy, conversions) == describe(value, conversions) else "SILENT"
+    return "converted" if observe(copy, conversions) == observe(value, conversions) else "SILENT"
 
 
 async def run_campaign(seeds):

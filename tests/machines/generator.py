@@ -340,6 +340,84 @@ class Machine:
         )
 
 
+DRAFT_HEAD = """
+import functools
+def logged(method):
+    @functools.wraps(method)
+    def wrapper(*args, **kwargs):
+        return method(*args, **kwargs)
+    return wrapper
+"""
+
+HOOK_NAMES = ("close", "configure", "delete", "expire", "register", "restore", "snapshot", "submit", "upgrade")
+
+
+class Draft(Machine):
+    """The program of `Machine(seed)`, as somebody writes it who has not read the manual.
+
+    Attributes:
+        forms: The ways of writing that the class uses.
+    """
+
+    def __init__(self, seed):
+        self._style = Random(f"draft {seed}")
+        self._names = self._style.sample(HOOK_NAMES, len(HOOK_NAMES))
+        self._inherited = []
+        self.forms = set()
+        self._is_dataclass = self._choose("class", "class", "class", "@dataclass") == "@dataclass"
+        super().__init__(seed)
+        self._initial = [*map(self._declare, self._initial)]
+
+    def _choose(self, *forms):
+        self.forms.add(form := self._style.choice(forms))
+        return form
+
+    def _declare(self, statement):
+        name, value = statement.removeprefix("self.").split(" = ", 1)
+        (annotation,) = [each for each in self._annotations if each.startswith(f"{name}:")]
+        self._annotations.remove(annotation)
+        form = self._choose("field", "assigned", "annotated in __init__", *["default"] * 2 * (not self._is_dataclass))
+        if form in ("field", "default"):
+            self._annotations.append(
+                f"{annotation} = {value if form == 'default' else f'field(default_factory=lambda: {value})'}"
+            )
+            return "pass"
+        return statement if form == "assigned" else f"self.{annotation} = {value}"
+
+    def _command(self, name, body, parameter="", result="None", argument=""):
+        self.calls.append((name, argument))
+        own = self._names.pop() if self._names and self._choose("name", "hook name") == "hook name" else name
+        head = f"@command(id={name!r})\n" + "@logged\n" * (self._choose("bare", "bare", "wraps") == "wraps")
+        result = f" -> {result}"
+        if self._choose("annotated", "annotated", "unannotated") == "unannotated":
+            parameter = parameter.partition(":")[0]
+            result = ""
+        if "schedule(3500" in body:
+            delay = self._choose("timedelta(seconds=3.5)", "Decimal('3499.5')", "3499.5")
+            body = body.replace("schedule(3500", f"schedule({delay}")
+        passed = "value" * bool(parameter)
+        if parameter and (stars := self._choose("", "*", "**")):
+            body = f"(value,) = value{'.values()' * (stars == '**')}\n    {body}"
+            parameter = stars + parameter
+            passed = stars + passed
+        form = self._choose("direct", "self", "super")
+        if form == "self":
+            kind = "query" if name.startswith("get_") else "command"
+            self._methods.append(f"@{kind}\ndef inner_{name}(self, {parameter}){result}:\n    {body}")
+            body = f"return self.inner_{name}({passed})"
+        elif form == "super":
+            self._inherited.append(f"{head}def {own}(self, {parameter}){result}:\n    {body}")
+            body = f"return super().{own}({passed})"
+        self._methods.append(f"{head}def {own}(self, {parameter}){result}:\n    {body}")
+
+    def source(self, changes=()):
+        types, _, machine = super().source(changes).rpartition(", command\n")
+        base = "\n".join(["class Base(StateMachine):", "pass", *self._inherited]).replace("\n", "\n    ")
+        if self._is_dataclass:
+            machine = "@dataclass\n" + machine.replace("__init__", "__post_init__")
+        return f"{types}, command, query{DRAFT_HEAD}{base}\n{machine.replace('(StateMachine,', '(Base,')}"
+
+
 _module_numbers = count()
 
 

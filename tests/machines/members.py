@@ -19,9 +19,13 @@ from copycat.resource.manager import ResourceManager
 from copycat.testing.local import decode_single_result
 from copycat.testing.replicas import Block
 
-add_verdicts = None
+VERDICTS_LEVEL = 24  # release 0.10 has no name for it
+
+add_verdicts = with_schemas = None
 with suppress(ImportError):
     from copycat.raft.server.verdicts import add_verdicts
+with suppress(ImportError):
+    from copycat.raft.server.leader_tasks import schema_digests, with_schemas
 
 
 class DivergedError(Exception):
@@ -88,8 +92,12 @@ class Members:
         self.append(ItemKind.LEVEL, pack_types([(CORE_LEVEL_NAME, int(level))]))
 
     def record_types(self):
-        known = [{*each.executor.machines.types, *each.executor.machines.commands} for each in self.members]
-        self.append(ItemKind.TYPES, pack_types(sorted(set.intersection(*known))))
+        managers = [each.executor.machines for each in self.members]
+        common = set.intersection(*({*each.types, *each.commands} for each in managers))
+        if with_schemas and self.members[0].executor.context.level == NEWEST_LEVEL:
+            digests = set.intersection(*({*schema_digests(each)} for each in managers))
+            common = with_schemas([*common, *digests], managers[0])
+        self.append(ItemKind.TYPES, pack_types(sorted(common)))
 
     def advance(self, ms):
         self.time += ms
@@ -98,7 +106,7 @@ class Members:
     def submit(self, operation):
         blob = encode_operations([operation])
         leader = self.members[0].executor
-        if add_verdicts and leader.context.level == NEWEST_LEVEL:
+        if add_verdicts and leader.context.level >= VERDICTS_LEVEL:
             blob = add_verdicts(leader, blob)
         self._sequence += 1
         return decode_single_result(self.append(ItemKind.COMMANDS, blob, self.session, self._sequence)[0].data)

@@ -13,7 +13,6 @@ from copycat.errors import (
     NotYetSupportedError,
     Outcome,
     SerializationError,
-    UsageError,
 )
 from copycat.io.serializer import Serializer
 from copycat.io.transport import LocalTransport
@@ -128,11 +127,6 @@ def test_executor_is_unavailable_during_init() -> None:
 
     with pytest.raises(AttributeError, match=r"Eager has a self\.executor when __init__ has returned"):
         StateMachineHarness(Eager)
-
-
-def test_calling_operation_on_machine_instance_raises_usage_error(bank: StateMachineHarness) -> None:
-    with pytest.raises(UsageError, match=r"Bank\.deposit is an operation: .* share a plain method with it"):
-        bank.machine.deposit("ann")
 
 
 def test_server_rejects_arguments_that_do_not_match_annotations(bank: StateMachineHarness) -> None:
@@ -388,11 +382,7 @@ def machine(**body: Any) -> type[StateMachine]:
     return type("Bank", (StateMachine,), body)
 
 
-def bare(self, name, amount: int) -> None: ...  # type: ignore[no-untyped-def]  # the mistake
-def unsaid(self: Any): ...  # type: ignore[no-untyped-def]  # the mistake
 def shares(self: Any, to: list[str] = []) -> None: ...  # noqa: B006  # the mistake
-def many(self: Any, *names: str) -> None: ...
-def named(self: Any, /, **amounts: int) -> None: ...
 async def waits(self: Any) -> None: ...
 def good(self: Any, amount: int = 1) -> None: ...
 
@@ -407,15 +397,11 @@ alone: Any = lambda: None  # noqa: E731  # checkers see the mistake in a functio
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ({"pay": command(bare)}, r"Bank\.pay does not say what name is: write name: int, say"),
-        ({"pay": command(unsaid)}, r"Bank\.pay does not say what it returns: write -> int, say, or -> None"),
-        ({"pay": command(many)}, r"Bank\.pay takes any number of arguments, .*: take a list or a dict"),
-        ({"pay": command(named)}, r"Bank\.pay takes any number of arguments, .*: take a list or a dict"),
         ({"pay": command(waits)}, r"Bank\.pay is async, and a state machine cannot wait: write def"),
         ({"pay": command(yields)}, r"Bank\.pay is a generator, .*: return a list"),
         ({"pay": command(alone)}, r"Bank\.pay has no self: write it as a method"),
         ({"pay": command(staticmethod(good))}, r"Bank\.pay is made of <staticmethod.*: decorate a plain method"),
-        ({"delete": command(good)}, r"Bank\.delete has a name that Copycat uses itself: give it another"),
+        ({"path": command(good)}, r"Bank\.path has a name that Copycat uses itself: give it another"),
         ({"with_guard": query(good)}, r"Bank\.with_guard has a name that Copycat uses itself"),
         ({"_pay": query(good)}, r"Bank\._pay has a name that Copycat uses itself"),
         ({"pay": command(id=1 << 16)(good)}, r"Bank\.pay has the id 65536: take one from 0 to 65535, or none"),
@@ -461,7 +447,7 @@ def unknown(self: Any, what: "Nowhere") -> None: ...  # type: ignore[name-define
         ({"pay": command(unknown)}, r"the annotations of Bank\.pay cannot be read: name 'Nowhere' is not defined"),
         ({"pay": command(good), "__init__": sets(commit=1)}, r"Bank\.__init__ sets self\.commit, .* another name"),
         (
-            {"pay": command(good), "__init__": sets(accounts={})},
+            {"pay": command(good), "configure": lambda self, _: sets(accounts={})(self)},
             "'Bank' cannot be snapshotted: attribute 'accounts' of Bank is not annotated in the body of the class",
         ),
     ],

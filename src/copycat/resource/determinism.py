@@ -41,6 +41,9 @@ _MUTATOR: Final = re.compile(r"add|clear|discard|insert|remove|setdefault|sort|u
 _ORDER_INSENSITIVE: Final = frozenset({"sorted", "set", "frozenset", "len", "any", "all", "max", "min", "sum"})
 _UNORDERED_SET: Final = re.compile(r"(<class '|typing\.)?(frozen)?set\b(?!\[(int|bool)\])", re.IGNORECASE)
 
+AttributeClasses = tuple[tuple[str, type], ...]
+"""The name of each attribute that has no annotation, and the class of its value."""
+
 
 class Suspect(NamedTuple):
     """A line that may make members differ. `finding` reads like "shop.py:12 calls uuid4()"."""
@@ -50,11 +53,11 @@ class Suspect(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def find_suspects(machine: Any) -> tuple[Suspect, ...]:
+def find_suspects(machine: Any, initial: AttributeClasses = ()) -> tuple[Suspect, ...]:
     """Return the lines of a state machine class that may not do the same on every member and in every replay."""
     found: dict[Suspect, None] = {}
     with suppress(Exception):  # advice must never keep a member from starting
-        for each in _Search(machine).run():
+        for each in _Search(machine, initial).run():
             found[each] = None
     return tuple(found)
 
@@ -93,9 +96,9 @@ class _Source:
 class _Search:
     """One search through the code that a state machine class can reach."""
 
-    def __init__(self, machine: Any) -> None:
+    def __init__(self, machine: Any, initial: AttributeClasses) -> None:
         self._machine = machine
-        self._state = {f"self.{name}": hint for name, hint in state_annotations(machine).items()}
+        self._state = {f"self.{name}": hint for name, hint in (dict(initial) | state_annotations(machine)).items()}
         classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
         self._classes = [base for each in classes for base in each.__mro__ if self._is_users(base)]
         self._visited = set[Any]()

@@ -14,6 +14,10 @@ class MissingCommandError(UsageError, ImportError):
     """
 
 
+class EditedClassError(UsageError, ImportError):
+    """This member's state machine class would misread the stored data. The member halts, as for a missing command."""
+
+
 class HaltingEntryError(StorageError):
     """A log entry has met an error that may be specific to this process, which is the `__cause__`. The member halts."""
 

@@ -1,0 +1,46 @@
+"""Finds the values in the body of a state machine's class of which each resource needs its own copy."""
+
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import MISSING, Field
+from functools import lru_cache
+from typing import Any, ClassVar, get_origin, get_type_hints
+
+from copycat.util.typedefs import TypeHint
+
+
+def is_constant(hint: TypeHint) -> bool:
+    """Return whether an annotation in the body of a class declares a constant."""
+    return (get_origin(hint) or hint) is ClassVar
+
+
+@lru_cache(maxsize=1024)
+def annotated_defaults(cls: Any) -> dict[str, Any]:
+    """Return the values of the annotated attributes in the bodies of a class and its bases, except for constants."""
+    values = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}
+    values.pop("__renamed__", None)
+    with suppress(NameError, TypeError, AttributeError, SyntaxError):  # the registration of the class reports it
+        return {
+            name: values[name] for name, hint in get_type_hints(cls).items() if name in values and not is_constant(hint)
+        }
+    return {}
+
+
+def copy_mutable_defaults(machine: Any, ignored: tuple[type, ...]) -> None:
+    """Give a new state machine its own copy of each default such as `items: dict[str, int] = {}`."""
+    copies: dict[int, Any] = {}
+    for name, value in annotated_defaults(machine.__class__).items():
+        # A name in capitals may be meant as a constant, whose edits a stored copy would hide. It is refused instead.
+        if value.__class__.__hash__ is None and not name.isupper() and not isinstance(value, ignored):
+            with suppress(TypeError):  # the registration refuses the shared value, unless `__init__` replaces it
+                vars(machine)[name] = deepcopy(value, copies)
+
+
+def fill_fields(machine: Any) -> None:
+    """Assign each attribute that is still a `dataclasses.field`, because the class is not a dataclass."""
+    for name, value in annotated_defaults(machine.__class__).items():
+        if isinstance(value, Field) and name not in vars(machine):
+            if value.default_factory is not MISSING:
+                vars(machine)[name] = value.default_factory()
+            elif value.default is not MISSING:
+                vars(machine)[name] = deepcopy(value.default)
