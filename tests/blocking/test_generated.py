@@ -69,7 +69,8 @@ def test_blocking_class_has_same_public_methods_and_parameters_as_async_class(aw
     for name in public(awaited) & public(waiting):
         before, after = getattr(awaited, name), getattr(waiting, name)
         if callable(before):
-            assert inspect.signature(after).parameters.keys() == inspect.signature(before).parameters.keys()
+            expected = inspect.signature(before).parameters.keys() - {"thread"}
+            assert inspect.signature(after).parameters.keys() == expected
         if name != "open":
             assert inspect.getdoc(after)
 

@@ -14,7 +14,9 @@ CHECKS_PER_SESSION_TIMEOUT: Final = 20
 STALLED_FRACTION_MIN: Final = 1 / 3
 """The part of the session timeout for which the loop must have been blocked. A shorter stall loses no session."""
 
-STALL_ADVICE: Final = "the event loop was blocked or paused for too long. Move blocking calls to asyncio.to_thread"
+STALL_ADVICE: Final = (
+    "the event loop was blocked or paused for too long. If the job blocks, make it a plain `def`, and pass thread=True"
+)
 
 
 class StallDetector:

@@ -8,10 +8,13 @@ be skipped or repeated for lack of those fields.
 """
 
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Final, Self
 
 RECORD_PATH_SUFFIX: Final = "/last-run"
+
+HEALTHY_ATTEMPTS_MAX: Final = 5
+"""A run that is started more often counts as failing, even if only shutdowns or outages have interrupted it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +76,16 @@ class JobRecord:
         if self.error is None:
             return replace(self, last_success=self.finished_at)
         return self if self.last_error else replace(self, last_error=self.error, last_error_at=self.finished_at)
+
+    def with_extra_run(self, now: datetime) -> Self:
+        """Make a run due at `now`, unless a run is already due or unfinished.
+
+        This needs no field that an earlier release would erase. The scheduled run is not lost, because it is the first
+        scheduled time after the extra run.
+        """
+        # Even if the caller's clock is slow, `next_run` must stay after every finished run.
+        due = now if self.last_run is None else max(now, self.last_run + timedelta(milliseconds=1))
+        return replace(self, next_run=due) if self.current is None and due < self.next_run else self
 
     def with_start(self, run: CurrentRun) -> Self:
         """Record the start of an attempt."""

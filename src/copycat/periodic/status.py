@@ -14,7 +14,7 @@ from copycat.coordination.election import ElectionMachine
 from copycat.coordination.wait_queue import LIST_REQUESTS
 from copycat.errors import DecodeError, PermissionDeniedError, UnknownResourceError
 from copycat.io.serializer import decode_value
-from copycat.periodic.record import RECORD_PATH_SUFFIX, JobRecord
+from copycat.periodic.record import HEALTHY_ATTEMPTS_MAX, RECORD_PATH_SUFFIX, JobRecord
 from copycat.resource.operations import CATALOG, GET, PATHS, SESSIONS_BY_ID
 from copycat.util.typedefs import JsonObject
 
@@ -50,7 +50,7 @@ class JobStatus:
     def is_failing(self) -> bool:
         """Whether the last finished run, or an attempt at the current run, has failed, or the run keeps restarting."""
         run = self.record.current
-        return bool(self.record.error or self.crashes or (run and (run.error or run.attempts > 5)))
+        return bool(self.record.error or self.crashes or (run and (run.error or run.attempts > HEALTHY_ATTEMPTS_MAX)))
 
     @property
     def next_run(self) -> datetime:

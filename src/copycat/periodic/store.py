@@ -3,14 +3,17 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from copycat.atomic import DistributedAtomicValue
 from copycat.coordination.election import Term
 from copycat.coordination.items import REFUSAL_RETRY_SECONDS
-from copycat.errors import CopycatError, IndeterminateError, RetryableError, SessionExpiredError
+from copycat.errors import CopycatError, IndeterminateError, RetryableError, SessionExpiredError, UnknownResourceError
 from copycat.periodic.record import JobRecord
+from copycat.periodic.schedule import MILLISECOND, UNIX_EPOCH
 from copycat.resource.subscription import mark_to_fail_if_blocking_others
+from copycat.util.clock import Clock
 
 _log = logging.getLogger("copycat.periodic")
 
@@ -30,6 +33,11 @@ class RecordStore:
     def __init__(self, value: DistributedAtomicValue[JobRecord], initial: JobRecord) -> None:
         self._value = value
         self.record = initial
+
+    async def try_refresh(self, seconds: float) -> None:
+        """Read the record again, unless the cluster refuses or takes more than `seconds`."""
+        with suppress(CopycatError):  # the next write meets a permanent error again
+            self.record = await self._value.get(timeout=seconds) or self.record
 
     async def try_update(self, change: RecordChange, seconds: float, *, guard: Term) -> None:
         """Apply a change that the job can do without, unless the cluster refuses it or takes more than `seconds`."""
@@ -72,3 +80,14 @@ class RecordStore:
             if await write:
                 self.record = changed
                 return changed
+
+
+async def request_extra_run(value: DistributedAtomicValue[JobRecord], clock: Clock) -> bool:
+    """Make a job due now, and return whether that has added a run. See `Copycat.trigger_periodic`."""
+    while (entry := await value.entry()) is not None:
+        changed = entry.value.with_extra_run(UNIX_EPOCH + clock.wall_ms() * MILLISECOND)
+        if changed == entry.value:
+            return False
+        if await value.replace(changed, version=entry.version):
+            return True
+    raise UnknownResourceError(f"{value.path!r} holds no periodic job yet: start a worker first")

@@ -1,0 +1,59 @@
+"""Renews Django's database connections for jobs, as Django does for requests.
+
+Django keeps a connection for each thread, and never replaces a broken connection outside a request. This module does
+nothing unless the program has imported `django.db`, and leaves a transaction alone, such as that of a test.
+"""
+
+import logging
+import sys
+from collections.abc import Callable
+from time import monotonic
+from typing import Any, Final
+
+from copycat.util.tasks import error_with_causes
+
+_log = logging.getLogger(__name__)
+
+ITEM_REUSE_SECONDS: Final = 1.0
+"""How long queue items may use a connection beyond CONN_MAX_AGE. Connecting takes ten times as long as a short item."""
+
+
+def close_old_connections(reuse_seconds: float) -> None:
+    """Close this thread's connections that are broken, or older than CONN_MAX_AGE plus `reuse_seconds`."""
+
+    def close_if_old(each: Any) -> None:
+        if each.errors_occurred or each.close_at is None or not 0 <= monotonic() - each.close_at < reuse_seconds:
+            each.close_if_unusable_or_obsolete()
+
+    _for_each_connection(close_if_old)
+
+
+def close_all_connections() -> None:
+    """Close the connections of this thread, which is about to end."""
+    _for_each_connection(lambda each: each.close())
+
+
+def close_broken_connections() -> None:
+    """Close only the broken connections of this thread, because other code may be using the others."""
+    _for_each_connection(lambda each: each.is_usable() or each.close())
+
+
+async def close_broken_async_connections(error: BaseException) -> None:
+    """After a database error, close the broken connections of the one thread on which the async ORM runs."""
+    kind = getattr(sys.modules.get("django.db"), "Error", None)
+    if kind is not None and any(isinstance(each, kind) for each in error_with_causes(error)):
+        try:
+            await sys.modules["asgiref.sync"].sync_to_async(close_broken_connections)()
+        except Exception as failure:  # a simulation has no threads
+            _log.debug("cannot check Django's database connections: %r", failure)
+
+
+def _for_each_connection(action: Callable[[Any], object]) -> None:
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    try:
+        if connections is not None and sys.modules["django.conf"].settings.configured:
+            for each in connections.all(initialized_only=True):
+                if each.connection is not None and not each.in_atomic_block:
+                    action(each)
+    except Exception as error:  # this must not change the outcome of a job
+        _log.debug("cannot close Django's database connections: %r", error)

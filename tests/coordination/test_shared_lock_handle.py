@@ -1,0 +1,136 @@
+"""Tasks and threads that share a handle, and call `unlock` without a token after a loss."""
+
+import asyncio
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+
+import pytest
+
+from copycat import blocking
+from copycat.coordination import DistributedLock
+from copycat.errors import LockLostError, NotHeldError
+from tests.coordination.support import client, handles, turns
+from tests.forked import run
+from tests.resource.harness import Replicas
+
+
+@pytest.fixture
+async def lock():
+    return (await handles(Replicas(DistributedLock, count=1), DistributedLock, 1))[0]
+
+
+@pytest.mark.parametrize(("waits_before_loss", "order"), [(False, "ab"), (False, "ba"), (True, "ab")])
+async def test_each_task_unlocks_its_own_grant(lock, waits_before_loss, order):
+    async def request(name):
+        await lock.lock()
+        await may_end[name].wait()
+        await lock.unlock()
+
+    may_end = {name: asyncio.Event() for name in "ab"}
+    tasks = {"a": asyncio.create_task(request("a"))}
+    await turns()
+    tasks["b"] = asyncio.create_task(request("b"))
+    await turns(20 * waits_before_loss)
+    client(lock).expire()
+    await turns()
+    for name in order:
+        may_end[name].set()
+        await asyncio.wait([tasks[name]])
+        assert await lock.is_locked() != tasks["b"].done()
+
+    assert (type(tasks["a"].exception()), tasks["b"].exception()) == (LockLostError, None)
+    assert not lock._grants_awaiting_unlock
+
+
+async def test_lock_that_a_subtask_has_acquired_again_is_unlocked(lock):
+    async def lock_again():
+        await lock.lock()
+
+    await lock.lock()
+    client(lock).expire()
+    await asyncio.create_task(lock_again())
+    await lock.unlock()
+    assert not await lock.is_locked()
+
+
+async def test_lost_grants_of_ended_tasks_are_forgotten(lock):
+    async def lose():
+        await lock.lock()
+        client(lock).expire()
+
+    for _ in range(3):
+        await asyncio.create_task(lose())
+    await lock.lock()
+    await lock.unlock()
+    with pytest.raises(NotHeldError):
+        lock.unlock()
+
+
+def lose(lock):
+    (grant,) = lock._awaited._grants.values()
+    lock._wait(lock._awaited._forfeit, grant, "it was paused")
+
+
+@pytest.mark.parametrize(("kind", "key"), [(blocking.DistributedLock, ()), (blocking.DistributedLocks, (7,))])
+def test_thread_that_lost_its_lock_leaves_the_next_holder_alone(kind, key):
+    with blocking.open() as cc, ThreadPoolExecutor(1) as other:
+        lock = cc.create("lock", kind)
+        lock.lock(*key)
+        lose(lock)
+        other.submit(lock.lock, *key).result()
+        assert lock.try_lock(*key) is None
+        with pytest.raises(LockLostError):
+            lock.unlock(*key)
+        assert lock.is_locked(*key)
+        other.submit(lock.unlock, *key).result()
+        assert not lock.is_locked(*key)
+
+
+def test_pool_thread_that_once_lost_a_lock_unlocks_for_another_request():
+    with blocking.open() as cc, ThreadPoolExecutor(1) as other:
+        lock = cc.create("lock", blocking.DistributedLock)
+        other.submit(Context().run, lock.lock).result()
+        lose(lock)
+        lock.lock()
+        other.submit(Context().run, lock.unlock).result()
+        assert not lock.is_locked()
+
+
+def test_late_unlock_on_the_pool_thread_of_the_next_holder_releases_nothing():
+    with blocking.open() as cc, ThreadPoolExecutor(1) as pool:
+        lock = cc.create("lock", blocking.DistributedLock)
+        lock.lock()
+        pool.submit(lock.lock)
+        while lock.is_locked() and not lock._awaited._pending_requests:
+            pass
+        lose(lock)
+        assert isinstance(pool.submit(lock.unlock).exception(), LockLostError)
+        assert lock.is_locked()
+
+
+GREENLETS = """
+from gevent import monkey; monkey.patch_all()
+import gevent, gevent.event
+from copycat import blocking
+
+def first():
+    lock.lock()
+    lock._wait(lock._awaited._forfeit, *lock._awaited._grants.values(), "it was paused")
+    gevent.spawn(lambda: (lock.lock(), has_lock.set(), gevent.sleep(30)))
+    has_lock.wait()
+    lock.unlock()
+
+has_lock = gevent.event.Event()
+with blocking.open() as cc:
+    lock = cc.create("lock", blocking.DistributedLock)
+    (ended,) = gevent.joinall([gevent.spawn(first)])
+    print(type(ended.exception).__name__, lock.is_locked())
+"""
+
+
+@pytest.mark.long
+def test_greenlet_that_lost_its_lock_leaves_the_next_holder_alone():
+    pytest.importorskip("gevent")
+    ended = run([sys.executable, "-c", GREENLETS], capture_output=True, text=True, timeout=50, check=False)
+    assert ended.stdout == "LockLostError True\n", ended.stderr

@@ -1,0 +1,84 @@
+"""Jobs get working database connections again after the database has dropped them."""
+
+import json
+import sys
+
+import pytest
+
+from tests.forked import run
+
+pytest.importorskip("django")
+
+PROGRAM = """
+import asyncio, json, logging, queue, sys, threading
+import copycat, django
+from asgiref.sync import sync_to_async
+from copycat import blocking, coordination
+from copycat.coordination import Retry, election
+from django.conf import settings
+from django.db import connection, connections, transaction
+
+database, api, kind = sys.argv[1:]
+logging.disable()
+election.CAMPAIGN_DELAY_SECONDS = 0.01
+settings.configure(DATABASES={"default": json.loads(database)})
+django.setup()
+outcomes, dropped, shared = queue.Queue(), [], connections["default"]
+if connection.vendor == "sqlite":  # Django assumes that SQLite never drops a connection
+    type(shared).is_usable = lambda self: self.connection not in dropped
+if api == "transaction":  # as in a test that shares its connection with other threads
+    shared.inc_thread_sharing()
+    transaction.atomic().__enter__()
+    dropped.append(None)
+
+def job(_):
+    if api == "transaction":
+        connections["default"] = shared
+    try:
+        connection.cursor().execute("select 1")
+    except Exception:
+        outcomes.put("failed")
+        raise
+    if not dropped:
+        dropped.append(connection.connection)
+        connection.connection.close()
+    outcomes.put("worked")
+
+def start(cc, jobs, leaders, function, **options):
+    if kind == "periodic":
+        return cc.run_periodic("job", function, every=0.01, **options)
+    if kind == "queue":
+        return jobs.run(function, retry=Retry(pause=0.01), **options)
+    return leaders.keep(function, **options)
+
+async def work_async():
+    cc = await copycat.open()
+    jobs = await cc.create("jobs", coordination.DistributedQueue)
+    await jobs.put_all([1, 2, 3, 4])
+    leaders = await cc.create("leaders", coordination.DistributedLeaderElection)
+    await start(cc, jobs, leaders, sync_to_async(job) if api == "async" else job, thread=api == "plain")
+
+def work():
+    if api in ("async", "plain"):
+        return asyncio.run(work_async())
+    cc = blocking.open()
+    jobs = cc.create("jobs", blocking.DistributedQueue)
+    jobs.put_all([1, 2, 3, 4])
+    start(cc, jobs, cc.create("leaders", blocking.DistributedLeaderElection), job)
+
+threading.Thread(target=work, daemon=True).start()
+print(*(outcomes.get(timeout=20) for _ in range(4)))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["periodic", "queue", "keep"])
+@pytest.mark.parametrize("api", ["blocking", "async", "plain", "transaction"])
+def test_dropped_connection_fails_at_most_one_job(tmp_path, api, kind):
+    database = json.dumps({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")})
+    ended = run([sys.executable, "-c", PROGRAM, database, api, kind], capture_output=True, text=True, check=False)
+
+    may_fail = api == "async" or (api == "blocking" and kind != "periodic")
+    outcomes = ended.stdout.split()
+    assert outcomes[2:] == ["worked", "worked"], ended.stderr
+    assert may_fail or outcomes[1] == "worked"
