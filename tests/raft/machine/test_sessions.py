@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from copycat.errors import InvariantError
 from copycat.raft.machine import sessions as event_queues
-from copycat.raft.machine.executor import SessionRegistered, SessionTerminated
+from copycat.raft.machine.executor import SessionOverflowed, SessionRegistered, SessionTerminated
 from copycat.raft.machine.sessions import EventQueue, Results, ServerSession, Sessions
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol import levels
@@ -384,6 +384,19 @@ def test_too_many_mandatory_events_end_the_session() -> None:
         assert [type(each) for each in log.tell(word, may_miss=False)] == [Results]
 
     assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("one more", may_miss=False)
+
+
+@pytest.mark.parametrize("client", [Level.EVENTS_IN_PARTS, Level.NEXT])
+def test_overflowed_session_stays_open_without_events_also_after_a_snapshot(client: int) -> None:
+    log = Log(client, Level.NEXT)
+    outcomes = [each for word in range(COUNT_MAX * 5) for each in log.tell(word, may_miss=False)]
+    assert [each for each in outcomes if type(each) is not Results] == [SessionOverflowed(log.listener.id)]
+
+    log.go_on_from_a_snapshot()
+    log.keep_alive()
+    log.tell("later", may_miss=False)
+    assert (log.listener.is_open, log.listener.has_overflowed, log.listener.events) == (True, True, None)
+    assert not log.replica.executor.access.is_used
 
 
 def test_event_larger_than_a_frame_is_replaced_by_a_gap_notice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -291,7 +291,7 @@ async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
             cluster.network.cut.add((name, "deaf"))
         for number in range(24):  # twice as many as may be missed
             await mouth.cry(number, times=10)
-        await cluster.level()
+        await wait_until(lambda: all(machine(cluster, name).ended for name in cluster.servers))
 
         ended = [machine(cluster, name).ended for name in cluster.servers]
         assert ended[0] == ended[1] == ended[2]
@@ -302,7 +302,7 @@ async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
         cluster.network.heal()
         await asyncio.wait([deaf.cry("in the lost session")])
         await wait_until(lambda: deaf.client.session_id not in (0, first))
-        assert len(lost) == 1
+        assert len(lost) == 2  # by its own clock, and then by the leader's response
         await mouth.cry("again")
         await wait_until(lambda: "again" in deaf.heard)
 

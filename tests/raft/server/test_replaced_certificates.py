@@ -11,10 +11,12 @@ from copycat.cli.authority import CertificateAuthority
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.errors import HandshakeError
+from copycat.io.serializer import Serializer
 from copycat.io.transport.tls import load_tls_contexts
 from copycat.io.transport.transport import Principal, Role, principal_from_certificate
 from copycat.raft.core.events import DiskSpaceChanged
 from copycat.raft.inquiry import CLIENT_HELLO, change_members
+from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import REMOVED_IDS_MAX, Change, ChangeRequest, Configuration, Member, encode_hello
 from copycat.raft.server.disk import NothingToReport
@@ -86,6 +88,21 @@ class Cluster(ClusterOfUsers):
         await self.stop()
         await self.start(*self.members)
         await asyncio.sleep(3)
+
+    async def restored(self, size, **certificates):
+        """Return a new cluster, not yet started, that was restored from a snapshot of this one."""
+        server = self.server("a")
+        await server.take_snapshot()
+        disk = server.storage.disk
+        name = max(each for each in disk.list(server.storage.directory) if each.endswith(".snapshot"))
+        path = f"{server.storage.directory}/{name}"
+        state = read_backup(disk, path, server._make_machines, Serializer(), LoopClock().wall_ms())
+        new = Cluster(size)
+        new.network.principals.update(certificates)
+        for name, member in new.members.items():
+            write_restored_directory(new.storage(name), state, member, list(new.members.values()), Random(name))
+        await asyncio.sleep(1)
+        return new
 
     async def admitting(self, certificate, hello=CLIENT_HELLO):
         """Return the members that accept a connection with this certificate."""
@@ -233,3 +250,40 @@ def test_time_of_issue_is_corrected_only_for_copycats_own_backdating(tmp_path):
         "subjectAltName": (("URI", "copycat:member/b"),),
     }
     assert principal_from_certificate(from_elsewhere).issued_at == 60
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+@virtual
+async def test_certificate_stays_refused_through_restores_and_a_join_under_the_same_id(is_replaced):
+    async with Cluster() as cluster:
+        lost = issue("b")
+        await cluster.remove("b")
+        if is_replaced:
+            await cluster.join("b.2", issue("b.2"))
+        first = await cluster.restored(1)
+    async with first:
+        assert not await first.admitting(lost)
+        await first.join("b", issue("b"))
+        await first.restart()
+        first.assert_all_are_connected()
+        assert not await first.admitting(lost)
+        assert not await first.admitting(lost, encode_hello(first.server("b").identity.hello())) - {"b"}
+        second = await first.restored(3, b=issue("b"))
+    async with second:
+        assert not await second.admitting(lost)
+        assert await second.admitting(issue("b")) == {*"abc"}
+
+
+@virtual
+async def test_restored_members_may_use_the_old_certificates_of_reused_ids():
+    async with Cluster() as cluster:
+        lost = issue("b")
+        await cluster.remove("b")
+        await cluster.remove("c")
+        restored = await cluster.restored(3)
+    async with restored:
+        await restored.restart()
+        restored.assert_all_are_connected()
+        assert not await restored.admitting(lost)
+        await restored.stop()
+        await restored.start("b", "c")  # neither has seen the other's certificate in this run

@@ -130,6 +130,19 @@ class ServerSession:
         if self.events is not None:
             self.events.clear()
 
+    def evict_after_overflow(self) -> None:
+        """Drop the session's events, and erase its secret, so that no leader renews the session and it expires.
+
+        `evicted_sessions` in `access` cannot record this, because its first use turns on access control for good.
+        """
+        self.secret = b""
+        self.events = None
+
+    @property
+    def has_overflowed(self) -> bool:
+        """Whether the session only waits for its expiry, because its event queue has overflowed."""
+        return not self.secret
+
     @property
     def event_index(self) -> int:
         """The log index of the latest event published to this session, or 0 if there was none.
