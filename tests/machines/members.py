@@ -21,11 +21,12 @@ from copycat.testing.replicas import Block
 
 VERDICTS_LEVEL = 24  # release 0.10 has no name for it
 
-add_verdicts = with_schemas = None
+add_verdicts = with_schemas = refuse_misreadings = None
 with suppress(ImportError):
     from copycat.raft.server.verdicts import add_verdicts
 with suppress(ImportError):
     from copycat.raft.server.leader_tasks import schema_digests, with_schemas
+    from copycat.raft.server.start_check import refuse_misreadings
 
 
 class DivergedError(Exception):
@@ -124,9 +125,13 @@ class Members:
         member = self.members[number]
         if snapshots:
             member.snapshot()
-        member.start(cls or type(member.host.machine))
-        for block in self.blocks[member.executor.applied_index :]:
-            member.apply(block)
+        try:
+            member.start(cls or type(member.host.machine))
+            for block in self.blocks[member.executor.applied_index :]:
+                member.apply(block)
+        finally:
+            if refuse_misreadings:
+                refuse_misreadings(member.executor)
         self.record_types()
 
     def check(self):

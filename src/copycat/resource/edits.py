@@ -1,8 +1,8 @@
-"""Stops a member whose state machine class was edited in a way that would misread the stored data.
+"""Finds out whether a state machine class was edited in a way that would misread the stored data.
 
 Each member announces a digest of each class's schema. Once all members announce the same digest, the leader records the
-schema among the capabilities, so it is in the log and in every later snapshot. A member with a harmful edit thus stops
-when it starts, while the others go on: a running member only ever meets a new schema that is its own.
+schema among the capabilities, so it is in the log and in every later snapshot. This module only warns.
+`copycat.raft.server.start_check` refuses a start for the findings that remain at the end of a member's own data.
 
 Source: protocol §7.2.
 """
@@ -14,19 +14,20 @@ from enum import Enum
 from functools import lru_cache
 from inspect import CO_VARARGS, signature, unwrap
 from numbers import Number
+from sys import intern
 from types import FunctionType, MethodType
 from typing import Any, Final, get_args
 
 from copycat.errors import DecodeError, SnapshotError
 from copycat.io.records import is_record
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import PLAIN_TYPES, state_annotations, state_part_attribute_names
 from copycat.raft.machine.timers import Timer
 from copycat.raft.machine.user_state import NEW_PART_ADVICE, UserState, _parameter_hints
 from copycat.raft.protocol.operations import Command, Method, operation_methods
 from copycat.raft.protocol.state_machine import StateMachine, StatePart
+from copycat.resource.event_stream import EventStream
 from copycat.util.renames import Declarations, InitialValue
 from copycat.util.typedefs import TypeHint
 
@@ -38,11 +39,12 @@ _TEXT_CHARACTERS_MAX: Final = 40
 def check_class(
     context: ReplicaContext, host: MachineHost, classes: Mapping[type, Declarations], *, checks_timers: bool
 ) -> None:
-    """Raise EditedClassError unless a resource's class can read what was stored under the recorded schema.
+    """Warn, and set `host.misreading`, if a resource's class would misread the data of the recorded schema.
 
     Args:
         checks_timers: False if the timers were checked before, or set by this class.
     """
+    host.misreading = ""
     state = host.user_state
     recorded = host.recorded_schema
     if state is None or not recorded or recorded == state.exact.schema(declared := classes[type(host.machine)]):
@@ -53,10 +55,8 @@ def check_class(
         problems = (_timer_problem(host.machine, state, each) for each in timers.values())
         refusals = [each for each in problems if each]
     if refusals:
-        raise EditedClassError(
-            f"{host.description} was stored by another release of its class. Nothing is lost, but "
-            + "; also, ".join(dict.fromkeys(refusals))
-        )
+        host.misreading = intern("; also, ".join(dict.fromkeys(refusals)))
+        warnings = [f"{declared.cls.__name__} may misread data of another release: {host.misreading}", *warnings]
     for each in warnings:
         _warn_once(declared.cls, each)
 
@@ -99,6 +99,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     attributes = {}
     defaults = {}
     hints = {}
+    streams = []
     with suppress(SnapshotError):  # the registration of the class reports it
         if not cls._overrides_hook("snapshot"):
             hints = state_annotations(cls) | {name: Any for name, _ in state.unannotated_classes(machine)}
@@ -106,6 +107,8 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
         default = getattr(cls, name, ...)
         events = get_args(getattr(default, "__orig_class__", None)) if isinstance(default, StatePart) else ()
         attributes[state.stored_name(name)] = events[0] if events else hint
+        if isinstance(default, EventStream):
+            streams.append(state.stored_name(name))
         with suppress(Exception):  # it has no value yet, or a value that the registration reports
             if not isinstance(value := getattr(machine, name), StatePart):
                 defaults[state.stored_name(name)] = _describe_value(value, state)
@@ -117,7 +120,15 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
             names = [stars.get(name, "") + name for name in each.parameters]
             commands[each.log_name + suffix] = dict(zip(names, each.kinds, strict=True))
     methods = {state.stored_name(name): each for name, each in _timer_methods(cls)}
-    return Declarations(cls=cls, attributes=attributes, defaults=defaults, commands=commands, methods=methods)
+    return Declarations(
+        cls=cls,
+        version=cls.latest_version,
+        streams=streams,
+        attributes=attributes,
+        defaults=defaults,
+        commands=commands,
+        methods=methods,
+    )
 
 
 def _describe_value(value: Any, state: UserState) -> InitialValue:

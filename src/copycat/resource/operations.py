@@ -28,6 +28,7 @@ RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permission
 # Fails as an unknown operation until SET_DURABLE may be sent. Members of earlier releases would store another failure
 # for that command, so it must not enter the log before then.
 SUPPORTS_NON_DURABLE: Final = 23
+SCHEMAS: Final = 24  # -> [type name, type version, recorded schema] for each type that has a visible resource
 
 PATH_BYTES_MAX: Final = 512
 PAGE_ITEMS_MAX: Final = 1000  # paths per response, which keeps it well within a frame

@@ -31,11 +31,15 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     """The parts of a state machine's class on which its data depends, by stored name.
 
     Attributes:
+        version: The latest version of the class.
+        streams: The attributes that are event streams.
         commands: The parameters of each command. The names of `*args` and `**kwargs` include the stars.
         methods: The parameters of each method that a timer could call.
     """
 
     cls: type
+    version: int
+    streams: list[str]
     attributes: dict[str, TypeHint]
     defaults: dict[str, InitialValue]
     commands: dict[str, dict[str, TypeHint]]

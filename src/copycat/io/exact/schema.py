@@ -44,6 +44,9 @@ class Schema(msgspec.Struct, kw_only=True):
     methods: dict[str, dict[str, int]]
     annotations: list[list["Alternative"]]
     anything: int = 0  # the position of `Any`, if some annotation allows it
+    version: int = 1
+    streams: list[str] = []
+    dropped: list[str] = []
 
 
 class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -53,6 +56,7 @@ class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
         untagged: The standard class that stands for a record or an Enum member, or "" if a tag names its class.
         items: The contents of a container, as in `Shape.items`.
         fields: The fields of a record or a TypedDict, by stored name.
+        dropped: The fields that `__renamed__` drops. An earlier release that has them has not gained them.
         values: The members of an Enum.
         is_converted: Whether the annotation builds the objects from a scalar, as it builds a Path from a str.
     """
@@ -61,6 +65,7 @@ class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
     untagged: str = ""
     items: list[int] = []
     fields: dict[str, int] = {}
+    dropped: list[str] = []
     values: dict[str, int | str] = {}
     is_converted: bool = False
 
@@ -93,7 +98,7 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         if has_fields(cls) and not is_custom:
             kind = record_class(cls)
             fields = numbers({kind.stored_names[name]: each.hint for name, each in shape.fields(cls).items()})
-            return Alternative(name=label, untagged=_untagged_form(cls, shape), fields=fields)
+            return Alternative(name=label, untagged=_untagged_form(cls, shape), fields=fields, dropped=_dropped(cls))
         if issubclass(cls, enum.Enum):
             values = {name: each.value for name, each in cls.__members__.items() if _is_storable_value(each.value)}
             found = Alternative(name=label, untagged=_untagged_form(cls, shape), values=values)
@@ -112,6 +117,9 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         commands={name: numbers(each) for name, each in declared.commands.items()},
         methods={name: numbers(each) for name, each in declared.methods.items()},
         annotations=[],
+        version=declared.version,
+        streams=declared.streams,
+        dropped=_dropped(declared.cls),
     )
     for shape in map(shape_of, hints):  # the list grows during the iteration
         tagged = _under_any(classes) if object in shape.members else classes.subclasses(shape)
@@ -147,6 +155,19 @@ def needs_tags(schema: str, name: str, hint: TypeHint) -> bool:
 @lru_cache(maxsize=64)
 def _decode(schema: str) -> Schema:
     return msgspec.json.decode(schema, type=Schema)
+
+
+def _dropped(cls: type) -> list[str]:
+    return sorted(old for old, new in declared_renames(cls).items() if new is None)
+
+
+def _commands_in(version: int, commands: Mapping[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the parameters of the method that each name in the log calls in a version."""
+    parts = ((*key.rpartition(" since "), key) for key in commands)
+    found = sorted(
+        (int(since), name, key) if name and since.isdecimal() else (1, key, key) for name, _, since, key in parts
+    )
+    return {name: commands[key] for since, name, key in found if since <= version}
 
 
 def _under_any(classes: KnownClasses) -> list[type]:
@@ -196,9 +217,10 @@ class EditFinder:
         schema = self._schema
         owner = declared.cls.__name__
         self._compare_attributes(declared)
-        for name in sorted(schema.commands.keys() & declared.commands.keys()):
-            where = f"{owner}.{name}"
-            self._compare_command(where, schema.commands[name], declared.commands[name])
+        version = min(schema.version, declared.version)  # the code of earlier versions may be removed
+        stored, commands = _commands_in(version, schema.commands), _commands_in(version, declared.commands)
+        for name in sorted(stored.keys() & commands.keys()):
+            self._compare_command(f"{owner}.{name}", stored[name], commands[name])
         for name in sorted(schema.methods.keys() & timers):
             if name in declared.methods:
                 self._compare_timer(f"{owner}.{name}", schema.methods[name], declared.methods[name])
@@ -217,8 +239,12 @@ class EditFinder:
         owner = declared.cls.__name__
         first_names = {new: old for old, new in declared_renames(declared.cls).items()}
         stored = {first_names.get(name, name): each for name, each in self._schema.attributes.items()}
-        lost = [name for name in stored if name not in declared.attributes]
-        self._refuse_renames(declared.cls, "attribute", lost, [n for n in declared.attributes if n not in stored])
+        lost = [name for name in stored if name not in (*declared.attributes, *self._schema.streams)]
+        gained = [
+            name for name in declared.attributes if name not in (*stored, *declared.streams, *self._schema.dropped)
+        ]
+        if declared.version == self._schema.version:  # otherwise a restore notices a lost attribute that has data
+            self._refuse_renames(declared.cls, "attribute", lost, gained)
         self.warnings += [f"{owner} no longer stores the attribute {name!r}" for name in lost]
         annotated = {name for base in declared.cls.__mro__ for name in getattr(base, "__annotations__", ())}
         for name in lost:
@@ -249,6 +275,8 @@ class EditFinder:
             )
 
     def _compare_command(self, where: str, stored: dict[str, int], hints: dict[str, TypeHint]) -> None:
+        if len(hints) < len(stored) and "*" not in "".join((*stored, *hints)):
+            return  # a replay halts at a call with too many arguments
         if self._require_order(f"parameters of {where}", [*stored], [*hints]):
             for (old, number), (name, hint) in zip(stored.items(), hints.items(), strict=False):
                 if old.count("*") != name.count("*"):
@@ -284,6 +312,7 @@ class EditFinder:
 
     def _compare_annotation(self, number: int, shape: Shape, where: str, is_ordinary: bool) -> None:
         alternatives = self._schema.annotations[number]
+        names = {each.name for each in alternatives}
         count = len(self.refusals)
         is_widened = object in shape.members and _ANYTHING not in alternatives
         for old in alternatives:
@@ -297,7 +326,7 @@ class EditFinder:
                 continue
             elif old.items:
                 self._compare_container(old, shape, where, is_ordinary)
-            elif (cls := self._reading_class(old, {each.name for each in alternatives}, shape, where)) is None:
+            elif (cls := self._reading_class(old, names, shape, where, is_ordinary)) is None:
                 continue
             elif old.values:
                 self._compare_enum(old, cls)
@@ -313,7 +342,7 @@ class EditFinder:
             keys = [(each, shape.fields(dict).get(key, ANY)) for key, each in old.fields.items()]
             self._left += [(*each, where, is_ordinary) for each in (*zip(old.items, cycle(shape.items(cls))), *keys)]
 
-    def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, where: str) -> Any:
+    def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, where: str, is_ordinary: bool) -> Any:
         """Return the record class or Enum as which the stored objects are read, or None."""
 
         def is_alike(cls: type) -> bool:
@@ -335,16 +364,17 @@ class EditFinder:
             return min(new, key=distance, default=None) if old.untagged else None
         if not old.untagged or shape.members.keys() <= {int, str, type(None)}:  # an IntEnum has become a plain int
             return same
+        findings = self.warnings if is_ordinary and same in shape.members else self.refusals  # a looser argument
         if form := _untagged_form(same, shape):
             chosen = min(filter(is_alike, shape.candidates(STANDARD_CLASSES[form])), key=distance)
             if chosen is not same and chosen.__name__ not in old_names:
-                self.refusals.append(
+                findings.append(
                     f"{where} holds {old.name} objects, which would be read as {chosen.__name__}: put {old.name} first "
                     "in the annotation, and change its fields in a later release"
                 )
         else:
             bases = [each.__name__ for each in shape.members if has_fields(each) and issubclass(same, each)]
-            self.refusals.append(
+            findings.append(
                 f"{where} holds {old.name} objects, which would lose their class as {describe_hint(shape.hint)}: "
                 + (f"write {old.name} | {bases[0]} in the annotation" if bases else "restore the annotation")
             )
@@ -367,7 +397,7 @@ class EditFinder:
     def _compare_record(self, old: Alternative, cls: type, shape: Shape, is_ordinary: bool) -> None:
         kind = record_class(cls)
         keys = {name: kind.key_in(old.fields, name) for name in kind.stored_names}
-        gained = [name for name, key in keys.items() if key not in old.fields]
+        gained = [name for name, key in keys.items() if key not in (*old.fields, *old.dropped)]
         self._refuse_renames(cls, "field", unknown_keys(kind, old.fields), gained)
         if is_ordinary and old.untagged == "list":
             self._require_order(f"fields of {cls.__name__}", [*old.fields], [*keys.values()])

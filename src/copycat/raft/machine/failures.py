@@ -14,8 +14,8 @@ class MissingCommandError(UsageError, ImportError):
     """
 
 
-class EditedClassError(UsageError, ImportError):
-    """This member's state machine class would misread the stored data. The member halts, as for a missing command."""
+class EditedClassError(UsageError):
+    """This member's state machine class would misread the stored data, so the member does not start."""
 
 
 class HaltingEntryError(StorageError):
