@@ -144,11 +144,11 @@ def test_timer_refuses_what_is_no_delay(delay):
 
 
 def test_inner_calls_and_fields_begin_with_the_level_also_in_a_replay():
-    cluster = Members(Poll, Poll, Poll, level=Level.NEXT - 1)
+    cluster = Members(Poll, Poll, Poll, level=Level.PLAIN_MACHINES - 1)
     with pytest.raises(ApplicationError, match="only from feature level"):
         cluster.call(Poll.submit("soup"))
     cluster.members[1].snapshot()
-    cluster.raise_level(Level.NEXT)
+    cluster.raise_level(Level.PLAIN_MACHINES)
     assert cluster.call(Poll.submit("soup")) == 1
     for number in range(3):
         cluster.restart(number, snapshots=number == 2)
@@ -170,7 +170,9 @@ class Annotated(Bare, name="Rules"):
     rules: list[Rule]
 
 
-@pytest.mark.parametrize(("level", "error"), [(Level.NEXT - 1, SnapshotError), (Level.NEXT, EditedClassError)])
+@pytest.mark.parametrize(
+    ("level", "error"), [(Level.PLAIN_MACHINES - 1, SnapshotError), (Level.PLAIN_MACHINES, EditedClassError)]
+)
 def test_annotation_of_an_attribute_can_be_added_but_not_removed(level, error):
     cluster = Members(Bare, Bare, level=level)
     cluster.call(Bare.add(Rule()))
@@ -188,7 +190,9 @@ def test_unannotated_attribute_is_not_stored_in_the_ordinary_encoding():
         Members(Bare, level=Level.EXACT_STATE - 1).members[0].snapshot()
 
 
-@pytest.mark.parametrize(("level", "error"), [(Level.NEXT - 1, MissingCommandError), (Level.NEXT, EditedClassError)])
+@pytest.mark.parametrize(
+    ("level", "error"), [(Level.PLAIN_MACHINES - 1, MissingCommandError), (Level.PLAIN_MACHINES, EditedClassError)]
+)
 def test_parameter_before_kwargs_does_not_misread_old_calls(level, error):
     class Edited(Bare, name="Rules"):
         @command

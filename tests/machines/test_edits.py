@@ -208,7 +208,7 @@ def test_first_schema_protects_an_earlier_snapshot(name):
     cluster = Members(old.Shop, level=Level.COMPACT_EXPIRIES)
     work(cluster, old)
     cluster.members[0].snapshot()
-    cluster.raise_level(Level.NEXT)
+    cluster.raise_level(Level.PLAIN_MACHINES)
     cluster.record_types()
 
     with pytest.raises(EditedClassError, match=EDITS[name].advice):

@@ -57,7 +57,7 @@ async def test_declared_renames_work_beside_0_11_and_a_harmful_edit_stops_one_me
             await pass_a_check()
             await start(name, release, renames if release is HERE else {})
         for _ in range(2):
-            await pass_a_check(Level.NEXT)
+            await pass_a_check(Level.PLAIN_MACHINES)
 
         with pytest.raises(CopycatError, match="PAID = 2"):
             await start("a", HERE, renames, EDITS["member inserted"].changes)

@@ -386,9 +386,9 @@ def test_too_many_mandatory_events_end_the_session() -> None:
     assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("one more", may_miss=False)
 
 
-@pytest.mark.parametrize("client", [Level.EVENTS_IN_PARTS, Level.NEXT])
+@pytest.mark.parametrize("client", [Level.EVENTS_IN_PARTS, Level.EARLY_KEEP_ALIVES])
 def test_overflowed_session_stays_open_without_events_also_after_a_snapshot(client: int) -> None:
-    log = Log(client, Level.NEXT)
+    log = Log(client, Level.EARLY_KEEP_ALIVES)
     outcomes = [each for word in range(COUNT_MAX * 5) for each in log.tell(word, may_miss=False)]
     assert [each for each in outcomes if type(each) is not Results] == [SessionOverflowed(log.listener.id)]
 

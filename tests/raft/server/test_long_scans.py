@@ -83,7 +83,7 @@ def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_session
             await asyncio.sleep(10)
 
     with pytest.raises(LockLostError):
-        simulate(scenario, options={"level_max": Level.NEXT - 1})
+        simulate(scenario, options={"level_max": Level.EARLY_KEEP_ALIVES - 1})
 
 
 @pytest.mark.parametrize(
