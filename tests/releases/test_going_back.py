@@ -1,13 +1,12 @@
 """A directory can be downgraded in the first minutes after an upgrade, and keeps everything written meanwhile."""
 
 import asyncio
-import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tools.host_simulator.machine import DIRECTORY, SharedMachine, simulate_machine
-from tools.release.keep import PROGRAM, ReleaseArchive, run_python
+from tools.release.keep import PROGRAM, ReleaseArchive, read_without_downtime
 
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.disk import FaultyDisk
@@ -55,4 +54,4 @@ def test_earlier_release_opens_directory_after_a_minute_of_takeovers(kept: Relea
     found = simulate_machine(work, resources=[Tally])
 
     assert found["paths"] == sorted([*kept.expected["alone"]["paths"], "since"])
-    assert json.loads(run_python(released(kept.commit), tmp_path, str(PROGRAM), "read", str(tmp_path))) == found
+    assert read_without_downtime(released(kept.commit), PROGRAM, tmp_path) == found

@@ -15,7 +15,8 @@ from tools.release.keep import (
     THREADED_PROGRAM,
     THREADED_RESOURCE_ARGUMENTS,
     ReleaseArchive,
-    run_python,
+    last_used_ms,
+    read_without_downtime,
 )
 
 import copycat
@@ -27,9 +28,17 @@ from copycat.io.transport import LocalRegistry
 from copycat.opening import STANDALONE_MEMBER
 from copycat.portable import export_state, import_state
 from tests.releases import threaded
+from tests.releases.clocks import set_clock
 from tests.releases.commits import COMMITS
 from tests.releases.program import MOVED, alone, read, replica
 from tests.releases.released import released
+
+
+@pytest.fixture(autouse=True)
+def clock_of_archive(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set the clock to the time at which the test's archive was written."""
+    if "kept" in request.fixturenames:
+        set_clock(monkeypatch, last_used_ms(request.getfixturevalue("kept").directory))
 
 
 def formats(directory: Path) -> dict[str, int]:
@@ -105,7 +114,7 @@ def test_shared_directory_and_etcd_keys_survive_upgrade_and_downgrade(kept: Rele
     cc.close()
     assert asyncio.run(threaded.read_etcd(tmp_path)) == told["etcd"]
 
-    assert json.loads(run_python(released(kept.commit), tmp_path, str(THREADED_PROGRAM), "read", str(tmp_path))) == told
+    assert read_without_downtime(released(kept.commit), THREADED_PROGRAM, tmp_path) == told
 
 
 def lines(export: Path) -> list[str]:
@@ -187,6 +196,6 @@ async def test_earlier_release_reopens_directory_after_this_release(kept: Releas
         await (await cc.get("set", DistributedSet[str])).clear()
         await cc.backup(tmp_path / "new")
 
-    told = json.loads(run_python(old, tmp_path, str(PROGRAM), "read", str(tmp_path)))
+    told = read_without_downtime(old, PROGRAM, tmp_path)
 
     assert told == {**kept.expected["alone"], "set": []}

@@ -20,6 +20,10 @@ from typing import Any, Final
 from tests.releases.commits import COMMITS
 from tests.releases.released import ROOT, Release, released
 
+from copycat.io.storage.disk import OsDisk
+from copycat.io.storage.metadata import read_metadata_copies
+from copycat.util.clock import SystemClock
+
 ARCHIVE_DIRECTORY: Final = ROOT / "tests" / "releases" / "stored"
 PROGRAM: Final = ROOT / "tests" / "releases" / "program.py"
 THREADED_PROGRAM: Final = ROOT / "tests" / "releases" / "threaded.py"
@@ -49,6 +53,19 @@ def run_python(release: Release, directory: Path, *arguments: str) -> str:
     return subprocess.run(
         [sys.executable, *arguments], env=environment, cwd=directory, check=True, stdout=subprocess.PIPE, text=True
     ).stdout
+
+
+def last_used_ms(directory: Path) -> int:
+    """Return the latest wall-clock reading of the data directories in `directory`, or the present if they have none."""
+    members = [str(each) for each in directory.iterdir() if each.is_dir()]
+    copies = [copy for each in members for copy in read_metadata_copies(OsDisk(), each).values()]
+    return max((copy.clock.wall_ms for copy in copies if copy and copy.clock), default=SystemClock().wall_ms())
+
+
+def read_without_downtime(release: Release, program: Path, directory: Path) -> Any:
+    """Return the values that `program` reads with `release`, if it starts right after the data was last used."""
+    clock = ("-m", "tests.releases.clocks", str(last_used_ms(directory)))
+    return json.loads(run_python(release, directory, *clock, str(program), "read", str(directory)))
 
 
 def archive_release(commit: str) -> Path:
