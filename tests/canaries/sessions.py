@@ -84,11 +84,11 @@ SESSIONS = (
     Canary(
         name="A timer counts from the clock of its own member",
         module="copycat.raft.machine.host",
-        before="name: str = callback.__name__",
+        before="name = self._timer_name(callback)",
         after="""
             import time
 
-            name: str = callback.__name__
+            name = self._timer_name(callback)
             delay_ms += time.monotonic_ns() // 1_000_000 - self._context.time
         """,
         danger="members come to differ in what they hold",

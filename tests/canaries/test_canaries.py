@@ -18,7 +18,7 @@ FOUND = {
     "Events sent again on a new connection are heard again": 113,
     "The tokens of a lock start from the beginning again": 103,
     "A leader that stood still says alone that a session has ended": 1,
-    "A snapshot that falls due is queued behind another scan": 7,
+    "A snapshot that falls due is queued behind another scan": 2,
     "A claim skips a limited number of expired items, and remembers that outside the snapshot": 6,
     "A quota refuses a batch by its estimate": 8,
     "A leader proposes nothing while its flush stalls": 3,

@@ -12,6 +12,7 @@ from copycat.errors import ProtocolError
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import UNBOUNDED_RANGE_END, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
+from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import (
     FRAGMENT_KIND,
@@ -252,9 +253,15 @@ def test_shared_event_is_addressed_to_each_handles_instance_id(member: Member) -
 
 
 @pytest.mark.parametrize("may_miss", [True, False])
-def test_oversized_event_is_not_allocated(may_miss: bool, member: Member) -> None:
+@pytest.mark.parametrize("level", [Level.EARLY_KEEP_ALIVES - 1, Level.EARLY_KEEP_ALIVES])
+def test_oversized_event_is_not_allocated(level: int, may_miss: bool) -> None:
+    member = Member(HERE, level)
     member.run([member.amplifier, 1, LISTEN], [member.amplifier, 2, LISTEN])
     with little_memory():
         member.run([member.amplifier, 0, PUBLISH, may_miss, MIB, COUNT])
 
-    assert (member.executor.sessions.get(member.session) is not None) == may_miss
+    session = member.executor.sessions.get(member.session)
+    if may_miss or level >= Level.EARLY_KEEP_ALIVES:
+        assert session.has_overflowed != may_miss
+    else:
+        assert session is None
