@@ -116,7 +116,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     for each in operation_methods(cls):
         if issubclass(each.operation, Command):
             suffix = f" since {each.since}" if each.since > 1 else ""
-            stars = dict(zip(each.variadic_names, ("*", "**"), strict=True))
+            stars = dict(zip(each._variadic_names, ("*", "**"), strict=True))
             names = [stars.get(name, "") + name for name in each.parameters]
             commands[each.log_name + suffix] = dict(zip(names, each.kinds, strict=True))
     methods = {state.stored_name(name): each for name, each in _timer_methods(cls)}

@@ -22,7 +22,7 @@ class HaltingEntryError(StorageError):
     """A log entry has met an error that may be specific to this process, which is the `__cause__`. The member halts."""
 
 
-def is_process_specific_error(error: Exception) -> bool:
+def is_process_specific_error(error: BaseException) -> bool:
     """Return whether `error` may have a local cause, so that other replicas may not raise the same error.
 
     Local causes are this process, its module path and its host.
@@ -31,6 +31,8 @@ def is_process_specific_error(error: Exception) -> bool:
     # state machine, as in `raise PermissionError("not yours")`.
     if isinstance(error, OSError):
         return isinstance(error.errno, int)
+    if not isinstance(error, Exception):  # such as SystemExit, which no release has turned into a result
+        return True
     return isinstance(error, MemoryError | RecursionError | ImportError | HaltingEntryError)
 
 
@@ -56,7 +58,7 @@ def exception_to_failure(error: Exception, outcome: Outcome = Outcome.APPLIED) -
     return describe_failure(error, outcome)
 
 
-def describe_failure(error: Exception, outcome: Outcome = Outcome.UNKNOWN) -> OperationFailure:
+def describe_failure(error: BaseException, outcome: Outcome = Outcome.UNKNOWN) -> OperationFailure:
     """Return the `OperationFailure` that names an exception, whatever its cause."""
     try:
         return OperationFailure(type(error).__name__, str(error), outcome)

@@ -6,6 +6,8 @@ from dataclasses import MISSING, Field
 from functools import lru_cache
 from typing import Any, ClassVar, get_origin, get_type_hints
 
+from msgspec import Struct
+
 from copycat.util.typedefs import TypeHint
 
 
@@ -33,7 +35,7 @@ def copy_mutable_defaults(machine: Any, ignored: tuple[type, ...]) -> None:
         # A name in capitals may be meant as a constant, whose edits a stored copy would hide. It is refused instead.
         if value.__class__.__hash__ is None and not name.isupper() and not isinstance(value, ignored):
             with suppress(TypeError):  # the registration refuses the shared value, unless `__init__` replaces it
-                vars(machine)[name] = deepcopy(value, copies)
+                vars(machine)[name] = _copy_default(value, copies)
 
 
 def fill_fields(machine: Any) -> None:
@@ -43,4 +45,18 @@ def fill_fields(machine: Any) -> None:
             if value.default_factory is not MISSING:
                 vars(machine)[name] = value.default_factory()
             elif value.default is not MISSING:
-                vars(machine)[name] = deepcopy(value.default)
+                vars(machine)[name] = _copy_default(value.default, {})
+
+
+def _copy_default(value: Any, copies: dict[int, Any]) -> Any:
+    """Return a deep copy. `deepcopy` alone would apply the `__post_init__` of each Struct a second time."""
+    trial: dict[int, Any] = {}
+    deepcopy(value, trial)
+    for each in trial.get(id(trial), ()):  # `deepcopy` lists the originals there, innermost first
+        if isinstance(each, Struct) and id(each) not in copies:
+            own = copies[id(each)] = each.__copy__()  # type: ignore[attr-defined]  # not in the stubs
+            for name in each.__struct_fields__:
+                getattr(type(each), name).__set__(own, deepcopy(getattr(each, name), copies))
+            if hasattr(each, "__dict__"):
+                vars(own).update(deepcopy(vars(each), copies))
+    return deepcopy(value, copies)
