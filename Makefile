@@ -79,7 +79,7 @@ types: $(STAMP)
 contracts: $(STAMP)
 	@$(BIN)/lint-imports --no-logo --no-cache
 
-search soak canaries: $(STAMP)
+arm search soak canaries: $(STAMP)
 	@$(BIN)/python -m tools.$@ $(ARGS)
 
 mutants: $(VENV)/.mutation
@@ -125,4 +125,4 @@ $(STAMP): requirements-dev.lock pyproject.toml
 	$(set-up)
 
 .PHONY: help run test check fix docs test-long versions windows coverage bench clean
-.PHONY: lint types contracts search soak canaries mutants fuzz judges calls release
+.PHONY: lint types contracts arm search soak canaries mutants fuzz judges calls release

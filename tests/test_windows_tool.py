@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tools import windows
+from tools import foreign_python, windows
 
 from tests.platforms import applies_here
 
@@ -20,7 +20,7 @@ def test_requirements_are_those_of_windows_and_not_of_this_host() -> None:
 def test_quick_tests_exist() -> None:
     named = (*windows.QUICK_TESTS, *windows.SLOW_TESTS)
 
-    assert [each for each in named if not (windows.ROOT / "tests" / each).exists()] == []
+    assert [each for each in named if not (foreign_python.ROOT / "tests" / each).exists()] == []
 
 
 @pytest.mark.parametrize(
@@ -31,19 +31,19 @@ def test_run_passes_only_if_some_tests_ran_and_none_failed(statuses: tuple[int, 
 
 
 def test_set_up_is_repeated_only_after_a_failure_or_a_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(windows, "ROOT", tmp_path)
+    monkeypatch.setattr(foreign_python, "ROOT", tmp_path)
     directory = tmp_path / "python"
 
     def fail() -> None:
         directory.mkdir()
-        raise windows.SetUpError
+        raise foreign_python.SetUpError
 
-    with pytest.raises(windows.SetUpError):
-        windows.build_once(directory, "3.13", fail)
-    windows.build_once(directory, "3.13", directory.mkdir)
-    windows.build_once(directory, "3.13", fail)
-    with pytest.raises(windows.SetUpError):
-        windows.build_once(directory, "3.14", fail)
+    with pytest.raises(foreign_python.SetUpError):
+        foreign_python.build_once(directory, "3.13", fail)
+    foreign_python.build_once(directory, "3.13", directory.mkdir)
+    foreign_python.build_once(directory, "3.13", fail)
+    with pytest.raises(foreign_python.SetUpError):
+        foreign_python.build_once(directory, "3.14", fail)
 
 
 def test_missing_programs_are_reported_with_how_to_install_them(
@@ -51,9 +51,9 @@ def test_missing_programs_are_reported_with_how_to_install_them(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    with pytest.raises(windows.SetUpError, match=r"run: sudo apt-get install .* wine wine64"):
+    with pytest.raises(foreign_python.SetUpError, match=r"run: sudo apt-get install .* wine wine64"):
         windows.install_wine()
-    with pytest.raises(windows.SetUpError, match=r"micromamba.* is not on PATH. Install it"):
+    with pytest.raises(foreign_python.SetUpError, match=r"micromamba.* is not on PATH. Install it"):
         windows.install_python()
 
 

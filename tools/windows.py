@@ -16,18 +16,25 @@ import subprocess
 import sys
 import time
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from subprocess import DEVNULL, PIPE, STDOUT
-from tempfile import TemporaryFile
 from typing import Final
 
-from packaging.requirements import Requirement
 from pytest import ExitCode  # noqa: PT013
 
-ROOT: Final = Path(__file__).parent.parent
+from tools.foreign_python import (
+    ROOT,
+    SetUpError,
+    build_once,
+    download_python,
+    install_copycat,
+    install_wheels,
+    pinned_requirements,
+    run_step,
+)
+
 STATE: Final = ROOT / ".venv" / "wine"
 PYTHON_HOME: Final = STATE / "python"
 SITE_PACKAGES: Final = PYTHON_HOME / "Lib" / "site-packages"
@@ -38,24 +45,14 @@ PYTHON: Final = r"C:\python\python.exe"
 
 INSTALL_WINE: Final = ("apt-get", "install", "--yes", "--no-install-recommends", "wine", "wine64")
 
-LINTERS: Final = frozenset({"ast_serialize", "grimp", "import-linter", "librt", "mypy", "ruff"})
-"""The packages in requirements-dev.lock that only `make check` needs."""
-
 QUICK_TESTS: Final = ("windows", "io/storage", "io/transport", "test_places.py")
 """The tests that CI runs, except those marked `long`. None of them may depend on the machine's speed."""
 
 SLOW_TESTS: Final = ("windows/test_kills.py", "io/storage/test_model.py", "io/storage/test_model_snapshots.py")
 """The files among those that CI skips, because they take long."""
 
-STEP_SECONDS_MAX: Final = 300
-"""The time limit of each command of the set-up."""
-
 SILENCE_SECONDS_MAX: Final = 900
 """How long pytest may print nothing. The timeouts of the tests do not cover its start and its exit."""
-
-
-class SetUpError(Exception):
-    """Wine or Windows Python cannot be installed."""
 
 
 def wine_environment() -> dict[str, str]:
@@ -77,66 +74,17 @@ def wine_environment() -> dict[str, str]:
     }
 
 
-def run_step(*command: str | Path, environment: dict[str, str] | None = None) -> None:
-    """Run a command of the set-up, and show its output only if it fails."""
-    with TemporaryFile() as output:  # not a pipe, because Wine's services would keep it open
-        try:
-            subprocess.run(
-                command, stdin=DEVNULL, stdout=output, stderr=STDOUT, env=environment, timeout=STEP_SECONDS_MAX
-            ).check_returncode()
-        except (OSError, subprocess.SubprocessError) as error:
-            output.seek(0)
-            raise SetUpError(f"{error}\n{output.read().decode(errors='replace')}") from None
-
-
-def build_once(directory: Path, inputs: object, build: Callable[[], None]) -> None:
-    """Build a directory from scratch, unless an earlier build from the same inputs has finished."""
-    stamp = directory / ".set-up"
-    if not stamp.exists() or stamp.read_text("utf-8") != repr(inputs):
-        print(f"setting up {directory.relative_to(ROOT)} (first time only)", flush=True)
-        shutil.rmtree(directory, ignore_errors=True)
-        build()
-        stamp.write_text(repr(inputs), "utf-8")
-
-
 def windows_requirements() -> list[str]:
-    """Return the pinned packages for Windows, without markers, which pip would evaluate for this host."""
-    windows = {"sys_platform": "win32", "platform_system": "Windows", "python_version": PYTHON_VERSION}
-    lines = (ROOT / "requirements-dev.lock").read_text("utf-8").splitlines()
-    return [
-        f"{each.name}{each.specifier}"
-        for each in (Requirement(line) for line in lines if line and not line.startswith("#"))
-        if each.name not in LINTERS and (each.marker is None or each.marker.evaluate(windows))
-    ]
+    """Return the pinned packages for Windows."""
+    return pinned_requirements(sys_platform="win32", platform_system="Windows", python_version=PYTHON_VERSION)
 
 
 def install_python() -> None:
-    if not shutil.which("micromamba"):
-        raise SetUpError(
-            "micromamba, which downloads Windows Python, is not on PATH. Install it as described in "
-            "https://mamba.readthedocs.io, or with: conda install --channel conda-forge micromamba"
-        )
-    run_step(
-        *("micromamba", "create", "--yes", "--quiet", "--prefix", PYTHON_HOME, "--platform", "win-64"),
-        *("--override-channels", "--channel", "conda-forge", f"python={PYTHON_VERSION}"),
-    )
-    run_step(
-        *(sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-compile", "--no-deps"),
-        *("--target", SITE_PACKAGES, "--platform", "win_amd64", "--python-version", PYTHON_VERSION),
-        *("--only-binary", ":all:", *windows_requirements()),
-    )
+    download_python(PYTHON_HOME, "win-64", PYTHON_VERSION)
+    install_wheels(SITE_PACKAGES, ["win_amd64"], PYTHON_VERSION, windows_requirements())
     # Both of these crash Wine 8, in platform.system() and in shutil.copy2(). Python has a fallback for each.
     (PYTHON_HOME / "DLLs" / "_wmi.pyd").unlink()
     (SITE_PACKAGES / "sitecustomize.py").write_text("import _winapi\n\ndel _winapi.CopyFile2\n")
-
-
-def install_copycat() -> None:
-    """Imitate `pip install -e .`, with the entry points, without another build."""
-    for old in SITE_PACKAGES.glob("copycat_raft-*.dist-info"):
-        shutil.rmtree(old)
-    (own,) = Path(sys.prefix).glob("lib/python*/site-packages/copycat_raft-*.dist-info")
-    shutil.copytree(own, SITE_PACKAGES / own.name)
-    (SITE_PACKAGES / "copycat.pth").write_text("W:\\src\n")
 
 
 def install_wine() -> None:
@@ -195,7 +143,7 @@ def set_up() -> None:
         install_wine()
         build_once(PREFIX, str(ROOT), create_prefix)
         python.result()
-    install_copycat()
+    install_copycat(SITE_PACKAGES, "W:\\src")
 
 
 def stop_wine() -> None:
