@@ -19,6 +19,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock
 from copycat.errors import UnknownResourceError
 from copycat.io.storage import Storage
+from copycat.io.storage.segment import segment_file_name
 from copycat.io.transport.local import LocalTransport
 from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.protocol.operations import PersistenceMode
@@ -164,12 +165,12 @@ async def test_refused_restore_writes_no_files(tmp_path: Path, capsys: pytest.Ca
     backup = tmp_path / "backup"
     await backed_up(backup)
     (tmp_path / "b").mkdir()
-    (tmp_path / "b" / "mine").write_text("mine")
+    (tmp_path / "b" / segment_file_name("copycat", 1, 1)).write_text("mine")
     arguments = ["restore", str(backup), "--members", three(), "--data", str(tmp_path), "--all"]
 
     assert main(arguments) == 1
     assert f"{tmp_path / 'b'} is not empty" in capsys.readouterr().err
-    (tmp_path / "b" / "mine").unlink()
+    (tmp_path / "b" / segment_file_name("copycat", 1, 1)).unlink()
     backup.write_bytes(backup.read_bytes()[:-1])
     assert main(arguments) == 1
     assert "nothing was written" in capsys.readouterr().err
@@ -270,3 +271,32 @@ async def test_restore_check_requires_the_custom_resource_classes(
     own = ["--resources", "tests.resource.machines:Counter"]
     assert await asyncio.to_thread(main, ["restore", str(path), "--check", *own]) == 0
     assert "resources 4, entries " in capfd.readouterr().out
+
+
+async def test_restore_ignores_and_keeps_the_files_that_a_server_ignores(tmp_path: Path) -> None:
+    backup = tmp_path / "copycat-20261220T060000Z.backup"
+    await backed_up(backup)
+    for name in ("lost+found", ".snapshot", "System Volume Information"):
+        (tmp_path / name).mkdir()
+    for name in (".DS_Store", "keeper.log", "metadata-notes", f"copycat-{7:020}-1.snapshot.diverged"):
+        (tmp_path / name).write_text(name)
+    before = set(tmp_path.iterdir())
+
+    for _ in range(2):  # the second restore replaces the files of the first
+        assert main(["restore", str(backup), "--data", str(tmp_path)]) == 0
+
+    assert before < set(tmp_path.iterdir())
+    async with copycat.open(tmp_path) as cc:
+        assert await (await cc.get("users", Users)).get("ann") == 41
+
+
+async def test_marker_of_a_deleted_log_does_not_empty_a_restored_non_durable_map(tmp_path: Path) -> None:
+    async with copycat.open(tmp_path / "old") as cc:
+        await (await cc.create("users", Users, durable=False)).put("ann", 41)
+        await cc.backup(tmp_path / "backup")
+    (tmp_path / "unsynced-earlier-boot").touch()
+
+    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path)]) == 0
+
+    async with copycat.open(tmp_path) as cc:
+        assert await (await cc.get("users", Users)).get("ann") == 41

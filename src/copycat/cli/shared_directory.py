@@ -111,7 +111,7 @@ def _require_data_directory(directory: str) -> None:
     try:
         # A user may have deleted the lock file to move the directory to another system.
         is_ours = any(os.path.exists(f"{directory}/{name}") for name in (LOCK_FILE, FIRST_METADATA_FILE))
-        is_other = not is_ours and set(os.listdir(directory)) - {GITIGNORE_FILE}
+        is_other = not is_ours and set(os.listdir(directory)) - {GITIGNORE_FILE, "lost+found"}
     except OSError as error:
         raise to_storage_error(directory, error) from error
     if is_other:

@@ -363,10 +363,11 @@ async def test_restore_writes_only_to_an_unused_directory(tmp_path: Path) -> Non
     restored = read(tmp_path / "backup")
     directory = tmp_path / "a"
     directory.mkdir()
-    (directory / "mine").write_text("mine")
-    with pytest.raises(ConfigurationError, match="is not empty, it holds mine"):
+    segment = directory / f"copycat-{1:08}-{1:020}.log"
+    segment.write_text("mine")
+    with pytest.raises(ConfigurationError, match=f"is not empty, it holds {segment.name}"):
         write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
-    (directory / "mine").unlink()
+    segment.unlink()
     holder = Storage(directory)
     holder.lock()
     with pytest.raises(DirectoryInUseError):
