@@ -5,12 +5,13 @@ from datetime import UTC, datetime
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from copycat.access import Right
 from copycat.cli.authority import CertificateAuthority
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
-from copycat.errors import HandshakeError
+from copycat.errors import ConfigurationError, HandshakeError, NoLeaderError
 from copycat.io.serializer import Serializer
 from copycat.io.transport.tls import load_tls_contexts
 from copycat.io.transport.transport import Principal, Role, principal_from_certificate
@@ -264,6 +265,7 @@ async def test_certificate_stays_refused_through_restores_and_a_join_under_the_s
     async with first:
         assert not await first.admitting(lost)
         await first.join("b", issue("b"))
+        assert not await first.admitting(lost)
         await first.restart()
         first.assert_all_are_connected()
         assert not await first.admitting(lost)
@@ -287,3 +289,37 @@ async def test_restored_members_may_use_the_old_certificates_of_reused_ids():
         assert not await restored.admitting(lost)
         await restored.stop()
         await restored.start("b", "c")  # neither has seen the other's certificate in this run
+
+
+@virtual
+async def test_certificate_is_refused_before_the_restored_cluster_has_formed():
+    async with Cluster() as cluster:
+        lost = issue("b")
+        await cluster.remove("b")
+        restored = await cluster.restored(2)
+    server = restored.new_server("a")
+    with pytest.raises(NoLeaderError):
+        await server.open(1)
+    del restored.members["b"]
+    hello = encode_hello(replace(server.identity.hello(), member_id="b", incarnation=bytes(16)))
+    try:
+        assert not await restored.admitting(lost)
+        assert not await restored.admitting(lost, hello)
+        assert await restored.admitting(issue("b")) == {"a"}
+    finally:
+        await restored.stop()
+
+
+@virtual
+async def test_join_with_a_certificate_from_before_the_restore_asks_for_a_new_certificate():
+    async with Cluster() as cluster:
+        lost = issue("b")
+        await cluster.remove("b")
+        restored = await cluster.restored(1)
+    async with restored:
+        with pytest.RaisesGroup(
+            pytest.RaisesExc(ConfigurationError, match="make a new one with `copycat certificates`")
+        ):
+            await restored.join("b", lost)
+        restored.fatal["b"].clear()
+        assert list(restored.server("a").identity.ids) == ["a"]

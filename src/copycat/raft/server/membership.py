@@ -201,7 +201,7 @@ class OwnMembership:
         """Record why this member's membership request is still pending, for the status report.
 
         Raises:
-            ConfigurationError: When this member was removed while it was joining.
+            ConfigurationError: When this member was removed while it was joining, or its certificate is refused.
         """
         self._identity.why_membership_change_pending = why
         # Servers refuse the certificate of a removed member, so its request never gets the leader's final answer.
@@ -209,6 +209,8 @@ class OwnMembership:
             self._identity.is_joining
             and f"{NOT_ALLOWED_MESSAGE_PREFIX}{MEMBER_PREFIX}{self._own_id} has left the cluster" in why
         ):
+            if "has left the cluster since certificate" in why:  # before a restore, which made the id free again
+                raise ConfigurationError(f"{self._own_id} cannot join with its certificate: {why}")
             raise ConfigurationError(
                 f"{self._own_id} was removed before it had finished joining: join under another id, with an empty "
                 "directory"

@@ -1,0 +1,44 @@
+"""A certificate that 0.11 refused stays refused when this release restores its backup. With real servers and TLS."""
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from copycat.errors import AuthenticationError
+from tests.certificates import Certificates
+from tests.cli.support import copycat
+from tests.process.support import Numbers, client_of, started
+from tests.releases.released import HERE, released
+from tests.releases.test_moving_to_tls import MovingCluster
+
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
+
+
+async def run(*arguments: str) -> None:
+    done = await asyncio.to_thread(copycat, *arguments)
+    assert done.returncode == 0, done.stderr
+
+
+async def test_certificate_of_a_removed_member_stays_refused_when_its_id_is_reused(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path)
+    admin = str(certificates.user("admin"))
+    backup = str(tmp_path / "backup")
+    old = MovingCluster(tmp_path, released("b7900290"))
+    new = MovingCluster(tmp_path / "new", HERE)
+    old.tls = new.tls = admin
+    old.own = new.own = {name: ["--tls", str(certificates.member(name))] for name in "abc"}
+    lost = str(shutil.copy(tmp_path / "b.pem", tmp_path / "lost.pem"))
+    async with started(old), client_of(old, tls=admin) as cc:
+        await (await cc.create("users", Numbers)).put("ann", 41)
+        await run("member", "remove", "b", "--members", old.addresses, "--tls", admin)
+        await cc.backup(backup)
+    certificates.member("b")
+
+    await run("restore", backup, "--all", "--members", new.addresses, "--data", str(new.directory))
+
+    async with started(new), client_of(new, tls=admin) as cc:
+        assert await (await cc.get("users", Numbers)).get("ann") == 41
+        with pytest.raises(AuthenticationError, match="member/b has left the cluster"):
+            await client_of(new, tls=lost)
