@@ -110,7 +110,7 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
 
     for name in "bc":
         found_to_differ(tmp_path, name)
-    assert "pass only the directory with the correct one" in judged(tmp_path, *"abc").possible_losses[0]
+    assert "restore from the .diverged file of the leader" in judged(tmp_path, *"abc").possible_losses[0]
 
 
 async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:

@@ -255,8 +255,8 @@ def _divergence_warnings(best: RepairCandidate, furthest: RepairCandidate) -> li
         return [
             f"{best.inspection.path}: at index {best.diverged_at_index} the state of this member differed from the "
             "other members' states, and there is no way to tell whether the saved state is correct. Also pass the "
-            "directory of a member that did not differ; if no majority agreed, inspect each state, and pass only the "
-            "directory with the correct one"
+            "directory of a member that did not differ; if no majority agreed, restore from the .diverged file of the "
+            "leader instead, because replaying a log does not repeat the results that callers got"
         ]
     if _last_term_and_index(furthest) > _last_term_and_index(best):
         return [
