@@ -15,6 +15,7 @@ import msgspec
 
 from copycat.errors import (
     NOT_ALLOWED_MESSAGE_PREFIX,
+    UPGRADE_ADVICE,
     AuthenticationError,
     ConfigurationError,
     ConnectError,
@@ -259,8 +260,7 @@ async def _require_feature_level(
     while short := await _servers_below_feature_level(transport, addresses, level, seconds):
         if None in short.values():
             raise NotYetSupportedError(
-                f"{what}: not every member knows this yet, and nothing happened: `copycat status` says who holds the "
-                "level of copycat back"
+                f"{what}: not every member knows this yet, and nothing happened: {UPGRADE_ADVICE}"
             )
         if loop.time() >= last_at:
             why = "; ".join(f"{address}: {reason}" for address, reason in short.items())

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, PERMISSION_DENIED, ProtocolError
+from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, PERMISSION_DENIED, UPGRADE_ADVICE, ProtocolError
 from copycat.raft.machine.access import (
     READ_ONLY_COMMANDS,
     AccessMachine,
@@ -234,7 +234,7 @@ class Administration:
             return None
         why = (
             f"certificate {certificate.serial} is already revoked for {before}, and not all members can record a "
-            "second name for it yet: `copycat status` shows which member holds back the feature level. Until the "
+            f"second name for it yet: {UPGRADE_ADVICE}. Until the "
             f"level rises, remove the rights of {certificate.name} with `copycat revoke`"
         )
         return AccessOutcome(error=escape_unprintable(why), is_final=True)
@@ -404,7 +404,7 @@ def refuse_unsupported_command(origin: Origin, frame: bytes, feature: str = "per
         ProtocolError: When the frame is malformed.
     """
     request, _ = decode_access_frame(frame)
-    why = f"not every member knows {feature} yet: `copycat status` shows which member holds back the feature level"
+    why = f"not every member knows {feature} yet: {UPGRADE_ADVICE}"
     send_outcome(origin, request, AccessOutcome(error=why, is_final=True))
 
 
