@@ -184,6 +184,10 @@ def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
+def test_unit_starts_after_the_clock_is_set() -> None:
+    assert "time-sync.target" in unit()["After"][0].split()
+
+
 def test_systemd_does_not_restart_after_exit_statuses_of_permanent_failures() -> None:
     (statuses,) = unit()["RestartPreventExitStatus"]
     assert set(map(int, statuses.split())) == {EXIT_WRONG_USAGE, EXIT_STATUS, HALTED_EXIT_STATUS}
