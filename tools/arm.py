@@ -37,7 +37,7 @@ DEBIAN_PACKAGES: Final = ("qemu-user-static", "libc6-arm64-cross")
 WHEEL_PLATFORMS: Final = ("manylinux2014_aarch64", *(f"manylinux_2_{minor}_aarch64" for minor in range(17, 35)))
 
 TESTS: Final = (
-    *("io/test_buffer.py", "io/test_serializer.py", "raft/protocol"),
+    *("io/test_buffer.py", "io/test_serializer.py", "io/test_values.py", "raft/protocol", "raft/machine"),
     *(f"io/storage/test_{name}.py" for name in ("disk", "locks", "log", "metadata", "record", "snapshot_file")),
     *(f"io/transport/test_{name}.py" for name in ("frame", "tcp", "tls", "unix")),
     *("util/test_clock.py", "util/test_system.py", "atomic", "cli/test_restore.py", "releases/test_stored.py"),
