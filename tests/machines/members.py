@@ -5,7 +5,7 @@ Only interfaces that release 0.10 also has are required, so that the same runs c
 
 from contextlib import suppress
 
-from copycat.errors import CopycatError
+from copycat.errors import CopycatError, SnapshotError
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.snapshot import capture_in_steps, restore
 from copycat.raft.machine.tables import run_to_completion
@@ -20,13 +20,14 @@ from copycat.testing.local import decode_single_result
 from copycat.testing.replicas import Block
 
 VERDICTS_LEVEL = 24  # release 0.10 has no name for it
+SCHEMAS_LEVEL = 28
 
 add_verdicts = with_schemas = refuse_misreadings = None
 with suppress(ImportError):
     from copycat.raft.server.verdicts import add_verdicts
 with suppress(ImportError):
     from copycat.raft.server.leader_tasks import schema_digests, with_schemas
-    from copycat.raft.server.start_check import refuse_misreadings
+    from copycat.raft.server.start_check import explain_failed_restore, note_commands, refuse_misreadings
 
 
 class DivergedError(Exception):
@@ -95,7 +96,7 @@ class Members:
     def record_types(self):
         managers = [each.executor.machines for each in self.members]
         common = set.intersection(*({*each.types, *each.commands} for each in managers))
-        if with_schemas and self.members[0].executor.context.level == NEWEST_LEVEL:
+        if with_schemas and self.members[0].executor.context.level >= SCHEMAS_LEVEL:
             digests = set.intersection(*({*schema_digests(each)} for each in managers))
             common = with_schemas([*common, *digests], managers[0])
         self.append(ItemKind.TYPES, pack_types(sorted(common)))
@@ -127,7 +128,14 @@ class Members:
             member.snapshot()
         try:
             member.start(cls or type(member.host.machine))
+        except SnapshotError as error:
+            if refuse_misreadings:
+                explain_failed_restore(member.executor, error)
+            raise
+        try:
             for block in self.blocks[member.executor.applied_index :]:
+                if refuse_misreadings:
+                    note_commands(member.executor, block)
                 member.apply(block)
         finally:
             if refuse_misreadings:

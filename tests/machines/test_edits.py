@@ -147,6 +147,8 @@ def test_harmful_edit_of_a_first_draft_is_refused(before, change, advice):
     cluster = Members(old.Shop)
     cluster.call(old.Shop.later())
     cluster.restart(0, program(before, EDITS["field added"].changes).Shop, snapshots=True)
+    if hasattr(old, "Decimal"):  # a looser parameter is refused only for a call that is replayed
+        cluster.call(old.Shop.buy(old.example(), old.Decimal(9), 2))
 
     with pytest.raises(EditedClassError, match=advice):
         cluster.restart(0, program(before, change).Shop)

@@ -1,157 +1,307 @@
 """Finds out whether a state machine class was edited in a way that would misread the stored data.
 
 Each member announces a digest of each class's schema. Once all members announce the same digest, the leader records the
-schema among the capabilities, so it is in the log and in every later snapshot. This module only warns.
-`copycat.raft.server.start_check` refuses a start for the findings that remain at the end of a member's own data.
+schema among the capabilities, so it is in the log and in every later snapshot.
+
+Members have different classes during a deployment, so nothing here may raise or change the state while the log is
+applied. This module only warns and describes. `copycat.raft.server.start_check` refuses a start.
 
 Source: protocol §7.2.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from enum import Enum
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import lru_cache
-from inspect import CO_VARARGS, signature, unwrap
-from numbers import Number
-from sys import intern
-from types import FunctionType, MethodType
-from typing import Any, Final, get_args
+from inspect import signature
+from itertools import cycle, islice
+from types import FunctionType
+from typing import Any, Final
 
-from copycat.errors import DecodeError, SnapshotError
-from copycat.io.records import is_record
+from copycat.errors import CopycatError, DecodeError
 from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.host import MachineHost
-from copycat.raft.machine.tables import PLAIN_TYPES, state_annotations, state_part_attribute_names
-from copycat.raft.machine.timers import Timer
-from copycat.raft.machine.user_state import NEW_PART_ADVICE, UserState, _parameter_hints
-from copycat.raft.protocol.operations import Command, Method, operation_methods
-from copycat.raft.protocol.state_machine import StateMachine, StatePart
-from copycat.resource.event_stream import EventStream
-from copycat.util.renames import Declarations, InitialValue
+from copycat.raft.machine.user_state import TypedArguments, UserState
+from copycat.raft.protocol.entries import Capability, schema_capabilities
+from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules
+from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
+from copycat.raft.protocol.state_machine import StateMachine
+from copycat.raft.protocol.wire import decode_operations
+from copycat.resource.declarations import find_declarations, find_interface
+from copycat.resource.operations import CATALOG, TOGETHER
+from copycat.util.class_edits import HAS_PEERS, Declarations, Effect, Finding
+from copycat.util.interruptions import is_interruption
+from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger(__name__)
 
-_TEXT_CHARACTERS_MAX: Final = 40
+_HARMFUL: Final = (Effect.MISREAD, Effect.LOST_FIELD)
+_SAMPLE_OBJECTS_MAX: Final = 10_000  # a member that serves spends only some milliseconds on looking for evidence
+_SAMPLE_TIMERS_MAX: Final = 20  # of each method and resource
+# The key of a class tag in MessagePack, the two forms of a text's length, and the bytes that start with that text.
+_CLASS_TAG: Final = re.compile(rb"\xa6\$class(?:([\xa0-\xbf])|\xd9(.))(?=(.{1,255}))", re.DOTALL)
+
+TimerCalls = Mapping[str, Collection[int]]
+"""The numbers of arguments that pending timers pass, by the stored name of their method."""
 
 
-def check_class(
-    context: ReplicaContext, host: MachineHost, classes: Mapping[type, Declarations], *, checks_timers: bool
-) -> None:
-    """Warn, and set `host.misreading`, if a resource's class would misread the data of the recorded schema.
+class EditCheck:
+    """Compares this process's classes with the schemas that one replica has recorded.
 
-    Args:
-        checks_timers: False if the timers were checked before, or set by this class.
+    Attributes:
+        schemas: The schemas of this process's classes, by type.
+        past_misreadings: The misreadings of schemas that this member has replaced as the leader.
     """
-    host.misreading = ""
-    state = host.user_state
-    recorded = host.recorded_schema
-    if state is None or not recorded or recorded == state.exact.schema(declared := classes[type(host.machine)]):
-        return
-    timers = context.timers.pending_by_method(host.target) if checks_timers else {}
-    refusals, warnings = state.exact.find_edits(recorded, declared, frozenset(timers))
-    if not refusals:
-        problems = (_timer_problem(host.machine, state, each) for each in timers.values())
-        refusals = [each for each in problems if each]
-    if refusals:
-        host.misreading = intern("; also, ".join(dict.fromkeys(refusals)))
-        warnings = [f"{declared.cls.__name__} may misread data of another release: {host.misreading}", *warnings]
-    for each in warnings:
-        _warn_once(declared.cls, each)
 
+    def __init__(self, context: ReplicaContext, codec: ValueCodec, declared: Mapping[Capability, Declarations]) -> None:
+        self._context = context
+        self._codec = codec
+        self._declared = declared
+        self.schemas = {key: self._exact(key).schema(each) for key, each in declared.items()}
+        self.past_misreadings: list[str] = []
+        self._findings: dict[object, list[Finding]] = {}  # a class may have very many resources
+        self._logged_facts: dict[int, set[str]] = {}  # by resource id
 
-def _timer_problem(machine: StateMachine, state: UserState, timers: Iterable[Timer]) -> str:
-    """Say why a method cannot take the arguments of its timers, which would otherwise fail on all members at once."""
-    counts = set[int]()
-    for timer in timers:
-        name = state.present_name(timer.method)
-        if name is None or (method := getattr(type(machine), name, None)) is None:
-            break
-        bound = MethodType(method.function, machine) if isinstance(method, Method) else getattr(machine, name)
-        try:
-            arguments = state.decode_timer_arguments(timer.method, timer.arguments)
-            if len(arguments) not in counts:
-                counts.add(len(arguments))
-                signature(bound, follow_wrapped=False).bind(*arguments)
-        except DecodeError as error:
-            return f"a timer cannot call {name!r}: {error}"
-        except TypeError as error:
-            return f"a timer cannot call {name!r}: {error}: keep its parameters, and give new ones a default"
-    return ""
+    def warn(self, host: MachineHost) -> None:
+        """Log, once, how the class of a resource differs from the recorded schema."""
+        if schema := host.recorded_schema:
+            self.warn_of_schema(_type_of(host), schema, self._context.timers.pending_by_method(host.target))
 
+    def warn_of_schema(self, key: Capability, schema: str, timers: Iterable[str] = ()) -> None:
+        """Log, once, how a class differs from a schema."""
+        findings = self._compare(key, schema, frozenset(timers))
+        certain = {each.text for each in findings if each.evidence is None}
+        for each in findings:
+            cls = self._declared[key].cls
+            if each.effect in _HARMFUL:
+                doubt = "" if each.text in certain else ", if there is such data"
+                _warn_once(cls, f"{cls.__name__} may misread data of another release{doubt}: {each.text}")
+            elif each.effect is Effect.INTENDED:
+                _warn_once(cls, each.text)
 
-def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
-    """Yield a report for each `StatePart` that a machine lacks before `upgrade`, and that a restore cannot create."""
-    cls: Any = type(machine)
-    for name in state_part_attribute_names(cls):
-        if not hasattr(machine, name):
-            part: Any = state_annotations(cls)[name]
+    def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool:
+        """Return whether any comparison with these schemas has a finding, so that the data is worth a look."""
+        return any(self._compare(key, schema, None) for key, schema in recorded.items())
+
+    def note_commands(self, blob: bytes) -> None:
+        """Take a batch of commands that a start replays as evidence."""
+        with suppress(CopycatError, TypeError, ValueError):  # a malformed command has failed on every member
+            for operation in decode_operations(blob):
+                match operation:
+                    case [int(target), _, operation_id, bytes(data), *_]:
+                        if (target, operation_id) == (CATALOG, TOGETHER):
+                            self.note_commands(data)
+                        elif (host := self._context.user_defined_hosts.get(target)) is not None:
+                            self._note_call(host, operation_id, data)
+
+    def _note_call(self, host: MachineHost, operation_id: int, data: bytes) -> None:
+        facts = self._logged_facts.setdefault(host.target, set())
+        facts.add(f"call {_log_names(self._declared[_type_of(host)].cls).get(operation_id)}")
+        # The state does not show an object from which the command has only copied a field.
+        for short, long, rest in _CLASS_TAG.findall(data):
+            facts.add(f"tag {rest[: ord(long) if long else ord(short) - 0xA0].decode(errors='replace')}")
+
+    def misreadings(self, *, has_peers: bool, is_thorough: bool = False) -> list[str]:
+        """Say, for each type that has resources, why its class misreads them.
+
+        Args:
+            is_thorough: Whether to examine all objects and timers instead of a sample.
+        """
+        found = []
+        for key, hosts in self._edited_types().items():
+            timers = self.timer_calls(hosts, None if is_thorough else _SAMPLE_TIMERS_MAX)
+            findings = [
+                e for e in self._compare(key, hosts[0].recorded_schema, frozenset(timers)) if e.effect in _HARMFUL
+            ]
+            facts = {HAS_PEERS} if has_peers else set()
+            if any(each.evidence for each in findings):
+                facts |= self.evidence(hosts, sys.maxsize if is_thorough else _SAMPLE_OBJECTS_MAX)
+            texts = _confirmed(findings, facts) or self._uncallable_timers(key, timers)
+            if not texts and is_thorough:
+                texts = self._unreadable_timers(hosts)
+            found += _describe(hosts[0].description, texts)
+        return found
+
+    def suspected_misreadings(self) -> list[str]:
+        """Like `misreadings`, but for a state that could not be restored, and thus shows no evidence."""
+        found = []
+        for key, (host, *_) in self._edited_types().items():
+            findings = self._compare(key, host.recorded_schema, frozenset())
+            found += _describe(host.description, [each.text for each in findings if each.effect in _HARMFUL])
+        return found
+
+    def remote_misreadings(self, key: Capability, schema: str, timers: TimerCalls, facts: Iterable[str]) -> list[str]:
+        """Like `misreadings`, but for the data that another process serves and describes."""
+        if self.schemas.get(key, schema) == schema:
+            return []
+        findings = [
+            each for each in self._compare(key, schema, frozenset(timers)) if each.effect is not Effect.INTENDED
+        ]
+        texts = _confirmed(findings, {HAS_PEERS, *facts}) or self._uncallable_timers(key, timers)
+        return _describe(f"a resource of type {key[0]!r}", texts)
+
+    def forget_schemas_of_lost_fields(self) -> None:
+        """Drop the schemas that can protect nothing, because a restore is about to write the data without a field.
+
+        A refusal of the next start would promise that `__renamed__` brings the field back, which only the backup has.
+        """
+        for key, hosts in self._edited_types().items():
+            schema = hosts[0].recorded_schema
+            findings = self._compare(key, schema, frozenset(self.timer_calls(hosts)))
+            effects = {each.effect for each in findings}
+            if Effect.LOST_FIELD in effects:
+                _log.warning(
+                    "%s is restored without those fields: to keep them, correct the class and restore again", key[0]
+                )
+                if Effect.MISREAD not in effects:
+                    pieces = schema_capabilities(key, schema)
+                    self._context.recorded_capabilities = [
+                        e for e in self._context.recorded_capabilities if e not in pieces
+                    ]
+
+    # -- evidence ------------------------------------------------------------------------------------------------------
+
+    def hosts_by_type(self) -> dict[Capability, list[MachineHost]]:
+        """Return the resources of users' classes."""
+        found: dict[Capability, list[MachineHost]] = {}
+        for host in self._context.user_defined_hosts.values():
+            found.setdefault(_type_of(host), []).append(host)
+        return found
+
+    def timer_calls(self, hosts: list[MachineHost], timers_max: int | None = _SAMPLE_TIMERS_MAX) -> TimerCalls:
+        """Return how the pending timers of some resources call their methods."""
+        found: dict[str, set[int]] = {}
+        for host in hosts:
+            for name, timers in self._context.timers.pending_by_method(host.target).items():
+                for arguments in (each.arguments for each in islice(timers, timers_max)):
+                    count = len(arguments[0] if isinstance(arguments, TypedArguments) else arguments)
+                    found.setdefault(name, set()).add(count)
+        return {name: sorted(counts) for name, counts in found.items()}
+
+    def evidence(self, hosts: list[MachineHost], objects_max: int = _SAMPLE_OBJECTS_MAX) -> set[str]:
+        """Return the facts that some resources of one type show. See `Finding.evidence`."""
+        key = _type_of(hosts[0])
+        facts = {fact for host in hosts for fact in self._logged_facts.get(host.target, ())}
+
+        def values() -> Iterator[tuple[Any, TypeHint]]:
+            for host, state in _with_states(hosts):
+                for name, value, hint in state.attributes(host.machine) if host.uses_default_snapshot else ():
+                    if not state.is_blank(state.stored_name(name), value):
+                        facts.add(f"attribute {state.stored_name(name)}")
+                    yield value, hint
+                for method, timers in self._context.timers.pending_by_method(host.target).items():
+                    hints = self._declared[key].methods.get(method, {}).values()
+                    with suppress(DecodeError):
+                        for timer in islice(timers, objects_max // 100):
+                            yield from zip(state.decode_timer_arguments(method, timer.arguments), cycle(hints))
+
+        with _logging_errors(self._declared[key].cls):
+            facts.update(self._exact(key).find_evidence(values(), objects_max))
+        return facts
+
+    def _uncallable_timers(self, key: Capability, timers: TimerCalls) -> list[str]:
+        cls = self._declared[key].cls
+        found = []
+        for stored, counts in timers.items():
+            name = declared_renames(cls).get(stored, stored)
+            member = getattr(cls, name or "", None)
+            function = member.function if isinstance(member, Method) else member
             try:
-                signature(part.__init__).bind(None)
+                for count in counts if isinstance(function, FunctionType) else ():
+                    signature(function, follow_wrapped=False).bind(None, *range(count))
             except TypeError as error:
-                yield f"attribute {name!r} of {cls.__name__} could not be restored: {error}; {NEW_PART_ADVICE}"
+                found.append(f"a timer cannot call {name!r}: {error}: keep its parameters, and give new ones a default")
+        return found
+
+    def _unreadable_timers(self, hosts: list[MachineHost]) -> list[str]:
+        """Name a timer that would halt all members at once when it is due."""
+        for host, state in _with_states(hosts):
+            for method, timers in self._context.timers.pending_by_method(host.target).items():
+                try:
+                    for timer in timers:
+                        state.decode_timer_arguments(method, timer.arguments)
+                except DecodeError as error:
+                    return [f"a timer cannot call {state.present_name(method)!r}: {error}"]
+        return []
+
+    # -- comparisons ---------------------------------------------------------------------------------------------------
+
+    def _edited_types(self) -> dict[Capability, list[MachineHost]]:
+        edited = {key for key, own in self.schemas.items() if self._context.schemas.get(key, own) != own}
+        return {key: hosts for key, hosts in self.hosts_by_type().items() if key in edited} if edited else {}
+
+    def _compare(self, key: Capability, schema: str, timers: frozenset[str] | None) -> list[Finding]:
+        if self.schemas.get(key, schema) == schema:
+            return []
+        if (asked := (key, schema, timers)) not in self._findings:
+            self._findings[asked] = []
+            with _logging_errors(self._declared[key].cls):
+                self._findings[asked] = self._exact(key).find_edits(schema, self._declared[key], timers)
+        return self._findings[asked]
+
+    def _exact(self, key: Capability) -> ExactCodec:
+        return self._codec._exact(*annotations_and_modules(self._declared[key].cls))
 
 
-def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
-    """Return what the class of a new state machine declares. Only an object shows what `__init__` assigns."""
-    cls: Any = type(machine)
-    attributes = {}
-    defaults = {}
-    hints = {}
-    streams = []
-    with suppress(SnapshotError):  # the registration of the class reports it
-        if not cls._overrides_hook("snapshot"):
-            hints = state_annotations(cls) | {name: Any for name, _ in state.unannotated_classes(machine)}
-    for name, hint in hints.items():
-        default = getattr(cls, name, ...)
-        events = get_args(getattr(default, "__orig_class__", None)) if isinstance(default, StatePart) else ()
-        attributes[state.stored_name(name)] = events[0] if events else hint
-        if isinstance(default, EventStream):
-            streams.append(state.stored_name(name))
-        with suppress(Exception):  # it has no value yet, or a value that the registration reports
-            if not isinstance(value := getattr(machine, name), StatePart):
-                defaults[state.stored_name(name)] = _describe_value(value, state)
-    commands = {}
-    for each in operation_methods(cls):
-        if issubclass(each.operation, Command):
-            suffix = f" since {each.since}" if each.since > 1 else ""
-            stars = dict(zip(each._variadic_names, ("*", "**"), strict=True))
-            names = [stars.get(name, "") + name for name in each.parameters]
-            commands[each.log_name + suffix] = dict(zip(names, each.kinds, strict=True))
-    methods = {state.stored_name(name): each for name, each in _timer_methods(cls)}
-    return Declarations(
-        cls=cls,
-        version=cls.latest_version,
-        streams=streams,
-        attributes=attributes,
-        defaults=defaults,
-        commands=commands,
-        methods=methods,
+def warn_of_edited_client(cls: type[StateMachine], codec: ValueCodec, schema: str) -> None:
+    """Log, once, how a client's class would misread or miswrite what it exchanges with the members."""
+    with _logging_errors(cls):
+        exact = codec._exact(*annotations_and_modules(cls))
+        for each in exact.find_interface_edits(schema, find_interface(cls)):
+            if each.effect in _HARMFUL:
+                _warn_once(cls, f"this client's {cls.__name__} differs from the members' class: {each.text}")
+
+
+def warn_of_edited_import(cls: type[StateMachine], codec: ValueCodec, schema: str) -> None:
+    """Log, once, how a class would misread an export that has this schema."""
+    context = ReplicaContext()
+    context.is_applying = True
+    context.is_trial = True
+    key = cls.type_name, cls.type_version
+    with _logging_errors(cls):
+        for host, state in _with_states([MachineHost(CATALOG, cls(), context, codec, cls.type_name)]):
+            EditCheck(context, codec, {key: find_declarations(host.machine, state)}).warn_of_schema(key, schema)
+
+
+def _type_of(host: MachineHost) -> Capability:
+    return host.machine.type_name, host.machine.type_version
+
+
+def _with_states(hosts: list[MachineHost]) -> Iterator[tuple[MachineHost, UserState]]:
+    return ((each, each.user_state) for each in hosts if each.user_state is not None)
+
+
+def _confirmed(findings: list[Finding], facts: set[str]) -> list[str]:
+    return [each.text for each in findings if each.evidence is None or each.evidence & facts]
+
+
+def _describe(what: str, texts: list[str]) -> list[str]:
+    return (
+        [f"{what} was stored by another release of its class, and {'; also, '.join(dict.fromkeys(texts))}"]
+        if texts
+        else []
     )
 
 
-def _describe_value(value: Any, state: UserState) -> InitialValue:
-    cls: Any = type(value)
-    kind = "number" if isinstance(value, Number) else cls.__name__
-    if isinstance(value, Enum):
-        kind = "member of an Enum"
-    elif is_record(cls) or hasattr(cls, "_fields"):
-        kind = "record"
-    text = ascii(value)[:_TEXT_CHARACTERS_MAX] if cls in PLAIN_TYPES else ""
-    return InitialValue(kind=kind, text=text, digest=state.digest(value))
+@lru_cache(maxsize=1024)
+def _log_names(cls: Any) -> dict[int, str]:
+    return {each.operation_id: each.log_name for each in operation_methods(cls)}
 
 
-def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint]]]:
-    for name in dir(cls):
-        member = getattr(cls, name, None)
-        function = member.function if isinstance(member, Method) else member
-        if type(function) is FunctionType and (function is not member or not hasattr(StateMachine, name)):
-            code = getattr(unwrap(function), "__code__", function.__code__)
-            names = code.co_varnames[1 : code.co_argcount]
-            if code.co_flags & CO_VARARGS:
-                names += (f"*{code.co_varnames[code.co_argcount + code.co_kwonlyargcount]}",)
-            yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True))
+@contextmanager
+def _logging_errors(cls: type) -> Iterator[None]:
+    """Turn a failure of the check, which runs users' code such as properties, into a warning."""
+    try:
+        yield
+    except Exception as error:
+        if is_interruption(error):
+            raise
+        _warn_once(
+            cls, f"{cls.__name__} cannot be compared with its stored schema, so edits may go unnoticed: {error!r}"
+        )
 
 
 @lru_cache(maxsize=1024)

@@ -28,7 +28,10 @@ RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permission
 # Fails as an unknown operation until SET_DURABLE may be sent. Members of earlier releases would store another failure
 # for that command, so it must not enter the log before then.
 SUPPORTS_NON_DURABLE: Final = 23
-SCHEMAS: Final = 24  # -> [type name, type version, recorded schema] for each type that has a visible resource
+# with evidence? -> [type name, type version, recorded schema] for each type that has a readable resource. The evidence
+# adds the calls of its pending timers, and facts about a sample of its data. See `copycat.resource.edits`.
+SCHEMAS: Final = 24
+SCHEMA: Final = 25  # path -> the recorded schema of the resource's type, or ""
 
 PATH_BYTES_MAX: Final = 512
 PAGE_ITEMS_MAX: Final = 1000  # paths per response, which keeps it well within a frame

@@ -7,43 +7,7 @@ the data is dropped on purpose.
 
 from collections.abc import Collection
 
-from msgspec import Struct
-
 from copycat.errors import ConfigurationError
-from copycat.util.typedefs import TypeHint
-
-
-class InitialValue(Struct, kw_only=True, frozen=True):
-    """What an attribute holds in a new resource, whether the class body or `__init__` assigns it.
-
-    Attributes:
-        kind: The name of a standard class, or "number", "record" or "member of an Enum".
-        text: The start of a scalar's text, for messages. It is empty for other values.
-        digest: What state checks hash for the value.
-    """
-
-    kind: str
-    text: str
-    digest: bytes
-
-
-class Declarations(Struct, kw_only=True, frozen=True, eq=False):
-    """The parts of a state machine's class on which its data depends, by stored name.
-
-    Attributes:
-        version: The latest version of the class.
-        streams: The attributes that are event streams.
-        commands: The parameters of each command. The names of `*args` and `**kwargs` include the stars.
-        methods: The parameters of each method that a timer could call.
-    """
-
-    cls: type
-    version: int
-    streams: list[str]
-    attributes: dict[str, TypeHint]
-    defaults: dict[str, InitialValue]
-    commands: dict[str, dict[str, TypeHint]]
-    methods: dict[str, dict[str, TypeHint]]
 
 
 def declared_renames(cls: type) -> dict[str, str | None]:

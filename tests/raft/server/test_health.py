@@ -263,8 +263,8 @@ QUICK = {"no_leader", "etcd_open", "no_backup", "low_memory", "certificate_ends"
 
 
 def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
-    # "unsafe_state" needs a class of its own: see `tests/machines/test_runbooks.py`.
-    assert {*FAULTS, "halted", "unsafe_state"} == set(KINDS)
+    # The last three need classes of their own: see `test_runbooks.py` and `test_edit_warnings.py` in `tests/machines`.
+    assert {*FAULTS, "halted", "unsafe_state", "edited_class", "classes_differ"} == set(KINDS)
 
 
 @pytest.mark.long

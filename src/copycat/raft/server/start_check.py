@@ -5,31 +5,52 @@ that others rely on must not halt for one.
 """
 
 import os
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Mapping
+from typing import Final, Protocol
 
+from copycat.errors import SnapshotError
 from copycat.io.storage.log import Log
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import Block
-from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.protocol.entries import (
     SCHEMA_PREFIX,
     BlockKind,
+    Capability,
     ItemKind,
     iterate_items,
     recorded_schemas,
     unpack_types,
 )
+from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR
 from copycat.util.interruptions import is_interruption
 
-ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
 _READ_BYTES: Final = 1 << 20
 
 
+class EditCheck(Protocol):
+    """What a server uses of `copycat.resource.edits.EditCheck`."""
+
+    past_misreadings: list[str]
+
+    def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool: ...
+
+    def note_commands(self, blob: bytes) -> None: ...
+
+    def misreadings(self, *, has_peers: bool, is_thorough: bool = False) -> list[str]: ...
+
+    def suspected_misreadings(self) -> list[str]: ...
+
+
+def edit_check_of(machines: Machines) -> EditCheck | None:
+    """Return the check of users' classes. There is none without such classes, or for a single state machine."""
+    return getattr(machines, "edit_check", None) if machines.schemas else None
+
+
 def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
-    """Return whether some class may differ from the last schema in the restored snapshot and the log."""
-    if not (own := executor.machines.schemas):
+    """Return whether some class may affect the data of the last schema in the restored snapshot and the log."""
+    if (check := edit_check_of(executor.machines)) is None:
         return False
     recorded = executor.context.schemas
     for block in _blocks_after(executor.applied_index, log):
@@ -37,7 +58,7 @@ def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
             for kind, *_, blob in iterate_items(block.body):
                 if kind == ItemKind.TYPES:
                     recorded = recorded_schemas(unpack_types(blob))
-    return any(recorded.get(key, each) != each for key, each in own.items())
+    return check.may_affect_data(recorded)
 
 
 def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
@@ -45,25 +66,49 @@ def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
     executor.context.report_error = lambda *_, **__: None
     try:
         for block in _blocks_after(executor.applied_index, log):
-            executor.apply(block)
+            try:
+                executor.apply(block)
+            finally:  # afterwards, because the block may create the resource that it calls
+                note_commands(executor, block)
     except (Exception, SystemExit) as error:  # the real replay reports it
         if is_interruption(error):
             raise
 
 
-def refuse_misreadings(executor: LogExecutor) -> None:
+def note_commands(executor: LogExecutor, block: Block) -> None:
+    """Tell the check which commands a start replays."""
+    if block.kind == BlockKind.ITEMS and (check := edit_check_of(executor.machines)) is not None:
+        for kind, *_, blob in iterate_items(block.body):
+            if kind == ItemKind.COMMANDS:
+                check.note_commands(blob)
+
+
+def refuse_misreadings(executor: LogExecutor, *, has_peers: bool = True) -> None:
     """Raise EditedClassError if the class of an existing resource would misread it, unless the user accepts that."""
-    for host in executor.context.user_defined_hosts.values():
-        refuse_misreading(host.description, host.misreading)
+    if (check := edit_check_of(executor.machines)) is not None:
+        # A member that was away compares its class with an outdated schema.
+        remark = " Do that instead of an edit if the other members already run this class." if has_peers else ""
+        refuse(check.misreadings(has_peers=has_peers, is_thorough=True), remark)
 
 
-def refuse_misreading(what: str, misreading: str) -> None:
-    """Raise EditedClassError, unless `misreading` is empty or the user accepts it."""
-    if misreading and os.environ.get(ACCEPT_EDITS_ENV_VAR) != "1":
+def explain_failed_restore(executor: LogExecutor, error: SnapshotError) -> None:
+    """Raise EditedClassError if an edit may have caused `error`, because the comparison has the better advice."""
+    if (check := edit_check_of(executor.machines)) is not None:
+        refuse(check.suspected_misreadings(), f" The snapshot must be readable in any case, but {error}")
+
+
+def refuse(misreadings: list[str], remark: str = "") -> None:
+    """Raise EditedClassError, unless there is no misreading or the user accepts it."""
+    if misreadings and not accepts_edits():
         raise EditedClassError(
-            f"{what} was stored by another release of its class. Nothing is lost, but {misreading}. To turn this "
-            f"refusal into a warning, copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1"
+            f"{'. Likewise, '.join(misreadings)}. This start has changed no data. To turn the refusal into a warning, "
+            f"copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1 for one start.{remark}"
         )
+
+
+def accepts_edits() -> bool:
+    """Return whether the user has turned the refusals of edited classes into warnings."""
+    return os.environ.get(ACCEPT_EDITS_ENV_VAR) == "1"
 
 
 def _blocks_after(index: int, log: Log | MemoryLog) -> Iterator[Block]:

@@ -1,0 +1,438 @@
+"""Compares a class with a recorded schema, and finds the edits that affect stored data.
+
+The comparison follows the annotations from each attribute and parameter, so classes can be renamed and moved. It reads
+no data. Where the schema does not show that data may be affected, a finding names the evidence that would show it, and
+`find_evidence` looks for that evidence in a state.
+"""
+
+import enum
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from itertools import chain, cycle, islice
+from types import NoneType
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
+from copycat.io.exact.reader import describe_hint
+from copycat.io.exact.schema import (
+    ANNOTATIONS_MAX,
+    ANYTHING,
+    Alternative,
+    classes_under_any,
+    decode_schema,
+    implies_new_class,
+    standard_container,
+    untagged_form,
+)
+from copycat.io.exact.shapes import ANY, STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of
+from copycat.io.exact.stored_names import unknown_keys
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
+from copycat.util.class_edits import HAS_PEERS, Declarations, Effect, Finding, InitialValue
+from copycat.util.renames import declared_renames
+from copycat.util.typedefs import TypeHint
+
+T = TypeVar("T")
+
+_COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
+
+
+class _Place(NamedTuple):
+    """Where an annotation is used.
+
+    Attributes:
+        evidence: As for a `Finding`.
+        call: The command whose arguments hold the values in the ordinary encoding, if there is one.
+        holder: The fact which shows that this place has a value. There is none for the items of a container.
+    """
+
+    text: str
+    evidence: frozenset[str] | None = None
+    call: str = ""
+    holder: str = ""
+
+
+class EditFinder:
+    """Makes one comparison of a recorded schema with a class."""
+
+    def __init__(self, schema: str, declared: Declarations, classes: KnownClasses) -> None:
+        self._schema = decode_schema(schema)
+        self._declared = declared
+        self._owner = declared.cls.__name__
+        self._classes = classes
+        self._findings: dict[Finding, None] = {}
+        self._left: list[tuple[int, Shape, _Place]] = []  # the arguments of `_compare_annotation`
+
+    def compare_data(self, timers: Collection[str] | None) -> list[Finding]:
+        """Compare the attributes, the commands, and the methods that `timers` call. None stands for all methods."""
+        self._compare_attributes()
+        for each in self._pair_operations(self._schema.commands, self._declared.commands):
+            self._compare_parameters(*each)
+        for name in self._schema.methods:
+            if timers is None or name in timers:
+                self._compare_timer(name)
+        return self._compare_annotations()
+
+    def compare_interface(self) -> list[Finding]:
+        """Compare what a client sends and receives: arguments, results and events."""
+        schema = self._schema
+        declared = self._declared
+        for each in self._pair_operations(schema.commands | schema.queries, declared.commands | declared.queries):
+            self._compare_parameters(*each)
+        events = [(n, schema.attributes[n], declared.attributes[n]) for n in schema.streams if n in declared.streams]
+        for name, number, hint in (*self._pair_operations(schema.results, declared.results), *events):
+            self._left.append((number, shape_of(hint), _Place(f"{self._owner}.{name}", call=name)))
+        return self._compare_annotations()
+
+    def _add(self, effect: Effect, text: str, evidence: Iterable[str] | None = None) -> None:
+        facts = None if evidence is None else frozenset(evidence)
+        self._findings[Finding(effect=effect, text=text, evidence=facts)] = None
+
+    # -- the state machine ---------------------------------------------------------------------------------------------
+
+    def _compare_attributes(self) -> None:
+        schema = self._schema
+        declared = self._declared
+        renames = declared_renames(declared.cls)
+        first_names = {new: old for old, new in renames.items()}
+        stored = {first_names.get(name, name): each for name, each in schema.attributes.items()}
+        lost = [name for name in stored if name not in (*declared.attributes, *schema.streams)]
+        known = {*stored, *declared.streams, *schema.dropped}
+        gained = [renames.get(name) or name for name in declared.attributes if name not in known]
+        annotated = {name for base in declared.cls.__mro__ for name in getattr(base, "__annotations__", ())}
+        for name in lost:
+            self._add(Effect.INTENDED, f"{self._owner} no longer stores the attribute {name!r}")
+            is_value = hasattr(declared.cls, name) and not hasattr(getattr(declared.cls, name), "__get__")
+            if is_value and name not in annotated:
+                self._add(
+                    Effect.MISREAD,
+                    f"{self._owner}.{name} would no longer be stored: restore its annotation, or write "
+                    f"`{name}: ClassVar` if it is a constant",
+                )
+            elif name not in renames:
+                text = _describe_loss(self._owner, "attribute", name, lost, gained)
+                if gained and declared.version == schema.version:  # a new version may replace attributes
+                    self._add(Effect.MISREAD, text)
+                else:
+                    self._add(Effect.UNREADABLE, text, [f"attribute {name}"])
+        for name, hint in declared.attributes.items():
+            place = _Place(f"{self._owner}.{renames.get(name, name)}", holder=f"attribute {name}")
+            self._left.append((stored.get(name, 0), shape_of(hint), place))
+            if name in schema.defaults and name in declared.defaults:
+                self._compare_default(place.text, schema.defaults[name], declared.defaults[name], hint)
+
+    def _compare_default(self, where: str, old: InitialValue, new: InitialValue, hint: TypeHint) -> None:
+        # Without an annotation, only the initial value says which class the methods expect.
+        if hint is Any and old.kind != new.kind and "NoneType" not in (old.kind, new.kind):
+            self._add(
+                Effect.MISREAD,
+                f"{where} starts as a {new.kind}, but a stored {old.kind} would stay one: give it an annotation in "
+                f"the body of the class, or start it as a {old.kind} and convert it in the upgrade to a new version",
+            )
+        elif (old.kind, old.digest) != (new.kind, new.digest):
+            now = new.text or f"{'another' if old.kind == new.kind else 'a'} {new.kind}"
+            self._add(
+                Effect.INTENDED,
+                f"{where} starts as {now} instead of {old.text or f'the former {old.kind}'}, also in resources that "
+                "have not stored it",
+            )
+
+    def _pair_operations(self, stored: Mapping[str, T], own: Mapping[str, Any]) -> list[tuple[str, T, Any]]:
+        version = min(self._schema.version, self._declared.version)  # the code of earlier versions may be removed
+        old = _operations_in(version, stored)
+        new = _operations_in(version, own)
+        return [(name, old[name], new[name]) for name in sorted(old.keys() & new.keys())]
+
+    def _compare_parameters(self, call: str, stored: dict[str, int], hints: dict[str, TypeHint]) -> None:
+        where = f"{self._owner}.{call}"
+        # Members refuse a new call with more arguments than one of them takes.
+        is_shorter = len(hints) < len(stored) and "*" not in "".join((*stored, *hints))
+        evidence = [f"call {call}"] if is_shorter else [f"call {call}", HAS_PEERS]
+        if not self._require_order(f"parameters of {where}", [*stored], [*hints], evidence):
+            return
+        for (old, number), (name, hint) in zip(stored.items(), hints.items(), strict=False):
+            if old.count("*") != name.count("*"):
+                self._add(
+                    Effect.MISREAD,
+                    f"{name} would misread the calls of {where} with {old}: keep that method, and give the new method "
+                    "another id",
+                    evidence,
+                )
+            self._left.append((number, shape_of(hint), _Place(f"{where}({name})", call=call)))
+
+    def _compare_timer(self, method: str) -> None:
+        declared = self._declared
+        where = f"{self._owner}.{method}"
+        stored = self._schema.methods[method]
+        if (hints := declared.methods.get(method)) is None:
+            if method in (renames := declared_renames(declared.cls)):
+                self._add(Effect.INTENDED, f"the timers that call {where} are dropped")
+            elif not callable(getattr(declared.cls, method, None)):
+                gained = [renames.get(each) or each for each in declared.methods if each not in self._schema.methods]
+                advice = _rename_advice(self._owner, method, gained)
+                self._add(Effect.MISREAD, f"a timer calls {method!r}, which {self._owner} lacks: {advice}")
+        elif self._require_order(f"parameters of {where}", [*stored], [*hints], None):
+            if [*stored] != [*hints]:  # only the timers show how many arguments they pass
+                self._add(Effect.UNREADABLE, f"{where} has other parameters", ())
+            # A timer stores each item of `*args` as an argument of its own.
+            olds = [*stored, *[each for each in stored if each[0] == "*"] * len(hints)]
+            names = [*hints, *[each for each in hints if each[0] == "*"] * len(stored)]
+            for old, name in zip(olds, names, strict=False):
+                if self._names_class(stored[old], set()):
+                    self._left.append((stored[old], shape_of(hints[name]), _Place(f"{where}({name})")))
+                elif any(map(has_fields, classes_in([hints[name]]))):
+                    self._add(
+                        Effect.MISREAD,
+                        f"pending timers would pass {where}({name}) dicts instead of records: restore the annotation, "
+                        "and schedule another method from now on",
+                    )
+
+    def _names_class(self, number: int, seen: set[int]) -> bool:
+        """Return whether a recorded annotation names a record or an Enum."""
+        seen.add(number)
+        alternatives = self._schema.annotations[number]
+        inner = {each for old in alternatives if old.items for each in (*old.items, *old.fields.values())} - seen
+        return ANYTHING not in alternatives and (
+            any(not (old.items or old.is_converted) for old in alternatives)
+            or any(self._names_class(each, seen) for each in inner)
+        )
+
+    def _require_order(self, what: str, stored: list[str], names: list[str], evidence: Iterable[str] | None) -> bool:
+        is_kept = all(names.index(name) == place for place, name in enumerate(stored) if name in names)
+        if not is_kept:
+            advice = f"keep the order ({', '.join(stored)}), and add new ones at the end"
+            self._add(Effect.MISREAD, f"the {what} are stored by position: {advice}", evidence)
+        return is_kept
+
+    # -- annotations ---------------------------------------------------------------------------------------------------
+
+    def _compare_annotations(self) -> list[Finding]:
+        seen = set[object]()
+        for number, shape, place in islice(self._left, _COMPARISONS_MAX):  # the list grows during the iteration
+            # All places with `Any` are alike, and there may be one in each class of the module.
+            key = None if number == self._schema.anything and shape is ANY else (number, repr(shape.hint), place)
+            if number and key not in seen:
+                seen.add(key)
+                self._compare_annotation(number, shape, place)
+        return [*self._findings]
+
+    def _compare_annotation(self, number: int, shape: Shape, place: _Place) -> None:
+        alternatives = self._schema.annotations[number]
+        names = {each.name for each in alternatives}
+        was_any = ANYTHING in alternatives
+        if not alternatives and shape.members.keys() <= {*MAPPINGS, *SEQUENCES}:
+            self._add_mismatch("a scalar", shape, place)
+        for old in alternatives:
+            if old == ANYTHING:  # its objects may be anywhere in a new annotation
+                inner = _Place(place.text, place.evidence)
+                self._left += [(self._schema.anything, each, inner) for each in _contents(shape)]
+            elif object in shape.members and not was_any and (old.untagged or (old.is_converted and place.call)):
+                self._add_lost_class(old, shape, place, "restore the annotation")
+            elif old.items:
+                self._compare_container(old, shape, place)
+            elif old.is_converted:
+                continue
+            elif (cls := self._reading_class(old, names, shape, place)) is not None:
+                inner = place
+                if was_any and cls not in shape.members:  # the class may merely be in the module
+                    inner = _Place(place.text, frozenset({f"tag {old.name}", f"tag {self._classes.name_of(cls)}"}))
+                if old.values:
+                    self._compare_enum(old, cls, inner)
+                else:
+                    self._compare_record(old, cls, shape, inner)
+
+    def _compare_container(self, old: Alternative, shape: Shape, place: _Place) -> None:
+        candidates = shape.candidates(STANDARD_CLASSES[old.name])
+        if not candidates:
+            self._add_mismatch(f"a {old.name}", shape, place)
+        elif not has_fields(cls := candidates[0]):
+            if cls in (set, frozenset) and old.name in ("list", "tuple", "deque"):
+                self._add(
+                    Effect.INTENDED,
+                    f"{place.text} was a {old.name} and is a set, so its duplicates and order are dropped",
+                )
+            keys = [(each, shape.fields(dict).get(key, ANY)) for key, each in old.fields.items()]
+            inner = place._replace(holder="")
+            self._left += [(*each, inner) for each in (*zip(old.items, cycle(shape.items(cls))), *keys)]
+
+    def _add_mismatch(self, stored: str, shape: Shape, place: _Place) -> None:
+        text = f"{place.text} holds {stored}, which is no {describe_hint(shape.hint)}: restore the annotation"
+        self._add(Effect.UNREADABLE, text, () if NoneType in shape.members else [place.holder])
+
+    def _add_lost_class(self, old: Alternative, shape: Shape, place: _Place, advice: str) -> None:
+        text = f"{place.text} holds {old.name} objects, which would lose their class as {describe_hint(shape.hint)}"
+        same = self._classes.find(old.name) or object
+        if not place.call:
+            self._add(Effect.MISREAD, f"{text}: {advice}", place.evidence)
+        # A looser argument is allowed, unless a replay would pass the method a value that it cannot expect.
+        elif issubclass(same, int | str) or (same is not object and same in shape.members):
+            self._add(Effect.INTENDED, text)
+        else:
+            advice += ", or first stop the earlier release in order, so that no call is replayed"
+            self._add(Effect.MISREAD, f"{text}: {advice}", [f"call {place.call}"])
+
+    def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> Any:
+        """Return the record class or Enum as which the stored objects are read, or None."""
+
+        def is_alike(cls: type) -> bool:
+            return issubclass(cls, enum.Enum) if old.values else has_fields(cls)
+
+        def distance(cls: Any) -> tuple[int, int]:
+            if old.values:
+                return all(each.value not in old.values.values() for each in cls), 0
+            return len(unknown_keys(record_class(cls), old.fields)), len(record_class(cls).stored_names)
+
+        was_any = ANYTHING.name in old_names
+        named = () if was_any else shape.members  # two classes may have one `__name__`
+        same = next((each for each in named if each.__name__ == old.name), self._classes.find(old.name))
+        if same is None and was_any:
+            allowed = [each for each in classes_under_any(self._classes) if is_alike(each) and shape.allows(each)]
+            return self._renamed_class(old, old_names, allowed)
+        if same is None or not is_alike(same) or not shape.allows(same):
+            new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
+            if old.untagged and not new:
+                hint = describe_hint(shape.hint)
+                self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
+            return min(new, key=distance, default=None) if old.untagged else None
+        if not old.untagged or shape.members.keys() <= {int, str, NoneType}:  # an IntEnum has become a plain int
+            return same
+        if form := untagged_form(same, shape):
+            chosen = min(filter(is_alike, shape.candidates(STANDARD_CLASSES[form])), key=distance)
+            if chosen is not same and chosen.__name__ not in old_names:
+                advice = f"put {old.name} first in the annotation, and change its fields in a later release"
+                self._add_lost_class(old, shape, place, advice)
+        else:
+            bases = [each.__name__ for each in shape.members if has_fields(each) and issubclass(same, each)]
+            advice = f"write {old.name} | {bases[0]} in the annotation" if bases else "restore the annotation"
+            self._add_lost_class(old, shape, place, advice)
+        return same
+
+    def _renamed_class(self, old: Alternative, old_names: set[str], allowed: list[Any]) -> Any:
+        """Return the new class that replaces a class under `Any`, or None. Report it unless `ExactReader` finds it."""
+        fits = [each for each in allowed if old.fields and not unknown_keys(record_class(each), old.fields)]
+        text = f"{old.name} is stored by name: keep the class under that name"
+        for cls in sorted(allowed, key=lambda each: (each not in fits, each.__name__)):
+            names = cls.__members__ if old.values else record_class(cls).stored_names.values()
+            if self._classes.name_of(cls) not in old_names and {*old.values, *old.fields}.intersection(names):
+                if fits != [cls]:
+                    advice = f"write {cls.__name__} = {old.name} if you have renamed it"
+                    self._add(Effect.MISREAD, f"{text}, and {advice}", [f"tag {old.name}"])
+                return cls
+        self._add(Effect.UNREADABLE, text, [f"tag {old.name}"])
+        return None
+
+    def _compare_record(self, old: Alternative, cls: type, shape: Shape, place: _Place) -> None:
+        kind = record_class(cls)
+        owner = cls.__name__
+        keys = {name: kind.key_in(old.fields, name) for name in kind.stored_names}
+        gained = [name for name, key in keys.items() if key not in (*old.fields, *old.dropped)]
+        lost = [name for name in unknown_keys(kind, old.fields) if name not in declared_renames(cls)]
+        for name in lost:
+            text = _describe_loss(owner, "field", name, lost, gained)
+            self._add(Effect.LOST_FIELD if gained else Effect.INTENDED, text, place.evidence)
+        if place.call and old.untagged == "list":
+            self._require_order(
+                f"fields of {owner}", [*old.fields], [*keys.values()], [f"call {place.call}", HAS_PEERS]
+            )
+        for name, each in shape.fields(cls).items():
+            inner = place._replace(text=f"{owner}.{name}", holder=f"class {old.name}")
+            if (number := old.fields.get(keys[name])) is None:
+                if _is_required(cls, name):
+                    self._add(Effect.UNREADABLE, f"{inner.text} is new: give that field a default", [inner.holder])
+                continue
+            self._left.append((number, each, inner))
+            if implies_new_class(self._schema, number, each.hint):
+                self._add(
+                    Effect.INTENDED,
+                    f"{inner.text} names a class instead of Any, so a member with the earlier class would restore its "
+                    "objects as plain values: finish this deployment, and do not go back",
+                )
+
+    def _compare_enum(self, old: Alternative, cls: type[enum.Enum], place: _Place) -> None:
+        members = cls.__members__
+        wrong = []
+        for name, value in old.values.items():
+            read = None
+            with suppress(Exception):  # a user's `_missing_` may raise anything
+                read = cls(value)
+            aliases = [members.get(each) for each, other in old.values.items() if other == value]
+            if members[name] is not read if name in members else read in members.values() and read not in aliases:
+                wrong.append(f"{name} = {value!r}")
+            elif read is None:
+                text = f"{cls.__name__} has lost a member that is stored: put {name} = {value!r} back"
+                self._add(Effect.UNREADABLE, text, [f"member {old.name}.{name}"])
+        if wrong:
+            self._add(
+                Effect.MISREAD,
+                f"the members of {cls.__name__} are stored by value, and the values have changed their meaning: write "
+                f"{', '.join(wrong)}, and give new members unused values. Write a new name below the former name",
+                place.evidence,
+            )
+
+
+def find_evidence(values: Iterable[tuple[Any, TypeHint]], classes: KnownClasses, objects_max: int) -> set[str]:
+    """Return the facts about the records and Enum members in annotated values. See `Finding.evidence`.
+
+    Args:
+        objects_max: How many objects to examine. No container gets more than a twentieth of them.
+    """
+    facts = set[str]()
+    seen = set[int]()
+    left = deque((value, shape_of(hint)) for value, hint in islice(values, objects_max // 2))
+    budget = objects_max - len(left)
+    while left:
+        value, shape = left.popleft()
+        cls = type(value)
+        inner: Iterable[tuple[Any, Shape]] = ()
+        if cls in MAPPINGS:
+            inner = zip(chain.from_iterable(value.items()), cycle(shape.items(cls)))
+        elif cls in SEQUENCES:
+            inner = zip(value, cycle(shape.items(cls)))
+        elif has_fields(cls):
+            facts.add(f"class {cls.__name__}")
+            inner = [(getattr(value, name, None), each) for name, each in shape.fields(cls).items()]
+        elif isinstance(value, enum.Enum):
+            facts.add(f"member {cls.__name__}.{value.name}")
+        if object in shape.members and (has_fields(cls) or isinstance(value, enum.Enum)):
+            facts.add(f"tag {classes.name_of(cls)}")
+        if id(value) not in seen:
+            seen.add(id(value))
+            items = [*islice(inner, min(budget, objects_max // 20))]
+            budget -= len(items)
+            left += (each for each in items if type(each[0]) not in SCALAR_OR_NONE_TYPES)
+    return facts
+
+
+def _operations_in(version: int, operations: Mapping[str, T]) -> dict[str, T]:
+    """Return the entry of the method that each name in the log calls in a version."""
+    parts = ((*key.rpartition(" since "), key) for key in operations)
+    found = sorted(
+        (int(since), name, key) if name and since.isdecimal() else (1, key, key) for name, _, since, key in parts
+    )
+    return {name: operations[key] for since, name, key in found if since <= version}
+
+
+def _contents(shape: Shape) -> Iterator[Shape]:
+    """Yield the shapes of the items and fields that an annotation allows."""
+    for cls in shape.members:
+        fields = shape.fields(cls) if cls is dict or has_fields(cls) else {}
+        standard = None if fields else standard_container(cls)
+        yield from fields.values() if standard is None else shape.items(standard)
+
+
+def _is_required(cls: type, name: str) -> bool:
+    with suppress(Exception):  # a default factory may need the record
+        return record_class(cls).default(name, None) is msgspec.NODEFAULT
+    return False
+
+
+def _describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
+    advice = _rename_advice(owner, name, gained if len(lost) == 1 else [])
+    return f"{owner} has lost the {what} {name!r}{f', and gained {gained}' if gained else ''}: {advice}"
+
+
+def _rename_advice(owner: str, name: str, candidates: list[str]) -> str:
+    new = candidates[0] if len(candidates) == 1 else "its new name"
+    return f'write __renamed__ = {{"{name}": "{new}"}} in {owner} for a rename, or {{"{name}": None}} to drop the data'

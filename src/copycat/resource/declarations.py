@@ -1,0 +1,114 @@
+"""Reads the attributes, operations and timer methods that a user's state machine class declares."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum
+from inspect import CO_VARARGS, signature, unwrap
+from numbers import Number
+from types import FunctionType
+from typing import Any, Final, get_args
+
+from msgspec.structs import replace
+
+from copycat.errors import SnapshotError
+from copycat.io.records import is_record
+from copycat.raft.machine.tables import PLAIN_TYPES, state_annotations, state_part_attribute_names
+from copycat.raft.machine.user_state import NEW_PART_ADVICE, UserState, _parameter_hints
+from copycat.raft.protocol.operations import Command, Method, operation_methods
+from copycat.raft.protocol.state_machine import StateMachine, StatePart
+from copycat.resource.event_stream import EventStream
+from copycat.util.class_edits import Declarations, InitialValue
+from copycat.util.renames import declared_renames
+from copycat.util.typedefs import TypeHint
+
+_TEXT_CHARACTERS_MAX: Final = 40
+
+
+def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
+    """Yield a report for each `StatePart` that a machine lacks before `upgrade`, and that a restore cannot create."""
+    cls: Any = type(machine)
+    for name in state_part_attribute_names(cls):
+        if not hasattr(machine, name):
+            part: Any = state_annotations(cls)[name]
+            try:
+                signature(part.__init__).bind(None)
+            except TypeError as error:
+                yield f"attribute {name!r} of {cls.__name__} could not be restored: {error}; {NEW_PART_ADVICE}"
+
+
+def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
+    """Return what the class of a new state machine declares. Only an object shows what `__init__` assigns."""
+    cls: Any = type(machine)
+    interface = find_interface(cls)
+    attributes = {}
+    defaults = {}
+    hints = {}
+    with suppress(SnapshotError):  # the registration of the class reports it
+        if not cls._overrides_hook("snapshot"):
+            hints = state_annotations(cls) | {name: Any for name, _ in state.unannotated_classes(machine)}
+    for name, hint in hints.items():
+        attributes[state.stored_name(name)] = _content_hint(getattr(cls, name, None), hint)
+        with suppress(Exception):  # it has no value yet, or a value that the registration reports
+            if not isinstance(value := getattr(machine, name), StatePart):
+                defaults[state.stored_name(name)] = _describe_value(value, state)
+    methods = {state.stored_name(name): each for name, each in _timer_methods(cls)}
+    return replace(interface, attributes=attributes | interface.attributes, defaults=defaults, methods=methods)
+
+
+def find_interface(cls: Any) -> Declarations:
+    """Return the operations and event streams of a class. This creates no object, because a client never does."""
+    first_names = {new: old for old, new in declared_renames(cls).items()}
+    streams = {
+        first_names.get(name, name): _content_hint(member, EventStream)
+        for name in dir(cls)
+        if isinstance(member := getattr(cls, name, None), EventStream)
+    }
+    commands: dict[str, dict[str, TypeHint]] = {}
+    queries: dict[str, dict[str, TypeHint]] = {}
+    results = {}
+    for each in operation_methods(cls):
+        key = each.log_name + (f" since {each.since}" if each.since > 1 else "")
+        stars = dict(zip(each._variadic_names, ("*", "**"), strict=True))
+        names = [stars.get(name, "") + name for name in each.parameters]
+        (commands if issubclass(each.operation, Command) else queries)[key] = dict(zip(names, each.kinds, strict=True))
+        results[key] = each._hints.get("return", Any)
+    return Declarations(
+        cls=cls,
+        version=cls.latest_version,
+        streams=[*streams],
+        attributes=streams,
+        defaults={},
+        commands=commands,
+        queries=queries,
+        results=results,
+        methods={},
+    )
+
+
+def _content_hint(default: object, hint: TypeHint) -> TypeHint:
+    """Return the type argument of a part such as `EventStream[Payment]()`, or else `hint`."""
+    arguments = get_args(getattr(default, "__orig_class__", None)) if isinstance(default, StatePart) else ()
+    return arguments[0] if arguments else hint
+
+
+def _describe_value(value: Any, state: UserState) -> InitialValue:
+    cls: Any = type(value)
+    kind = "number" if isinstance(value, Number) else cls.__name__
+    if isinstance(value, Enum):
+        kind = "member of an Enum"
+    elif is_record(cls) or hasattr(cls, "_fields"):
+        kind = "record"
+    text = ascii(value)[:_TEXT_CHARACTERS_MAX] if cls in PLAIN_TYPES else ""
+    return InitialValue(kind=kind, text=text, digest=state.digest(value))
+
+
+def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint]]]:
+    for name in dir(cls):
+        member = getattr(cls, name, None)
+        function = member.function if isinstance(member, Method) else member
+        if type(function) is FunctionType and (function is not member or not hasattr(StateMachine, name)):
+            code = getattr(unwrap(function), "__code__", function.__code__)
+            names = code.co_varnames[1 : code.co_argcount]
+            if code.co_flags & CO_VARARGS:
+                names += (f"*{code.co_varnames[code.co_argcount + code.co_kwonlyargcount]}",)
+            yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True))

@@ -1,0 +1,81 @@
+"""The records that the layers exchange to check an edited state machine class. See `copycat.resource.edits`."""
+
+from enum import Enum, auto
+from typing import Final
+
+from msgspec import Struct
+
+from copycat.util.typedefs import TypeHint
+
+ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
+
+HAS_PEERS: Final = "peers"
+"""The fact that other members or processes may still log calls with the earlier class."""
+
+
+class Effect(Enum):
+    """What an edit does to the data that it affects."""
+
+    MISREAD = auto()
+    """The data gets another meaning."""
+
+    LOST_FIELD = auto()
+    """A field is dropped that may have been renamed."""
+
+    UNREADABLE = auto()
+    """Reading the data fails, with advice of its own."""
+
+    INTENDED = auto()
+    """The data is dropped or changed, presumably on purpose."""
+
+
+class Finding(Struct, kw_only=True, frozen=True):
+    """A difference between a class and a schema.
+
+    Attributes:
+        text: What happens, and what to write instead.
+        evidence: The facts of which any one shows that data is affected. None means that the schema alone shows it.
+            A fact is HAS_PEERS, "call COMMAND", "attribute NAME", "class NAME", "member ENUM.NAME", or "tag NAME" for a
+            class whose objects are stored with its name.
+    """
+
+    effect: Effect
+    text: str
+    evidence: frozenset[str] | None = None
+
+
+class InitialValue(Struct, kw_only=True, frozen=True):
+    """What an attribute holds in a new resource, whether the class body or `__init__` assigns it.
+
+    Attributes:
+        kind: The name of a standard class, or "number", "record" or "member of an Enum".
+        text: The start of a scalar's text, for messages. It is empty for other values.
+        digest: What state checks hash for the value.
+    """
+
+    kind: str
+    text: str
+    digest: bytes
+
+
+class Declarations(Struct, kw_only=True, frozen=True, eq=False):
+    """The parts of a state machine's class on which its data and its clients depend, by stored name.
+
+    Attributes:
+        version: The latest version of the class.
+        streams: The attributes that are event streams.
+        commands: The parameters of each command. The names of `*args` and `**kwargs` include the stars.
+        queries: The parameters of each query.
+        results: The result of each command and query.
+        methods: The parameters of each method that a timer could call.
+    """
+
+    cls: type
+    version: int
+    streams: list[str]
+    attributes: dict[str, TypeHint]
+    defaults: dict[str, InitialValue]
+    commands: dict[str, dict[str, TypeHint]]
+    queries: dict[str, dict[str, TypeHint]]
+    results: dict[str, TypeHint]
+    methods: dict[str, dict[str, TypeHint]]
