@@ -27,7 +27,7 @@ from copycat.raft.machine.user_state import TypedArguments, UserState
 from copycat.raft.protocol.entries import Capability, schema_capabilities
 from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
-from copycat.raft.protocol.state_machine import StateMachine
+from copycat.raft.protocol.state_machine import Derived, StateMachine
 from copycat.raft.protocol.wire import decode_operations
 from copycat.resource.declarations import find_declarations, find_interface
 from copycat.resource.operations import CATALOG, TOGETHER
@@ -48,7 +48,7 @@ TimerCalls = Mapping[str, Collection[int]]
 """The numbers of arguments that pending timers pass, by the stored name of their method."""
 
 
-class EditCheck:
+class EditCheck(Derived):
     """Compares this process's classes with the schemas that one replica has recorded.
 
     Attributes:
