@@ -73,7 +73,7 @@ def install_wheels(site_packages: Path, platforms: Sequence[str], version: str, 
     """Install wheels that have one of the platform tags `platforms`, for Python `version`."""
     run_step(
         *(sys.executable, "-m", "pip", "install", "--disable-pip-version-check", "--no-compile", "--no-deps"),
-        *("--target", site_packages, *(f"--platform={each}" for each in platforms), "--python-version", version),
+        *("--target", str(site_packages), *(f"--platform={each}" for each in platforms), "--python-version", version),
         *("--only-binary", ":all:", *requirements),
     )
 
