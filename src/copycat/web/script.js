@@ -338,7 +338,7 @@ function renderJobNotice(count) {
 
 async function showJobs() {
   const found = await fetchJson("jobs.json");
-  $("jobs").hidden = !found.jobs.length;
+  $("jobs").hidden = $("jobs-link").hidden = !found.jobs.length;
   updateIfChanged($("job-notice"), found.jobs.filter(isJobInTrouble).length, renderJobNotice);
   updateIfChanged($("job-list"), found, renderJobs);
 }
