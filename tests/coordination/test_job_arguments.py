@@ -1,14 +1,16 @@
-"""`run_periodic` checks its arguments before it first waits, so that a lifespan can notice a mistake."""
+"""Jobs check their arguments before they first wait, so that a lifespan can notice a mistake."""
 
 import asyncio
 import inspect
-from functools import wraps
+from functools import partial, wraps
+from unittest.mock import Mock
 
 import pytest
 
 import copycat
 from copycat import blocking
 from copycat.errors import ConfigurationError
+from tests.coordination.test_job_threads import each_kind, work
 from tests.coordination.test_periodic import do_nothing
 
 
@@ -21,9 +23,40 @@ async def test_mistake_is_raised_in_the_first_step_of_the_task(copycat_async, mi
     assert isinstance(task.exception(), TypeError if "function" in mistake else ConfigurationError)
 
 
-def test_blocking_api_refuses_a_function_without_a_parameter():
-    with blocking.open() as cc, pytest.raises(TypeError, match="one argument"):
-        cc.run_periodic("job", lambda: None, every=3600)
+class Mailer:
+    def __call__(self, server, job):
+        return server, job
+
+
+each_wrong_function = pytest.mark.parametrize(
+    "function",
+    [lambda: None, Mailer(), Mailer().__call__, partial(Mailer(), 1, 2), partial(Mailer(), 1, port=25)],
+    ids=["function", "object", "method", "partial", "keyword"],
+)
+
+
+@each_kind
+@each_wrong_function
+@pytest.mark.parametrize("thread", [False, True])
+async def test_wrong_signature_is_refused(copycat_async, kind, function, thread):
+    with pytest.raises(TypeError, match="with one argument"):
+        await work(copycat_async, kind, function, thread=thread)
+
+
+@each_wrong_function
+def test_blocking_api_refuses_a_wrong_signature(function):
+    with blocking.open() as cc:
+        election = cc.create("leader", blocking.DistributedLeaderElection)
+        queue = cc.create("items", blocking.DistributedQueue)
+        for start in (partial(cc.run_periodic, "job", every=3600), queue.run, election.run, election.keep):
+            with pytest.raises(TypeError, match="with one argument"):
+                start(function)
+
+
+@pytest.mark.parametrize("function", [partial(Mailer(), 1), partial(Mailer().__call__, job=1), Mock(), repr, str])
+def test_any_callable_that_takes_one_argument_is_called(function):
+    with blocking.open() as cc:
+        assert cc.create("leader", blocking.DistributedLeaderElection).run(function)
 
 
 @pytest.mark.parametrize("copies_signature", [False, True])

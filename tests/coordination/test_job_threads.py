@@ -1,6 +1,7 @@
 """With `thread=True`, plain functions run on threads, and keep their grants until they have returned."""
 
 import asyncio
+import signal
 from contextlib import contextmanager
 from functools import partial
 from threading import Barrier, Event, get_ident
@@ -9,6 +10,7 @@ import anyio
 import pytest
 
 import copycat
+from copycat import blocking
 from copycat.atomic import DistributedCounter
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue
 from tests.coordination.test_periodic import read_record
@@ -19,6 +21,7 @@ each_kind = pytest.mark.parametrize("kind", ["periodic", "queue", "run", "keep"]
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch):
     monkeypatch.setattr("copycat.raft.client.client.CALLBACK_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr("copycat.coordination.job_threads.LONG_WAIT_SECONDS", 0.01)
 
 
 async def work(cc, kind, job, *, thread=True):
@@ -38,7 +41,7 @@ async def wait(event):
 
 @each_kind
 @pytest.mark.parametrize("stop", ["close", "cancel", "anyio"])
-async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, kind, stop):
+async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, caplog, kind, stop):
     def job(argument):
         started.set()
         getattr(argument, "term", argument).wait(30)
@@ -53,6 +56,7 @@ async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, k
             await work(cc, kind, job)
 
     started, told, may_return, taken_over = (Event() for _ in range(4))
+    handler = signal.getsignal(signal.SIGINT)
     scope = anyio.CancelScope()
     async with copycat.open(tmp_path, shared=True) as other, copycat.open(tmp_path, shared=True) as cc:
         await (await cc.create("unrelated", DistributedLock)).lock()
@@ -67,10 +71,12 @@ async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, k
         await wait(told)
         await asyncio.sleep(0.1)
         assert (stopping.done(), taken_over.is_set()) == (False, False)
+        assert caplog.text.count("'job': still waiting") == 1
         may_return.set()
         await wait(taken_over)
     await asyncio.gather(first, second, stopping, return_exceptions=True)
     assert (first.cancelled(), scope.cancelled_caught) == (stop == "cancel", stop == "anyio")
+    assert signal.getsignal(signal.SIGINT) is handler
 
 
 @pytest.mark.parametrize("seconds", [0, 0.01])
@@ -189,3 +195,32 @@ async def test_election_returns_the_result_of_the_thread_unless_it_is_a_coroutin
     assert await election.run(lambda _: 7, thread=True) == 7
     with pytest.raises(TypeError, match="remove thread=True"):
         await election.run(lambda _: asyncio.sleep(0), thread=True)
+
+
+@pytest.mark.parametrize("resource", [DistributedQueue, DistributedLeaderElection])
+async def test_closed_handle_keeps_its_grant_until_the_thread_has_returned(copycat_async, monkeypatch, resource):
+    monkeypatch.setattr("copycat.coordination.claims.BODY_EXIT_GRACE_SECONDS", 0.01)
+    started, may_return, taken_over = Event(), Event(), Event()
+    handle = await copycat_async.create("job", resource)
+    if resource is DistributedQueue:
+        await handle.put(1)
+    first = asyncio.create_task(handle.run(lambda _: (started.set(), may_return.wait(30)), thread=True))
+    await wait(started)
+    await handle.close()
+    handle = await copycat_async.create("job", resource)
+    second = asyncio.create_task(handle.run(lambda _: taken_over.set(), thread=True))
+    await asyncio.sleep(0.1)
+    assert not taken_over.is_set()
+    may_return.set()
+    await wait(taken_over)
+    await handle.close()
+    await asyncio.gather(first, second, return_exceptions=True)
+
+
+async def test_thread_guards_a_write_of_the_blocking_api_with_its_term(tmp_path):
+    def job(term):
+        with blocking.open(tmp_path, shared=True) as own:
+            return own.create("runs", blocking.DistributedCounter).add(1, guard=term)
+
+    async with copycat.open(tmp_path, shared=True) as cc:
+        assert await (await cc.create("job", DistributedLeaderElection)).run(job, thread=True) == 1

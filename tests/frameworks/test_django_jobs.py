@@ -2,6 +2,7 @@
 
 import json
 import sys
+from itertools import product
 
 import pytest
 
@@ -14,13 +15,16 @@ import asyncio, json, logging, queue, sys, threading
 import copycat, django
 from asgiref.sync import sync_to_async
 from copycat import blocking, coordination
-from copycat.coordination import Retry, election
+from copycat.blocking import claims as blocking_claims
+from copycat.coordination import Retry, election, items
 from django.conf import settings
 from django.db import connection, connections, transaction
 
-database, api, kind = sys.argv[1:]
+database, api, kind, handling = sys.argv[1:]
 logging.disable()
-election.CAMPAIGN_DELAY_SECONDS = 0.01
+election.CAMPAIGN_DELAY_SECONDS = blocking_claims.CAMPAIGN_DELAY_SECONDS = 0.01
+if handling == "catch":
+    items.ITEM_REUSE_SECONDS = 0
 settings.configure(DATABASES={"default": json.loads(database)})
 django.setup()
 outcomes, dropped, shared = queue.Queue(), [], connections["default"]
@@ -38,6 +42,8 @@ def job(_):
         connection.cursor().execute("select 1")
     except Exception:
         outcomes.put("failed")
+        if handling == "catch":
+            return
         raise
     if not dropped:
         dropped.append(connection.connection)
@@ -49,6 +55,10 @@ def start(cc, jobs, leaders, function, **options):
         return cc.run_periodic("job", function, every=0.01, **options)
     if kind == "queue":
         return jobs.run(function, retry=Retry(pause=0.01), **options)
+    if kind == "listener":
+        return leaders.on_election(lambda epoch: (function(epoch), leaders.resign()))
+    while kind == "run":
+        leaders.run(function)
     return leaders.keep(function, **options)
 
 async def work_async():
@@ -72,13 +82,21 @@ print(*(outcomes.get(timeout=20) for _ in range(4)))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["periodic", "queue", "keep"])
-@pytest.mark.parametrize("api", ["blocking", "async", "plain", "transaction"])
-def test_dropped_connection_fails_at_most_one_job(tmp_path, api, kind):
-    database = json.dumps({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")})
-    ended = run([sys.executable, "-c", PROGRAM, database, api, kind], capture_output=True, text=True, check=False)
+@pytest.mark.parametrize(
+    ("api", "kind", "handling"),
+    [
+        *product(["blocking", "async", "plain", "transaction"], ["periodic", "queue", "keep"], ["raise"]),
+        *product(["blocking", "async"], ["periodic", "queue", "keep"], ["catch"]),
+        *product(["blocking"], ["run", "listener"], ["catch"]),
+    ],
+)
+def test_dropped_connection_fails_at_most_one_item(tmp_path, api, kind, handling):
+    database = json.dumps({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db"), "CONN_MAX_AGE": None})
+    ended = run(
+        [sys.executable, "-c", PROGRAM, database, api, kind, handling], capture_output=True, text=True, check=False
+    )
 
-    may_fail = api == "async" or (api == "blocking" and kind != "periodic")
+    may_fail = kind == "queue" and api in ("async", "blocking")
     outcomes = ended.stdout.split()
     assert outcomes[2:] == ["worked", "worked"], ended.stderr
     assert may_fail or outcomes[1] == "worked"

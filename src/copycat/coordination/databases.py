@@ -7,6 +7,7 @@ nothing unless the program has imported `django.db`, and leaves a transaction al
 import logging
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
 
@@ -38,8 +39,23 @@ def close_broken_connections() -> None:
     _for_each_connection(lambda each: each.is_usable() or each.close())
 
 
+def check_async_connections_soon() -> None:
+    """Let the thread of the async ORM close its broken connections, ahead of the queries of a job that starts now.
+
+    This also helps a job that catches its database errors. It does not wait, because other code may occupy that thread.
+    """
+    adapter = getattr(sys.modules.get("asgiref.sync"), "SyncToAsync", None)
+    executor: Any = getattr(adapter, "single_thread_executor", None)
+    if getattr(executor, "_threads", None):  # a thread that has not started has no connections
+        with suppress(RuntimeError):  # the process is exiting
+            executor.submit(close_broken_connections)
+
+
 async def close_broken_async_connections(error: BaseException) -> None:
-    """After a database error, close the broken connections of the one thread on which the async ORM runs."""
+    """After a database error, close the broken connections of the thread that ran the job's async queries.
+
+    Under `async_to_sync` or in a request, that is not the thread of `check_async_connections_soon`.
+    """
     kind = getattr(sys.modules.get("django.db"), "Error", None)
     if kind is not None and any(isinstance(each, kind) for each in error_with_causes(error)):
         try:

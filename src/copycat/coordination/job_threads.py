@@ -5,43 +5,104 @@ keeps its session. Otherwise another process would start the same job beside the
 """
 
 import asyncio
+import logging
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from inspect import isasyncgenfunction, iscoroutine, iscoroutinefunction, isgeneratorfunction
-from typing import Any, TypeVar
+from inspect import iscoroutine
+from typing import Any, Final, TypeVar, cast
 
 from copycat.coordination.claims import Grant
 from copycat.coordination.databases import close_all_connections
-from copycat.util.tasks import ignore_repeated_cancellation, worker_of_thread
+from copycat.coordination.job_checks import check_may_run_on_thread, not_plain_error
+from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, worker_of_thread
 from copycat.util.threads import run_in_new_thread
+
+_log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 G = TypeVar("G", bound=Grant)
+
+LONG_WAIT_SECONDS: Final = 3.0
+"""How long a worker that must stop waits for its thread, before the log names the job."""
+
+
+class JobThread:
+    """The current task's wait for `call`, the future of a job that runs on a thread under `grant`."""
+
+    def __init__(self, call: asyncio.Future[Any], grant: Grant) -> None:
+        self._call = call
+        self._grant = grant
+        self._worker = cast(OwnedTask, asyncio.current_task())
+        self._warning: asyncio.TimerHandle | None = None
+        self._is_abandoned = False
+
+    def __repr__(self) -> str:
+        return f"<thread of job {self._grant._owner.path!r}>"
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the job can see that its grant is lost, or the log has named the job."""
+        is_logged = self._warning is not None and self._warning.when() <= self._call.get_loop().time()
+        return is_logged or self._grant._loss_reason is not None
+
+    async def wait(self, on_cancelled: Callable[[], None] = lambda: None) -> asyncio.CancelledError | None:
+        """Wait until the job has returned, even if this task is cancelled. Return the first cancellation, or None."""
+        first = None
+        while not self._call.done():
+            try:
+                with ignore_repeated_cancellation() if first else nullcontext():
+                    await asyncio.wait([self._call])
+            except asyncio.CancelledError as cancellation:
+                if self._is_abandoned:
+                    raise
+                first = first or cancellation
+                on_cancelled()
+                self.warn_if_slow()
+        return first
+
+    def warn_if_slow(self) -> None:
+        """Name the job in the log, unless it returns soon. It is safe to call this twice."""
+        self._warning = self._warning or warn_of_long_wait(self._grant)
+
+    def interrupt(self) -> None:
+        """Let the job see its grant as lost. The cluster passes the grant on only when the job has returned."""
+        self._grant._owner._forfeit(self._grant, "its worker was cancelled")
+
+    def abandon(self) -> None:
+        """End the wait, so that the process can exit. The grant lasts until the thread or the session ends."""
+        if self._call.done() or self._is_abandoned:
+            return
+        self._is_abandoned = True
+        self.interrupt()
+        if (release := self._grant._on_holder_exit) is not None:
+            self._grant._on_holder_exit = None
+            self._call.add_done_callback(lambda _: release())
+        holders = self._grant._owner.session.holders
+        holders.enter(self)  # so that closing leaves the session to time out
+        self._call.add_done_callback(lambda _: holders.leave(self))
+        self._worker.cancel()
+
+
+def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
+    """Start a timer that logs the job that runs under `grant`, if that job is then still running."""
+
+    def warn() -> None:
+        if grant._holder is not None:
+            path = grant._owner.path
+            _log.warning(
+                "%r: still waiting for the job's thread, which should return once `lost`", path, extra={"path": path}
+            )
+
+    return grant._loop.call_later(LONG_WAIT_SECONDS, warn)
 
 
 def on_thread(function: Callable[[G], object]) -> Callable[[G], Awaitable[Any]]:
     """Return an async function that calls `function` on a thread. This implements `thread=True`."""
     check_may_run_on_thread(function)
     return lambda grant: call_in_thread(function, grant, grant)
-
-
-def check_may_run_on_thread(function: object) -> None:
-    """Raise TypeError if a call of `function` would not run its body."""
-    check_not_generator(function)
-    if iscoroutinefunction(function):
-        raise _not_plain_error(function)
-
-
-def _not_plain_error(function: object) -> TypeError:
-    return TypeError(f"thread=True is for plain functions, and {function!r} is asynchronous: remove thread=True")
-
-
-def check_not_generator(function: object) -> None:
-    """Raise TypeError if `function` is a generator function."""
-    if isgeneratorfunction(function) or isasyncgenfunction(function):
-        raise TypeError(f"{function!r} is a generator function, so a call would not run its body: remove `yield`")
 
 
 async def call_in_thread(
@@ -52,14 +113,15 @@ async def call_in_thread(
     Args:
         keeps_late_result: Whether the function's outcome replaces the CancelledError.
     """
-    worker = asyncio.current_task()
     context = copy_context()
-    context.run(worker_of_thread.set, worker)
+    context.run(worker_of_thread.set, asyncio.current_task())
     call = run_in_new_thread(partial(context.run, _call_and_catch, function, argument), "copycat-function")
-    threads = grant._owner.session.holders.job_threads
-    threads[call] = worker
-    call.add_done_callback(threads.pop)
-    cancellation = await wait_for_thread(call, partial(grant._owner._forfeit, grant, "its worker was cancelled"))
+    thread = JobThread(call, grant)
+    # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task.
+    sentinel = asyncio.create_task(asyncio.wait([call]), name="copycat-function")
+    sentinel.add_done_callback(lambda _: thread.abandon() if _is_exit_forced() else None)
+    with grant._owner.session.holders.track_job_thread():
+        cancellation = await thread.wait(thread.interrupt)
     if cancellation is not None and not keeps_late_result:
         raise cancellation
     result, error = call.result()
@@ -67,23 +129,15 @@ async def call_in_thread(
         raise error
     if iscoroutine(result):  # of an `async def` behind a lambda or a decorator
         result.close()
-        raise _not_plain_error(function)
+        raise not_plain_error(function)
     return result
 
 
-async def wait_for_thread(
-    call: asyncio.Future[Any], on_cancelled: Callable[[], None] = lambda: None
-) -> asyncio.CancelledError | None:
-    """Wait until `call` is done, even if this task is cancelled. Return the first cancellation, or None."""
-    first = None
-    while not call.done():
-        try:
-            with ignore_repeated_cancellation() if first else nullcontext():
-                await asyncio.wait([call])
-        except asyncio.CancelledError as cancellation:
-            first = first or cancellation
-            on_cancelled()
-    return first
+def _is_exit_forced() -> bool:
+    """Return whether the event loop runs only to clean up after a second Ctrl-C."""
+    # `asyncio.run` turns the first Ctrl-C into a cancellation, and only afterwards into a KeyboardInterrupt.
+    handled = sys.exception()
+    return isinstance(handled, KeyboardInterrupt) and not isinstance(handled.__context__, asyncio.CancelledError)
 
 
 def _call_and_catch(function: Callable[[A], object], argument: A) -> tuple[object, BaseException | None]:

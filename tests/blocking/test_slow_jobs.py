@@ -1,0 +1,183 @@
+"""A stop waits for the thread of a job, in both APIs, until a second Ctrl-C."""
+
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+from pathlib import Path
+from threading import Event
+
+import pytest
+
+from copycat import blocking
+from copycat.coordination import Term
+from copycat.errors import LockTimeoutError
+from tests.forked import Popen, run
+
+
+@pytest.fixture(autouse=True)
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("copycat.raft.client.client.CALLBACK_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("copycat.coordination.job_threads.LONG_WAIT_SECONDS", 0.01)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("method", ["run", "keep"])
+def test_close_keeps_a_leadership_until_its_function_has_returned(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, method: str
+) -> None:
+    def slow(_: Term) -> None:
+        started.set()
+        taken_over.wait(2.5)  # longer than the grace period and the session timeout together
+        returned.set()
+
+    started, taken_over, returned = Event(), Event(), Event()
+    with (
+        blocking.open(tmp_path, shared=True, session_timeout=1.5) as cc,
+        blocking.open(tmp_path, shared=True) as other,
+        ThreadPoolExecutor() as threads,
+    ):
+        threads.submit(getattr(cc.create("job", blocking.DistributedLeaderElection), method), slow)
+        assert started.wait(20)
+        threads.submit(cc.close)
+        has_returned = other.create("job", blocking.DistributedLeaderElection).run(lambda _: returned.is_set())
+        taken_over.set()
+    assert has_returned
+    assert "'job': still waiting" in caplog.text
+    assert "left to time out" not in caplog.text
+
+
+@pytest.mark.parametrize("reason", ["limit", "leader closes"])
+def test_close_stops_waiting_for_a_leader(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    def lead(term: Term) -> None:
+        started.set()
+        if reason == "leader closes":
+            term.wait()
+            Event().wait(0.2)
+            cc.close()
+        may_return.wait(30)
+
+    if reason == "limit":
+        monkeypatch.setattr("copycat.blocking.bridge.LATE_RUN_WAIT_SECONDS", 0.05)
+    started, may_return = Event(), Event()
+    with blocking.open() as cc, ThreadPoolExecutor() as threads:
+        leader = threads.submit(cc.create("job", blocking.DistributedLeaderElection).keep, lead)
+        assert started.wait(20)
+        threads.submit(cc.close).result(20)
+        assert not leader.done()
+        may_return.set()
+
+
+PROGRAM = """
+import asyncio, contextlib, signal, sys, threading, time
+import copycat
+from copycat import blocking, coordination
+from copycat.coordination import job_threads
+from copycat.raft.client import client
+
+directory, shape, kind = sys.argv[1:]
+job_threads.LONG_WAIT_SECONDS = client.CALLBACK_TIMEOUT_SECONDS = 0.1
+signal.signal(signal.SIGINT, signal.default_int_handler)
+resource = "DistributedQueue" if kind == "queue" else "DistributedLeaderElection"
+options = {"shared": True, "session_timeout": 30}
+
+def job(_):
+    print("started", flush=True)
+    time.sleep(600)
+
+def start(cc, handle, **options):
+    if kind == "periodic":
+        return cc.run_periodic("job", job, every=3600, first_run_now=True, shutdown_timeout=0.01, **options)
+    return (handle.run if kind == "queue" else handle.keep)(job, **options)
+
+@contextlib.asynccontextmanager
+async def lifespan(_):
+    async with asyncio.TaskGroup() as tasks, copycat.open(directory, **options) as cc:
+        work = start(cc, await cc.create("job", getattr(coordination, resource)), thread=True)
+        await work if shape == "await" else tasks.create_task(work)
+        yield
+
+async def main():
+    stop = asyncio.Event()
+    if shape == "server":  # like uvicorn, whose handler only sets flags
+        asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
+    async with lifespan(None):
+        await stop.wait()
+
+try:
+    if shape in ("await", "task", "server"):
+        asyncio.run(main())
+    with blocking.open(directory, **options) as cc:
+        arguments = cc, cc.create("job", getattr(blocking, resource))
+        if shape == "main":
+            start(*arguments)
+        threading.Thread(target=start, args=arguments, daemon=True).start()
+        time.sleep(600)
+except KeyboardInterrupt:
+    print("exiting", flush=True)
+    sys.stdin.read()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.posix
+@pytest.mark.parametrize(
+    ("shape", "kind"),
+    [
+        *product(["await", "task", "server", "daemon"], ["periodic", "queue", "keep"]),
+        *product(["main"], ["periodic", "queue"]),
+    ],
+)
+def test_second_ctrl_c_ends_the_process_before_the_job_is_passed_on(tmp_path: Path, shape: str, kind: str) -> None:
+    command = [sys.executable, "-c", PROGRAM, str(tmp_path), shape, kind]
+    with blocking.open(tmp_path, shared=True) as cc:
+        if kind == "queue":
+            cc.create("job", blocking.DistributedQueue).put(1)
+        with Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        ) as worker:
+            try:
+                for expected in ("started", "'job': still waiting"):
+                    assert any(expected in line for line in worker.stdout)
+                    worker.send_signal(signal.SIGINT)
+                assert "exiting\n" in worker.stdout
+                if kind == "queue":
+                    assert not list(cc.get("job", blocking.DistributedQueue).waiting())
+                else:
+                    with pytest.raises(LockTimeoutError):
+                        cc.get("job", blocking.DistributedLeaderElection).run(repr, timeout=0.1)
+                worker.stdin.close()
+                assert worker.wait(20) == 0
+            finally:
+                worker.kill()
+
+
+LOOP_ON_DAEMON_THREAD = """
+import asyncio, atexit, sys, threading, time
+import copycat
+
+async def job(_):
+    started.set()
+    while True:
+        await asyncio.to_thread(time.sleep, 0.01)
+
+async def work():
+    async with copycat.open(sys.argv[1]) as cc:
+        await cc.run_periodic("job", job, every=3600, first_run_now=True)
+
+started = threading.Event()
+threading.Thread(target=asyncio.run, args=[work()], daemon=True).start()
+started.wait()
+atexit.register(time.sleep, 0.5)
+"""
+
+
+@pytest.mark.long
+def test_exit_does_not_use_up_a_run_of_an_event_loop_on_a_daemon_thread(tmp_path: Path) -> None:
+    run([sys.executable, "-c", LOOP_ON_DAEMON_THREAD, str(tmp_path)], capture_output=True, timeout=25, check=True)
+
+    with blocking.open(tmp_path) as cc:
+        record = cc.get("job/last-run", blocking.DistributedAtomicValue).get()
+    assert record is not None
+    assert (record["last_run"], record["last_error"]) == (None, None)
