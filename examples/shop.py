@@ -51,6 +51,7 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
         app.state.orders = orders = await cc.create("orders", DistributedQueue[Order])
         tasks.create_task(orders.run(ship, at_once=4, shutdown_timeout=10))
         tasks.create_task(cc.run_periodic("stock", take_stock, every=2, coalesce=True))
+        await asyncio.sleep(0.1)  # if a task refuses its arguments, the startup fails here
         yield  # afterwards, closing `cc` lets the running jobs finish
 
 

@@ -56,7 +56,7 @@ PAGES: Final = {
     "hardware requirements": "how-to/deploy",
     "odd number of members": "faq",
     # everyone who writes a program
-    "nightly job": "how-to/run-on-one-worker",
+    "nightly job": "how-to/run-a-periodic-job",
     "semaphore": "resources/lock",
     "fencing token": "resources/lock",
     "unit test": "how-to/test-your-program",

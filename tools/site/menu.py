@@ -19,7 +19,7 @@ MENU: Final[Entries] = [
         "Guides": [
             *_pages("how-to", "share-a-directory", "use-copycat-without-async", "develop-on-windows"),
             *_pages("how-to", "use-celery", "use-django", "use-channels", "limit-rates", "run-postgresql-with-patroni"),
-            *_pages("how-to", "cache-a-function"),
+            *_pages("how-to", "run-a-periodic-job", "cache-a-function"),
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
             "topics/sessions.md",
             "topics/time.md",
