@@ -119,6 +119,24 @@ def test_starred_parameter_halts_a_replay_without_a_schema(name):
         cluster.restart(0, program(EDITS[name].changes).Shop)
 
 
+@pytest.mark.parametrize("hint", ["Size", "list[Size]", "Order | Any", "tuple[Order, Any]", "Empty", "Tree"])
+def test_unchanged_timer_parameter_causes_no_refusal(hint):
+    classes = """
+Size = enum.Enum("Size", {"SMALL": (1, 2)})
+Tree = pydantic.RootModel[list[int]]
+DECORATOR
+class Empty: ...
+"""
+    change = {"#classes": classes, "off: int": f"off: int, more: {hint} = None"}
+    old, new = program(change), program(change, EDITS["field added"].changes)
+    cluster = Members(old.Shop)
+    cluster.call(old.Shop.later())
+
+    cluster.restart(0, new.Shop, snapshots=True)
+
+    assert_intact(cluster, 1)
+
+
 def test_any_in_a_union_causes_no_refusal():
     union = {"#machine": "extra: dict[str, Order] | list[dict[str, Status]] | Any = None"}
     Members(program(union).Shop).restart(0, program(union, EDITS["field added"].changes).Shop)
@@ -137,6 +155,10 @@ def test_annotated_declaration_is_not_state(caplog):
     [
         ({"def show": "def snapshot"}, {"paid": "income"}, "lost the attribute"),
         ({"def finish": "@command(id='end')\n    def finish"}, {"finish": "end"}, "a timer calls 'finish'"),
+        ({"off: int": "off: int, tip=0"}, {"tip=0": "tip"}, "give new ones a default"),
+        ({}, {"off: int": "off: int, *, tip"}, "give new ones a default"),
+        ({}, {"off: int": "off: Status"}, "plain values instead of objects"),
+        ({"#classes": "class Tax(enum.Enum):\n    LOW = 0.07", "[int]": "[Tax]"}, {"LOW": "HIGH"}, "LOW = 0.07"),
         ({"due: int, off: int": "*rest: int"}, {"*rest": "tip=0, *rest"}, "keep the order"),
         ({"#classes": "from decimal import Decimal", "price: int": "price: Decimal"}, {": Decimal": ""}, "annotation"),
         ({"#classes": "from pathlib import Path", "[int]": "[Path]"}, {"[Path]": ""}, "annotation"),

@@ -51,8 +51,14 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
         with suppress(Exception):  # it has no value yet, or a value that the registration reports
             if not isinstance(value := getattr(machine, name), StatePart):
                 defaults[state.stored_name(name)] = _describe_value(value, state)
-    methods = {state.stored_name(name): each for name, each in _timer_methods(cls)}
-    return replace(interface, attributes=attributes | interface.attributes, defaults=defaults, methods=methods)
+    methods = [(state.stored_name(name), *rest) for name, *rest in _timer_methods(cls)]
+    return replace(
+        interface,
+        attributes=attributes | interface.attributes,
+        defaults=defaults,
+        methods={name: parameters for name, parameters, _ in methods},
+        required={name: count for name, _, count in methods},
+    )
 
 
 def find_interface(cls: Any) -> Declarations:
@@ -82,6 +88,7 @@ def find_interface(cls: Any) -> Declarations:
         queries=queries,
         results=results,
         methods={},
+        required={},
     )
 
 
@@ -102,13 +109,17 @@ def _describe_value(value: Any, state: UserState) -> InitialValue:
     return InitialValue(kind=kind, text=text, digest=state.digest(value))
 
 
-def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint]]]:
+def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint], int]]:
+    """Yield the name of each method, its positional parameters, and the number of its required parameters."""
     for name in dir(cls):
         member = getattr(cls, name, None)
         function = member.function if isinstance(member, Method) else member
         if type(function) is FunctionType and (function is not member or not hasattr(StateMachine, name)):
-            code = getattr(unwrap(function), "__code__", function.__code__)
+            function = inner if isinstance(inner := unwrap(function), FunctionType) else function
+            code = function.__code__
+            optional = len(function.__defaults__ or ()) + len(function.__kwdefaults__ or ())
+            required = code.co_argcount - 1 + code.co_kwonlyargcount - optional
             names = code.co_varnames[1 : code.co_argcount]
             if code.co_flags & CO_VARARGS:
                 names += (f"*{code.co_varnames[code.co_argcount + code.co_kwonlyargcount]}",)
-            yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True))
+            yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True)), required

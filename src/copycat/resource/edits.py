@@ -230,7 +230,8 @@ class EditCheck(Derived):
     # -- comparisons ---------------------------------------------------------------------------------------------------
 
     def _edited_types(self) -> dict[Capability, list[MachineHost]]:
-        edited = {key for key, own in self.schemas.items() if self._context.schemas.get(key, own) != own}
+        """Return the resources of the types whose comparison has any finding."""
+        edited = {key for key, schema in self._context.schemas.items() if self._compare(key, schema, None)}
         return {key: hosts for key, hosts in self.hosts_by_type().items() if key in edited} if edited else {}
 
     def _compare(self, key: Capability, schema: str, timers: frozenset[str] | None) -> list[Finding]:

@@ -68,6 +68,7 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
         queries: The parameters of each query.
         results: The result of each command and query.
         methods: The parameters of each method that a timer could call.
+        required: How many parameters without a default each of these methods has.
     """
 
     cls: type
@@ -79,3 +80,4 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     queries: dict[str, dict[str, TypeHint]]
     results: dict[str, TypeHint]
     methods: dict[str, dict[str, TypeHint]]
+    required: dict[str, int]

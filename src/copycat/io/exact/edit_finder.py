@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, cycle, islice
 from types import NoneType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
@@ -174,19 +174,24 @@ class EditFinder:
                 advice = _rename_advice(self._owner, method, gained)
                 self._add(Effect.MISREAD, f"a timer calls {method!r}, which {self._owner} lacks: {advice}")
         elif self._require_order(f"parameters of {where}", [*stored], [*hints], None):
-            if [*stored] != [*hints]:  # only the timers show how many arguments they pass
+            # Only the timers show how many arguments they pass.
+            if not stored.keys() <= hints.keys() or declared.required[method] > self._schema.required[method]:
                 self._add(Effect.UNREADABLE, f"{where} has other parameters", ())
             # A timer stores each item of `*args` as an argument of its own.
             olds = [*stored, *[each for each in stored if each[0] == "*"] * len(hints)]
             names = [*hints, *[each for each in hints if each[0] == "*"] * len(stored)]
             for old, name in zip(olds, names, strict=False):
-                if self._names_class(stored[old], set()):
+                # The schema does not say which classes a union with Any has named.
+                if self._names_class(stored[old], set()) or _has_union_with_any(hints[name]):
                     self._left.append((stored[old], shape_of(hints[name]), _Place(f"{where}({name})")))
-                elif any(map(has_fields, classes_in([hints[name]]))):
+                elif any(
+                    has_fields(each) or _is_new_enum(each, self._schema.annotations[stored[old]])
+                    for each in classes_in([hints[name]])
+                ):
                     self._add(
                         Effect.MISREAD,
-                        f"pending timers would pass {where}({name}) dicts instead of records: restore the annotation, "
-                        "and schedule another method from now on",
+                        f"pending timers would pass {where}({name}) plain values instead of objects: restore the "
+                        "annotation, and schedule another method from now on",
                     )
 
     def _names_class(self, number: int, seen: set[int]) -> bool:
@@ -212,7 +217,8 @@ class EditFinder:
         seen = set[object]()
         for number, shape, place in islice(self._left, _COMPARISONS_MAX):  # the list grows during the iteration
             # All places with `Any` are alike, and there may be one in each class of the module.
-            key = None if number == self._schema.anything and shape is ANY else (number, repr(shape.hint), place)
+            is_any = object in shape.members and ANYTHING in self._schema.annotations[number]
+            key = number, repr(shape.hint), None if is_any else place
             if number and key not in seen:
                 seen.add(key)
                 self._compare_annotation(number, shape, place)
@@ -232,7 +238,7 @@ class EditFinder:
                 self._add_lost_class(old, shape, place, "restore the annotation")
             elif old.items:
                 self._compare_container(old, shape, place)
-            elif old.is_converted:
+            elif not (old.fields or old.values or old.untagged) or old.is_converted:
                 continue
             elif (cls := self._reading_class(old, names, shape, place)) is not None:
                 inner = place
@@ -420,6 +426,16 @@ def _contents(shape: Shape) -> Iterator[Shape]:
         fields = shape.fields(cls) if cls is dict or has_fields(cls) else {}
         standard = None if fields else standard_container(cls)
         yield from fields.values() if standard is None else shape.items(standard)
+
+
+def _has_union_with_any(hint: TypeHint) -> bool:
+    members = shape_of(hint).members
+    return (object in members and len(members) > 1) or any(map(_has_union_with_any, get_args(hint)))
+
+
+def _is_new_enum(cls: type, alternatives: list[Alternative]) -> bool:
+    """Return whether `cls` is an Enum whose members do not equal the scalars that the alternatives have allowed."""
+    return issubclass(cls, enum.Enum) and not issubclass(cls, int | str) and not alternatives
 
 
 def _is_required(cls: type, name: str) -> bool:

@@ -27,7 +27,7 @@ ANNOTATIONS_MAX: Final = 2000  # a generic class can expand for ever, as in `nex
 
 
 class Schema(msgspec.Struct, kw_only=True):
-    """The stored form of `Declarations`. Each number is a position in `annotations`, of which the first is None."""
+    """The stored form of `Declarations`. An annotation is a position in `annotations`, which starts with None."""
 
     attributes: dict[str, int]
     defaults: dict[str, InitialValue]
@@ -35,6 +35,7 @@ class Schema(msgspec.Struct, kw_only=True):
     queries: dict[str, dict[str, int]]
     results: dict[str, int]
     methods: dict[str, dict[str, int]]
+    required: dict[str, int]
     annotations: list[list["Alternative"]]
     anything: int = 0  # the position of `Any`, if some annotation allows it
     version: int = 1
@@ -46,6 +47,8 @@ class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A class that an annotation allows, other than a plain scalar.
 
     Attributes:
+        name: The name of the class. It is all that is recorded of an Enum that is stored by name, and of a record that
+            has its own serializer.
         untagged: The standard class that stands for a record or an Enum member, or "" if a tag names its class.
         items: The contents of a container, as in `Shape.items`.
         fields: The fields of a record or a TypedDict, by stored name.
@@ -92,12 +95,14 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
             kind = record_class(cls)
             fields = numbers({kind.stored_names[name]: each.hint for name, each in shape.fields(cls).items()})
             return Alternative(name=label, untagged=untagged_form(cls, shape), fields=fields, dropped=_dropped(cls))
+        if has_fields(cls):  # it has a serializer of its own
+            return Alternative(name=label)
         if issubclass(cls, enum.Enum):
             values = {name: each.value for name, each in cls.__members__.items() if _is_storable_value(each.value)}
             found = Alternative(name=label, untagged=untagged_form(cls, shape), values=values)
             # Under `Any`, a member is stored by name, but state checks hash its value.
             is_by_value = issubclass(cls, enum.Flag) or (registration is None and (found.untagged or is_under_any))
-            return found if values and is_by_value else None
+            return found if values and is_by_value else Alternative(name=label)
         standard = standard_container(cls)
         if standard is None:
             return None
@@ -111,6 +116,7 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         methods={name: numbers(each) for name, each in declared.methods.items()},
         queries={name: numbers(each) for name, each in declared.queries.items()},
         results=numbers(declared.results),
+        required=declared.required,
         annotations=[],
         version=declared.version,
         streams=declared.streams,
