@@ -17,6 +17,7 @@ The good outcomes are:
 # ruff: noqa: T201
 
 import asyncio
+import gc
 import io
 import json
 import logging
@@ -421,9 +422,10 @@ def judge(stored, edit, old, new, kind, scratch):
 def main(action, root, pattern=""):
     with tempfile.TemporaryDirectory() as scratch:  # so that the forks need no imports
         asyncio.run(use(scratch, load(source(KINDS["pydantic"])), "snapshot"))
+    gc.freeze()  # a collection in a fork would copy all pages
     if action == "write":
         for (old, kind), place in product({(old, kind) for _, old, _, kind in cells()}, PLACES):
-            if re.search(pattern, f"/{old}/"):
+            if re.search(pattern, f"/{old}/{kind}"):
                 result = run(Path(root, f"{old}-{kind}-{place}"), source(KINDS[kind], spelling=old), place)
                 assert result[0] == "", result
         time.sleep(2)  # the timers are due from now on

@@ -2,15 +2,20 @@
 
 import asyncio
 import shutil
+import sys
 
 import pytest
 
 import copycat
-from copycat.errors import SnapshotError
+from copycat.errors import CopycatError, SnapshotError
+from copycat.io.exact.edit_finder import EditFinder
 from copycat.raft.machine.failures import EditedClassError
+from tests import forked
+from tests.machines import edit_grid, edit_histories
 from tests.machines.edit_grid import EDITS
 from tests.machines.members import Members
-from tests.machines.test_edits import program, work
+from tests.machines.test_deployments import hall
+from tests.machines.test_edits import assert_intact, program, work
 
 HARMFUL = EDITS["member inserted"].changes
 
@@ -98,3 +103,140 @@ def test_new_version_cannot_lose_a_stored_attribute():
 
     with pytest.raises(SnapshotError, match="paid"):
         cluster.restart(0, new.Shop, snapshots=True)
+
+
+@pytest.mark.parametrize("name", ["attribute renamed", "attribute removed"])
+async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, monkeypatch, caplog, name):
+    await run(tmp_path, program())
+    with pytest.raises(CopycatError, match="COPYCAT_ACCEPT_EDITS=1"):
+        await run(tmp_path, new := program(EDITS[name].changes))
+
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    await run(tmp_path, new)
+    assert "'paid' of Shop is dropped" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "spelling"),
+    [
+        *((name, "typed") for name in ("timer renamed", "timer parameter required", "field required", "field to list")),
+        *((name, "typed") for name in ("member removed, used", "attribute removed", "attribute to dict")),
+        ("parameters reordered", "typed"),
+        ("field renamed", "bare"),
+    ],
+)
+async def test_open_is_refused_for_data_that_another_process_serves(tmp_path, name, spelling):
+    old = program({"2000": "2_000_000"}, spelling=spelling)
+    new = program(EDITS[name].changes, spelling=spelling)
+    async with copycat.open(tmp_path, resources=[old.Shop], shared=True) as cc:
+        await buy(cc, old)
+        await (await cc.get("shop", old.Shop)).later()
+
+        with pytest.raises(EditedClassError, match=EDITS[name].advice):
+            await run(tmp_path, new, shared=True)
+
+
+@pytest.mark.parametrize("name", ["timer renamed", "member removed, unused"])
+async def test_open_accepts_an_edit_of_what_the_serving_process_lacks(tmp_path, name):
+    async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
+        await buy(cc, old)
+        await run(tmp_path, program(EDITS[name].changes), shared=True)
+
+
+async def test_process_with_more_classes_is_checked_before_it_takes_over(tmp_path):
+    async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
+        await buy(cc, old)
+        with pytest.raises(EditedClassError, match="PAID = 2"):
+            await copycat.open(tmp_path, resources=[program(HARMFUL).Shop, hall(int)], shared=True)
+        assert cc.holds
+
+        async with copycat.open(tmp_path, resources=[old.Shop, hall(int)], shared=True) as successor:
+            assert successor.holds
+            await buy(successor, old)
+
+
+@pytest.mark.parametrize("snapshots", [False, True])
+def test_class_that_is_merely_in_the_module_only_warns(snapshots, caplog):
+    settings = {"#classes": "DECORATOR\nclass Settings:\n    host: str = ''"}
+    cluster = Members((old := program(settings, spelling="bare")).Shop)
+    work(cluster, old)
+
+    cluster.restart(0, program(settings, {"host": "url"}, spelling="bare").Shop, snapshots=snapshots)
+
+    assert "if there is such data: Settings has lost the field 'host'" in caplog.text
+
+
+def test_class_that_only_a_replayed_call_holds_is_protected():
+    copying = {"append(order)": "append(order.cents)"}
+    cluster = Members((old := program(copying, spelling="bare")).Shop)
+    cluster.call(old.Shop.buy(*old.arguments()))
+
+    with pytest.raises(EditedClassError, match="lost the field 'cents'"):
+        cluster.restart(0, program(copying, {"cents": "amount"}, spelling="bare").Shop)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(tmp_path, in_transaction):
+    old, new = program(), program(EDITS["parameters reordered"].changes)
+
+    async def sell(transaction):
+        transaction.submit(shop, old.Shop.buy(*old.arguments()))
+
+    async with copycat.open(tmp_path / "stopped", resources=[old.Shop]) as cc:
+        shop = await cc.create("shop", old.Shop)
+        await (cc.transaction(sell) if in_transaction else buy(cc, old))
+        shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+
+    await run(tmp_path / "stopped", new)
+    with pytest.raises(EditedClassError, match="keep the order"):
+        await run(tmp_path / "killed", new)
+
+
+async def test_harmless_edit_replays_the_log_once(tmp_path):
+    counting = {"#classes": "calls = []", "self.finish()": "calls.append(1)"}
+    async with copycat.open(tmp_path / "stopped", resources=[(old := program(counting)).Shop]) as cc:
+        await buy(cc, old)
+        shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+
+    await run(tmp_path / "killed", new := program(counting, EDITS["field added"].changes))
+
+    assert len(new.calls) == 2
+
+
+def test_going_back_drops_a_new_attribute_that_is_still_blank():
+    cluster = Members((new := program(EDITS["attribute added in init"].changes)).Shop)
+    work(cluster, new)
+
+    cluster.restart(0, program().Shop, snapshots=True)
+
+    assert_intact(cluster, 2)
+
+
+def test_failure_of_the_comparison_neither_halts_nor_fails_a_command(monkeypatch, caplog):
+    cluster = Members(*[(old := program()).Shop] * 2)
+    monkeypatch.setattr(EditFinder, "compare_data", lambda *_: 1 / 0)
+
+    cluster.restart(1, program(EDITS["field added"].changes).Shop)
+    work(cluster, old)
+
+    assert_intact(cluster, 2)
+    assert "cannot be compared with its stored schema" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
+def test_history_of_allowed_edits_keeps_the_data(seed):
+    assert edit_histories.run(seed)["rollbacks"]
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_sample_of_the_grid_has_no_silent_case(tmp_path):
+    sample = "^(field renamed|member inserted|attribute default|record renamed)/bare/dataclass"
+    for action, pattern in ("write", "/bare/dataclass"), ("judge", sample):
+        done = forked.run(
+            [sys.executable, edit_grid.__file__, action, str(tmp_path), pattern], capture_output=True, text=True
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    assert done.stdout.splitlines()[-1].startswith("12 ")
