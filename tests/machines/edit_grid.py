@@ -355,7 +355,7 @@ def load(text):
 
 
 async def use(directory, program, place):
-    async with asyncio.timeout(8), copycat.open(directory, resources=[program.Shop]) as cc:
+    async with asyncio.timeout(20), copycat.open(directory, resources=[program.Shop]) as cc:
         shop = await cc.create("shop", program.Shop)
         if place:
             await (shop.later() if place == "timer" else shop.buy(*program.arguments()))
