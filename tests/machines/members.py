@@ -19,6 +19,7 @@ from copycat.resource.manager import ResourceManager
 from copycat.testing.local import decode_single_result
 from copycat.testing.replicas import Block
 
+SCHEMAS_LEVEL = 28
 VERDICTS_LEVEL = 24  # release 0.10 has no name for it
 SCHEMAS_LEVEL = 28
 

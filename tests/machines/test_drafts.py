@@ -1,5 +1,6 @@
 """A class that is written without the manual works, or its author is told what to write."""
 
+import asyncio
 import decimal
 import functools
 from collections import defaultdict
@@ -10,17 +11,19 @@ from enum import Enum
 from typing import ClassVar, Final
 from uuid import UUID, uuid4
 
+import msgspec
 import pydantic
 import pytest
 
 import copycat
 from copycat import blocking
-from copycat.errors import ApplicationError, ConfigurationError, CopycatError, SnapshotError
+from copycat.errors import ApplicationError, ClosedError, ConfigurationError, CopycatError, SnapshotError
 from copycat.raft.machine.failures import EditedClassError, MissingCommandError
+from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.status import NOT_HASHED
-from copycat.resource import EventStream, StateMachine, command, query
-from copycat.testing import StateMachineHarness
+from copycat.resource import EventStream, Resource, StateMachine, command, query
+from copycat.testing import StateMachineHarness, simulate
 from tests.machines.generator import loaded
 from tests.machines.members import Members
 
@@ -67,7 +70,7 @@ class Poll(StateMachine):
 
     @query
     def cheat(self):
-        return self.submit("soup")
+        return self.submit("soup")  # copycat: ignore
 
     @command
     def close(self, first=0, *more, last=1, **named):
@@ -108,6 +111,77 @@ def test_operations_replace_the_methods_of_a_blocking_handle():
         assert poll.start(10**6) is None
         poll.delete()
         assert poll.count("soup") == 0
+
+
+def test_blocking_handle_can_be_closed_beside_an_operation_called_close():
+    with blocking.open(resources=[Poll]) as cc:
+        poll = cc.create("poll", Poll)
+        blocking.Resource.close(poll)
+
+        with pytest.raises(ClosedError):
+            poll.count("soup")
+        assert cc.get("poll", Poll).snapshot() == []
+        assert cc.delete("poll")
+
+
+async def test_handle_can_be_closed_beside_an_operation_called_close():
+    async with copycat.open(resources=[Poll]) as cc:
+        poll = await cc.create("poll", Poll)
+        await Resource.close(poll)
+
+        with pytest.raises(ClosedError):
+            await poll.count("soup")
+        assert await (await cc.get("poll", Poll)).snapshot() == []
+
+
+def test_draft_runs_in_the_simulator():
+    async def scenario(cluster):
+        poll = await (await cluster.client()).create("poll", Poll)
+        await poll.start(timedelta(seconds=1))
+        assert await poll.submit("soup") == 1
+        await asyncio.sleep(2)
+        assert await poll.snapshot() == [Both([])]
+
+    simulate(scenario, resources=[Poll])
+
+
+def test_default_is_copied_without_running_the_hook_of_a_struct_again():
+    class Price(msgspec.Struct):
+        cents: int
+        notes: list[str]
+
+        def __post_init__(self):
+            self.cents *= 100
+            self.notes.append("checked")
+
+    class Shop(Bare):
+        prices: dict[str, list[Price]] = {"tea": [Price(2, [])] * 2}
+
+    first, second = Shop().prices["tea"]
+
+    assert (first.cents, first.notes) == (200, ["checked"])
+    assert first is second
+    assert first.notes is not Shop.prices["tea"][0].notes
+
+
+def test_attribute_may_have_the_name_of_a_hook(caplog):
+    class Candle(StateMachine):
+        snapshot: dict = {}
+        close: float = 0
+
+        def __init__(self):
+            self.restore = self.register = self.configure = False
+
+        @command
+        def trade(self, price):
+            self.close = self.snapshot["last"] = price
+
+    cluster = Members(Candle)
+    cluster.call(Candle.trade(5))
+    cluster.append(ItemKind.UNREGISTER, session=cluster.session)
+    cluster.restart(0, snapshots=True)
+
+    assert (cluster.machines[0].close, cluster.machines[0].snapshot, caplog.messages) == (5, {"last": 5}, [])
 
 
 async def test_events_can_be_watched_beside_an_operation_called_submit():
@@ -215,6 +289,24 @@ def test_argument_keeps_only_subclasses_that_every_member_has(caplog):
 
     assert cluster.machines[1].rules == [Both([Both([])]), Rule(), Rule()]
     assert "come back as Rule" in caplog.text
+
+
+def test_lost_subclass_is_warned_of_in_a_call_that_is_not_sampled(caplog):
+    cluster = Members(Annotated)
+    for _ in range(110):
+        cluster.call(Bare.add(Rule()))
+    for name in ("First", "Second"):
+        cluster.call(Bare.add(type(name, (Rule,), {})()))
+
+        assert f"objects of {name} are stored" in caplog.text
+
+
+def test_subclass_is_refused_below_the_level_of_the_exact_encoding():
+    cluster = Members(Annotated, level=Level.EXACT_STATE - 1)
+    with pytest.raises(CopycatError):
+        cluster.call(Bare.add(Both([])))
+
+    assert cluster.machines[0].rules == []
 
 
 RULES = """
@@ -339,6 +431,6 @@ def test_what_cannot_be_refused_is_reported(caplog):
 
     Members(Loose)
 
-    assert len(caplog.records) == 4
+    assert [each.count("\n- ") for each in caplog.messages] == [4]
     for line in ("`votes: dict = ...`", "`self.grid = ...`", "above its other decorators", "localcontext(prec=5)"):
         assert line in caplog.text

@@ -17,44 +17,68 @@ from pathlib import Path
 from types import BuiltinFunctionType, ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 
+from copycat.errors import SnapshotError
 from copycat.io.exact.shapes import classes_in
+from copycat.io.exact.writer import describe_unsupported
+from copycat.raft.machine.class_values import CONTAINERS, own_value_advice
 from copycat.raft.machine.tables import state_annotations
+from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
-from copycat.raft.protocol.operations import Query, operation_methods
-from copycat.raft.protocol.state_machine import StateMachine, StatePart
+from copycat.raft.protocol.operations import Method, Query, operation_methods
+from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
 
 SORT_ADVICE: Final = "write sorted(...)"
 _IGNORE_COMMENT: Final = "# copycat: ignore"
 
+_CLOCK_ADVICE: Final = "read the time from self.executor.time, or the date from self.commit.time"
 _ADVICE_BY_FUNCTION: Final = {
-    r"time\.(time|monotonic)(_ns)?|date(time)?\.(now|utcnow|today)|django\.utils\.timezone\.now": (
-        "read the time from self.executor.time, or the date from self.commit.time"
-    ),
+    r"time\.(time|monotonic)(_ns)?|date(time)?\.(now|utcnow|today)|django\.utils\.timezone\.now": _CLOCK_ADVICE,
     r"uuid\.uuid[1467]|secrets\.(token_|rand).*|(System)?Random\.\w+|(posix|nt)\.urandom": (
         "pass the value as an argument, or number things with self.executor.index"
     ),
     r"_?io\.open|os\.getenv|(posix|nt)\.getpid|_socket\.gethostname|builtins\.hash": "pass the value as an argument",
     r"sys\.exit": "raise an error instead",
 }
-_HOOKS: Final = ("__init__", "configure", "register", "expire", "close", "upgrade", "restored_from_backup")
-_MUTATOR: Final = re.compile(r"add|clear|discard|insert|remove|setdefault|sort|update|(append|extend|pop)(left|item)?")
+_CLOCK_CALLS: Final = {("strftime", 1), ("localtime", 0), ("gmtime", 0), ("ctime", 0), ("asctime", 0)}
+"""The functions of the module `time` that read the clock if they get only so many arguments."""
+
+_HOOKS: Final = ("configure", "register", "expire", "close", "upgrade", "restored_from_backup")
+_MUTATOR: Final = re.compile(
+    r"add|clear|discard|insert|remove|setdefault|sort|reverse|rotate|subtract|move_to_end|\w*update|(append|extend|pop)(left|item)?"
+)
+_MUTATING_FUNCTION: Final = re.compile(r"(heapq\.)?heap(push|pop|pushpop|replace|ify)|(bisect\.)?insort\w*")
+_ROOT: Final = re.compile(r"(self\.__class__|type\(self\)|\w+)\.(\w+)")
 _ORDER_INSENSITIVE: Final = frozenset({"sorted", "set", "frozenset", "len", "any", "all", "max", "min", "sum"})
 _UNORDERED_SET: Final = re.compile(r"(<class '|typing\.)?(frozen)?set\b(?!\[(int|bool)\])", re.IGNORECASE)
 
-AttributeClasses = tuple[tuple[str, type], ...]
-"""The name of each attribute that has no annotation, and the class of its value."""
+_AttributeClasses = tuple[tuple[str, type], ...]
+"""The name of each attribute of a new state machine, and the class of its value."""
 
 
 class Suspect(NamedTuple):
-    """A line that may make members differ. `finding` reads like "shop.py:12 calls uuid4()"."""
+    """A line that may make members differ, or lose data.
+
+    Attributes:
+        finding: A text such as "shop.py:12 calls uuid4()".
+        stored_class: A class whose object the line puts into the state. That is harmless if it can be stored.
+    """
 
     finding: str
     advice: str
+    stored_class: type | None = None
+
+    def __str__(self) -> str:
+        return f"{self.finding}: {self.advice}"
+
+
+def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
+    """Return the lines of a new state machine's class that may not do the same on every member and in every replay."""
+    cls: Any = type(machine)
+    return _search(cls, tuple((name, type(each)) for name, each in vars(machine).items()))
 
 
 @lru_cache(maxsize=1024)
-def find_suspects(machine: Any, initial: AttributeClasses = ()) -> tuple[Suspect, ...]:
-    """Return the lines of a state machine class that may not do the same on every member and in every replay."""
+def _search(machine: Any, initial: _AttributeClasses) -> tuple[Suspect, ...]:
     found: dict[Suspect, None] = {}
     with suppress(Exception):  # advice must never keep a member from starting
         for each in _Search(machine, initial).run():
@@ -88,30 +112,42 @@ class _Source:
         owner = self.resolve(node.value)
         return inspect.getattr_static(owner, node.attr, None) if issubclass(type(owner), ModuleType | type) else None
 
-    def suspect(self, node: ast.expr, what: str, advice: str) -> Iterator[Suspect]:
+    def suspect(self, node: ast.expr, what: str, advice: str, stored_class: type | None = None) -> Iterator[Suspect]:
         if _IGNORE_COMMENT not in self._lines[node.lineno - 1]:
-            yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice)
+            yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice, stored_class)
 
 
 class _Search:
     """One search through the code that a state machine class can reach."""
 
-    def __init__(self, machine: Any, initial: AttributeClasses) -> None:
+    def __init__(self, machine: Any, initial: _AttributeClasses) -> None:
         self._machine = machine
-        self._state = {f"self.{name}": hint for name, hint in (dict(initial) | state_annotations(machine)).items()}
+        self._assigned = dict(initial).keys() | INJECTED_ATTRIBUTES
+        self._annotated = {name for base in machine.__mro__ for name in getattr(base, "__annotations__", ())}
+        hints: dict[str, Any] = {name: each for name, each in initial if machine._infers_state}
+        with suppress(SnapshotError):  # the registration reports it
+            hints |= {name: each for name, each in state_annotations(machine).items() if not is_constant(each)}
+        self._state = {
+            f"self.{name}": hint
+            for name, hint in hints.items()
+            if name not in INJECTED_ATTRIBUTES and not issubclass(dict(initial).get(name, object), Derived)
+        }
+        self._methods = {_function_of(each) for base in machine.__mro__ for each in vars(base).values()}
         classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
         self._classes = [base for each in classes for base in each.__mro__ if self._is_users(base)]
         self._visited = set[Any]()
 
     def run(self) -> Iterator[Suspect]:
         for method in operation_methods(self._machine):
-            if method.kind is Query and self._is_users(method.function):
-                yield from self._changes_in_query(inspect.unwrap(method.function))
+            if method.kind is Query:
+                yield from self._changes_in_query(method)
             else:
                 yield from self._in_function(method.function)
                 yield from self._in_function(method.precheck)
         for name in _HOOKS:
-            yield from self._in_function(getattr(self._machine, name))
+            if not isinstance(hook := getattr(self._machine, name), Method):
+                yield from self._in_function(hook)
+        yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
 
     def _is_users(self, code: Any) -> bool:
         package = str(code.__module__).partition(".")[0]
@@ -120,20 +156,21 @@ class _Search:
         return code is not StateMachine and (package == self._machine.__module__.partition(".")[0] or not is_library)
 
     def _in_function(self, function: Any) -> Iterator[Suspect]:
-        if type(function) in (MethodType, staticmethod, classmethod, property):
-            function = function.fget if type(function) is property else function.__func__
-        function = inspect.unwrap(function) if type(function) is FunctionType else None
-        if type(function) is FunctionType and function not in self._visited and self._is_users(function):
+        function = _function_of(function)
+        if function is not None and function not in self._visited and self._is_users(function):
             self._visited.add(function)
             source = _Source(function)
             for statement in [source.tree] if isinstance(source.tree, ast.Lambda) else source.tree.body:
                 yield from self._in_code(source, statement)
             yield from self._set_iterations(source)
+            if function in self._methods and function.__name__ != "__init__":
+                yield from self._lost_changes(source)
+                yield from self._stored_objects(source)
 
     def _in_code(self, source: _Source, code: ast.AST) -> Iterator[Suspect]:
         for node in ast.walk(code):
-            if isinstance(node, ast.Call) and issubclass(type(cls := source.resolve(node.func)), type):
-                yield from self._in_constructor(cls, node)
+            if isinstance(node, ast.Call):
+                yield from self._in_call(source, node)
             elif isinstance(node, ast.Name | ast.Attribute):
                 target = source.resolve(node)
                 if advice := _advice_for(target):
@@ -143,6 +180,20 @@ class _Search:
                         yield from self._in_function(vars(each).get(node.attr))
                 else:
                     yield from self._in_function(target)
+
+    def _in_call(self, source: _Source, call: ast.Call) -> Iterator[Suspect]:
+        target = source.resolve(call.func)
+        name = ast.unparse(call.func)
+        if issubclass(type(target), type):
+            yield from self._in_constructor(target, call)
+        elif issubclass(type(target), Method) and [*map(ast.unparse, call.args[:1])] == ["self"]:
+            yield from source.suspect(call, f"does not run {name}", f"write `super().{target.name}(...)`")
+        elif (
+            type(target) is BuiltinFunctionType
+            and (target.__name__, len(call.args)) in _CLOCK_CALLS
+            and target.__module__ == "time"
+        ):
+            yield from source.suspect(call, f"calls {name}()", _CLOCK_ADVICE)
 
     def _in_constructor(self, cls: type, call: ast.Call) -> Iterator[Suspect]:
         """Search a class's hooks, and the defaults of the fields that `call` omits."""
@@ -187,19 +238,111 @@ class _Search:
                     yield from source.suspect(over, what, SORT_ADVICE)
 
     def _changes_in_query(self, function: Any) -> Iterator[Suspect]:
+        function = _function_of(function)
+        if function is None or (Query, function) in self._visited or not self._is_users(function):
+            return
+        self._visited.add((Query, function))
         source = _Source(function)
+        for changed, owner, name in _changes(source):
+            hint = self._state.get(f"{owner}.{name}")
+            is_state = hint and not (isinstance(hint, type) and issubclass(hint, StatePart))
+            if is_state or self._is_undeclared(changed):
+                yield from source.suspect(changed, f"changes self.{name} in a query", "make it a @command")
         for node in ast.walk(source.tree):
             match node:
-                case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
-                    changed: ast.expr = node
-                case ast.Call(ast.Attribute(owner, name)) if _MUTATOR.fullmatch(name):
-                    changed = owner
+                case ast.Call(ast.Attribute(ast.Name("self"), name)):
+                    called: Any = inspect.getattr_static(self._machine, name, None)
+                    if issubclass(type(called), Method) and called.kind is not Query:
+                        yield from source.suspect(node, f"calls the command {name} in a query", "make it a @command")
+                    else:
+                        yield from self._changes_in_query(called)
+
+    def _lost_changes(self, source: _Source) -> Iterator[Suspect]:
+        """Search a method for changes to attributes that no snapshot holds."""
+        classes = {"cls", "type(self)", "self.__class__", *(base.__name__ for base in self._machine.__mro__)}
+        for changed, owner, name in _changes(source):
+            shared = inspect.getattr_static(self._machine, name, None)
+            if issubclass(type(shared), Derived | StatePart):
+                continue
+            is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
+            if self._is_undeclared(changed):
+                line = (
+                    f"`self.{name} = ...` in __init__" if shared is None else f"`{name}: {type(shared).__name__} = ...`"
+                )
+                yield from source.suspect(
+                    changed, f"assigns self.{name}, which is not declared as state", f"write {line}"
+                )
+            elif owner in classes:
+                advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
+                yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice)
+            elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
+                advice = own_value_advice(self._machine, name, shared)
+                yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice)
+
+    def _is_undeclared(self, changed: ast.expr) -> bool:
+        """Return whether a target is an attribute of the machine whose assignment would make snapshots fail."""
+        name = _assigned_attribute(changed)
+        is_property = hasattr(type(inspect.getattr_static(self._machine, name, None)), "__set__")
+        is_declared = name in self._assigned or name in self._annotated or is_property
+        return bool(name and self._machine._infers_state and not is_declared)
+
+    def _stored_objects(self, source: _Source) -> Iterator[Suspect]:
+        """Search a method for objects of the user's classes that it creates and puts into the state."""
+        assignments = [each for each in ast.walk(source.tree) if isinstance(each, ast.Assign)]
+        variables = {ast.unparse(each.targets[0]): each.value for each in assignments}
+        for node in ast.walk(source.tree) if self._machine._infers_state else ():
+            match node:
+                case ast.Assign([*_, target], value):
+                    pass
+                case ast.Call(ast.Attribute(target, name), [*_, value]) if _MUTATOR.fullmatch(name):
+                    pass
                 case _:
                     continue
-            root = re.match(r"self\.\w+(?![^(]*\()\b", ast.unparse(changed))  # a call may have returned a copy
-            hint = self._state.get(root[0]) if root else None
-            if root and hint and not (isinstance(hint, type) and issubclass(hint, StatePart)):
-                yield from source.suspect(changed, f"changes {root[0]} in a query", "make it a @command")
+            value = variables.get(ast.unparse(value), value)
+            cls: Any = source.resolve(value.func) if isinstance(value, ast.Call) else None
+            root = _ROOT.match(ast.unparse(target))
+            if root and root[0] in self._state and issubclass(type(cls), type) and self._is_users(cls):
+                hint = self._state[root[0]]
+                if not any(isinstance(each, type) and issubclass(each, Derived | StatePart) for each in (cls, hint)):
+                    yield from source.suspect(
+                        value, f"puts a {cls.__name__} into {root[0]}", describe_unsupported(cls), cls
+                    )
+
+
+def _function_of(member: Any) -> Any:
+    """Return the function that a method, a property or a decorator wraps, or None for any other object."""
+    if issubclass(type(member), Method):
+        member = member.function
+    if type(member) in (MethodType, staticmethod, classmethod, property):
+        member = member.fget if type(member) is property else member.__func__
+    function = inspect.unwrap(member) if type(member) is FunctionType else None
+    return function if type(function) is FunctionType else None
+
+
+def _changes(source: _Source) -> Iterator[tuple[ast.expr, str, str]]:
+    """Yield each expression that a function changes, with its start: "self" and "votes" for `self.votes[name]`."""
+    for node in ast.walk(source.tree):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                changed: ast.expr = node
+            case ast.Call(function, [first, *_]) if _MUTATING_FUNCTION.fullmatch(ast.unparse(function)):
+                changed = first
+            case ast.Call(ast.Attribute(owner, name)) if _MUTATOR.fullmatch(name):
+                changed = owner
+            case _:
+                continue
+        text = ast.unparse(changed)
+        # A call may have returned a copy, unless it only computes a key.
+        if (root := _ROOT.match(text)) and "(" not in re.sub(r"\[.*\]", "", text[root.end() :]):
+            yield changed, root[1], root[2]
+
+
+def _assigned_attribute(node: ast.expr) -> str:
+    """Return "count" for the target of `self.count = 1`, and "" for other expressions and for mangled names."""
+    match node:
+        case ast.Attribute(ast.Name("self"), name, ast.Store()) if not name.startswith("__"):
+            return name
+    return ""
 
 
 @lru_cache(maxsize=8)
@@ -209,7 +352,7 @@ def _definitions(text: str) -> dict[int | str, ast.AST]:
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.ClassDef):
             found.setdefault(node.name, node)
-        elif isinstance(node, ast.FunctionDef | ast.Lambda):
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
             found.setdefault([*getattr(node, "decorator_list", ()), node][0].lineno, node)
     return found
 

@@ -1,66 +1,187 @@
-"""Finds mistakes in a state machine's class that earlier releases accept, and that can therefore only be reported."""
+"""Builds the one report on a user's state machine class that its registration logs, or raises with a refusal.
 
+Earlier releases run classes with most of these mistakes, so a finding of this module never refuses a class.
+"""
+
+import inspect
 import logging
+import re
 import sys
-from collections import deque
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType
-from typing import Any
+from typing import Any, Final
 
+from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.records import is_record
+from copycat.raft.machine.class_values import CONTAINERS, own_value_advice, shared_values
+from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.tables import run_to_completion, state_annotations
 from copycat.raft.protocol.defaults import annotated_defaults
-from copycat.raft.protocol.operations import Method, operation_methods
-from copycat.raft.protocol.state_machine import Derived, StateMachine
+from copycat.raft.protocol.exact import annotations_and_modules
+from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
+from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
+from copycat.resource.determinism import find_suspects
 from copycat.resource.methods import changed_decimal_settings
 
 _log = logging.getLogger(__name__)
 
+_SAMPLE_SIZE: Final = 100
+_SESSION: Final = r"(?i:.*(sess|client|conn).*)|s"
+_HOOKS: Final = {
+    "register": ("whenever a session starts", "session", _SESSION),
+    "expire": ("whenever a session expires", "session", _SESSION),
+    "close": ("whenever a session ends", "session", _SESSION),
+    "configure": ("when it creates the resource", "executor", r"(?i:.*exec.*)|ex?"),
+    "upgrade": ("for each new version", "version", r".*ver.*|int|v|to"),
+    "restore": ("to load a snapshot", "parts", ".*"),
+    "snapshot": ("to store the state", "", ""),
+    "delete": ("when the resource is deleted", "", ""),
+}
+"""For each hook: when it is called, its parameter, and a pattern for the names and annotations that fit."""
 
-def warn_of_pitfalls(machine: StateMachine) -> None:
-    """Log, once for each class, what a new state machine will not do as its author expects."""
-    for problem in (*_in_class_body(machine), *_in_decimal_context(type(machine))):
-        _warn_once(type(machine), problem)  # type: ignore[arg-type]  # a class is hashable
+
+def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
+    """Return what a new state machine will not do as its author expects, each with the line to write instead."""
+    cls = type(machine)
+    found: list[str] = []
+    for search in (
+        _in_class_body(machine),
+        _in_attributes(machine, codec),
+        _in_signatures(cls, codec),
+        _in_hooks(cls),
+        _in_source(machine, codec),
+        _in_decimal_context(cls),
+    ):
+        with suppress(Exception):  # advice must never keep a member from starting
+            found.extend(search)
+    return found
+
+
+def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[str] = ()) -> None:
+    """Log one report of a class's pitfalls and of `others`, unless it is empty or this process has logged it."""
+    if problems := tuple(dict.fromkeys([*others, *find_pitfalls(machine, codec)])):
+        _warn_once(type(machine), problems)  # type: ignore[arg-type]  # a class is hashable
+
+
+def refusal(reason: str, machine: StateMachine, codec: ValueCodec) -> ConfigurationError:
+    """Return the error that refuses a class, and lists its other mistakes, so that one edit can correct them all."""
+    return ConfigurationError(
+        "\n".join([reason, *(each for each in find_pitfalls(machine, codec) if each not in reason)])
+    )
 
 
 @lru_cache(maxsize=1024)
-def _warn_once(_machine: Any, problem: str) -> None:
-    _log.warning("%s", problem)
+def _warn_once(cls: Any, problems: tuple[str, ...]) -> None:
+    _log.warning("%s may fail, lose data in a restart, or halt members:\n- %s", cls.__name__, "\n- ".join(problems))
 
 
 def _in_class_body(machine: StateMachine) -> Iterator[str]:
     cls: Any = type(machine)
-    annotated = {name for base in cls.__mro__ for name in getattr(base, "__annotations__", ())}
-    for name, value in {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}.items():
+    for name, value in shared_values(machine).items():
         where = f"{cls.__name__}.{name}"
         kind: Any = type(value)
-        if name.startswith("__") or name in vars(machine) or issubclass(kind, Derived):
-            continue
-        if kind is FunctionType and isinstance(getattr(value, "__wrapped__", None), Method):
-            yield f"{where} is not an operation: write @command or @query above its other decorators"
+        if isinstance(value.fget if kind is property else _wrapped_by(value), Method):
+            yield f"{where} is not an operation: write @command or @query above its other decorators, without @property"
         elif kind.__module__ in ("pydantic.fields", "attr._make"):
             yield f"{where} stays a {kind.__name__}: write `= dataclasses.field(default_factory=...)`, or a value"
-        elif (name not in annotated or name in annotated_defaults(cls)) and _may_be_state(name, value):
-            is_copied = cls._infers_state and kind.__hash__ is None
-            fix = f"write `{name}: {kind.__name__} = ...`" if is_copied else f"write `self.{name} = ...` in __init__"
+        elif _may_be_state(name, value, is_annotated=name in annotated_defaults(cls)):
             yield (
-                f"{where} is shared by all resources of the class, and changes to it may be lost in a restart: {fix}, "
-                f"or `{name}: ClassVar = ...` if it is a constant"
+                f"{where} is shared by all resources of the class, and changes to it may be lost in a restart: "
+                f"{own_value_advice(cls, name, value)}, or `{name}: ClassVar = ...` if it is a constant"
             )
 
 
-def _may_be_state(name: str, value: Any) -> bool:
-    """Return whether a value is mutable, and not a constant by convention: filled, and with a name in capitals."""
+def _wrapped_by(value: Any) -> Any:
+    is_wrapper = type(value) in (FunctionType, staticmethod, classmethod) or type(value).__module__ == "functools"
+    return getattr(value, "__wrapped__", None) if is_wrapper else None
+
+
+def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
+    """Return whether a value is mutable, and not evidently a constant. The scan finds changes to a filled table."""
     kind: Any = type(value)
-    if issubclass(kind, dict | list | set | deque | bytearray):
-        return not (name.isupper() and value)
-    if name.isupper() or not (is_record(kind) or issubclass(kind, tuple)):
+    if issubclass(kind, CONTAINERS) and kind.__hash__ is None:
+        return not value or (is_annotated and not name.isupper())
+    if name.isupper() or not (is_record(kind) or (is_annotated and issubclass(kind, tuple))):
         return False
     try:
         hash(value)
     except Exception:  # it is mutable, or has a mutable part
         return True
     return kind.__hash__ is object.__hash__
+
+
+def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
+    """Try each attribute by itself, because a snapshot ends at the first attribute that it cannot store."""
+    cls: Any = type(machine)
+    if cls._overrides_hook("snapshot"):
+        return
+    exact = codec._exact(*annotations_and_modules(cls))
+    hints = state_annotations(cls)
+    plain = {name: each for name, each in hints.items() if not (isinstance(each, type) and issubclass(each, StatePart))}
+    yield from exact.unstorable_annotations(cls.__name__, plain)
+    factories = {name: each.default_factory for name, each in vars(machine).items() if type(each) is defaultdict}
+    for name, value in vars(machine).items() if cls._infers_state else ():
+        if not isinstance(value, Derived | StatePart | MachineHost):
+            try:
+                run_to_completion(
+                    exact.capture(cls.__name__, [(name, value, hints.get(name, Any))], factories, _SAMPLE_SIZE)
+                )
+            except CopycatError as error:
+                yield str(error)
+
+
+def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
+    for method in operation_methods(cls):
+        try:
+            hints = method._hints
+        except ConfigurationError as error:
+            if "type_name" in vars(cls):  # otherwise the class is being defined, and the name may follow
+                yield str(error)
+            continue
+        for name, hint in hints.items():
+            where = "the result" if name == "return" else f"the parameter {name!r}"
+            yield from (f"in {where} of {method}, {each}" for each in codec._exact((hint,)).unstorable_classes())
+
+
+def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:
+    for name, (occasion, parameter, pattern) in _HOOKS.items():
+        function = inspect.getattr_static(cls, name)
+        is_called = cls._overrides_hook(name) and (name != "upgrade" or cls.latest_version > cls.type_version)
+        if is_called and type(function) is FunctionType and _is_helper(cls, name, inspect.unwrap(function), pattern):
+            signature = ", ".join(filter(None, ["self", parameter]))
+            yield (
+                f"{cls.__name__}.{name} has the name of a hook, so Copycat calls it {occasion}: write `def _{name}(` "
+                f"for a helper, or `def {name}({signature})` for the hook"
+                + (", with both snapshot and restore" if name in ("snapshot", "restore") else "")
+            )
+
+
+def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, pattern: str) -> bool:
+    """Return whether a method with the name of a hook is evidently not written as that hook."""
+    signature = inspect.signature(function)
+    try:
+        signature.bind(*[None] * (2 if pattern else 1))
+    except TypeError:
+        return True
+    if name in ("snapshot", "restore") and name not in function.__code__.co_names:  # it does not call `super()`
+        return not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
+    parameters = [*signature.parameters.values()][1:]
+    if not pattern or not parameters or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
+        return False
+    hint = parameters[0].annotation
+    text = hint.__name__ if isinstance(hint, type) else str(hint)
+    if hint is not signature.empty and text not in ("Any", "object"):
+        return not re.fullmatch(pattern, text)
+    return not (parameters[0].name.startswith("_") or re.fullmatch(pattern, parameters[0].name))
+
+
+def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
+    for suspect in find_suspects(machine):
+        if suspect.stored_class is None or codec._exact((suspect.stored_class,)).unstorable_classes():
+            yield str(suspect)
 
 
 def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:
