@@ -14,9 +14,12 @@ from dataclasses import replace
 from functools import partial
 
 from copycat.errors import CopycatError
+from copycat.raft.machine.tables import Steps
 from copycat.raft.protocol.members import Change
+from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import MEMBER_NAMES, SimulatedCluster
 from copycat.testing.simulator.hindrance import Hindrance
+from copycat.testing.simulator.loop import Host
 from copycat_trials.nemesis import (
     DECIMAL_PLACES,
     Arguments,
@@ -81,6 +84,38 @@ def _draw_suspended_client(picker: FaultArgumentPicker[FaultTarget]) -> Argument
 def _draw_killed_client(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     name = picker.client(alive_min=3)
     return {"client": name, "power": float(picker.rng.random() < 0.5)} if name is not None else None
+
+
+SCAN_STEP_SECONDS = 0.01
+
+
+def _draw_long_scan(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
+    members = (picker.cluster.leader(),) if picker.rng.random() < 0.5 else picker.members()
+    return {"members": members, "seconds": picker.seconds(0.5, 1.5 * picker.duration_max)}
+
+
+def start_long_scan(cluster: SimulatedCluster, members: tuple[str, ...], seconds: float) -> None:
+    """Make members scan their state for `seconds`, or until the cluster is healed, as for a snapshot of a large state.
+
+    Their event loops keep running, but they apply no entry.
+    """
+    until = cluster.now + seconds
+    healings = cluster.healings
+
+    def steps(host: Host) -> Steps[None]:
+        while cluster.now < until and cluster.healings == healings:
+            host.block(SCAN_STEP_SECONDS)
+            yield None
+
+    async def start(host: Host, driver: Driver) -> None:
+        driver.start_scan(steps(host))  # it reads no state, so it may be queued behind a real scan
+        driver.wake()
+
+    cluster.note("long scan", *members, seconds)
+    for node in (cluster.nodes[name] for name in members):
+        # A member of an earlier release has other internals.
+        if node.host is not None and node.server is not None and isinstance(node.server.driver, Driver):
+            node.host.start(start(node.host, node.server.driver), name=f"{node.name}-scan")
 
 
 # -- the network -------------------------------------------------------------------------------------------------------
@@ -788,6 +823,7 @@ FAULTS: dict[str, Fault] = {
     "wipe": Fault(draw=_draw_member_safe_to_wipe, begin=_wipe, has_duration=False, destroys_disk=True),
     "forget": Fault(draw=_draw_data_loss_arguments, begin=_lose_acknowledged_data, has_duration=False),
     "late-snapshot": Fault(draw=_draw_delayed_snapshot, begin=_delay_snapshot, has_duration=False),
+    "long-scan": Fault(draw=_draw_long_scan, begin=start_long_scan, has_duration=False),
     "renew": Fault(draw=_draw_member, begin=_erase_directory_during_bootstrap),
     **{
         f"{hindrance}-for-good": Fault(

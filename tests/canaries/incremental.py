@@ -1,4 +1,4 @@
-"""Canaries in incremental work, which only seeds with tiny bounds can find."""
+"""Canaries in incremental work, which only seeds with tiny bounds or long scans can find."""
 
 from tests.canaries.canary import Canary
 
@@ -10,6 +10,7 @@ INCREMENTAL = (
         after="is_due = self.snapshots.taker.is_due(now, self.executor.applied_index)",
         danger="a snapshot or a backup during a state check or a quota count halts the member",
         judges=("one snapshot is written at a time",),
+        simulation="scans",
     ),
     Canary(
         name="A claim skips a limited number of expired items, and remembers that outside the snapshot",

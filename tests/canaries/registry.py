@@ -15,6 +15,7 @@ from tests.canaries.resources import RESOURCES
 from tests.canaries.returning import RETURNING
 from tests.canaries.rights import RIGHTS
 from tests.canaries.rising import RISING
+from tests.canaries.scans import SCANS
 from tests.canaries.sessions import SESSIONS
 from tests.canaries.sharing import SHARING
 from tests.canaries.stalls import STALLS
@@ -32,6 +33,7 @@ CANARIES: tuple[Canary, ...] = (
     *RIGHTS,
     *STORAGE,
     *STALLS,
+    *SCANS,
     *DOWNTIME,
     *SESSIONS,
     *RESOURCES,

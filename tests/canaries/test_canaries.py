@@ -23,6 +23,12 @@ FOUND = {
     "A quota refuses a batch by its estimate": 8,
     "A leader proposes nothing while its flush stalls": 3,
     "Downtime within one boot is measured with the wall clock": 0,
+    "Keep-alives wait for a scan": 0,
+    "A scanning leader acknowledges a keep-alive before its commit": 0,
+    "A scanning leader forgets that it has proposed an expiry": 5,
+    "A scanning leader forgets that a session is closing": 0,
+    "A scanning leader acknowledges keep-alives early at any level": 2,
+    "An overflow ends a session at once": 0,
 }
 """Of each kind one that its seed finds within a few seconds."""
 

@@ -52,7 +52,12 @@ DELAYED_BOOTSTRAP_PROBABILITY, SLOW_COMMANDS_PROBABILITY, FORMER_MEMBERS_PROBABI
 They apply only to seeds with a fast network.
 """
 
-SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget")
+LONG_SCAN_FAULTS = ("long-scan", "long-scan", "refusing-partition", "isolate-client", "pause-client")
+LONG_SCAN_SEED_FRACTION = 0.12
+"""The fraction of seeds with long scans. Half of them are dedicated to the sessions of a scanning leader."""
+FINAL_SCAN_SECONDS = 6.0  # longer than the default session timeout
+
+SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget", "long-scan")
 GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
 """The faults that may start at any time, and any number of times."""
 
@@ -80,7 +85,9 @@ Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 """
 SLOW_LINK_BYTES_PER_ELECTION_TIMEOUT = 800_000  # bytes per election timeout
 
-OPTIONAL_WORKLOADS = tuple(kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "slow-commands"))
+OPTIONAL_WORKLOADS = tuple(
+    kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "slow-commands", "session-ends")
+)
 """The workloads that only some seeds run.
 
 They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that were
@@ -152,6 +159,7 @@ class Settings:
         check_interval: The interval between state checks. 0 disables them.
         backup_interval: The interval between backups. 0 disables them.
         disk_stall: How long the leader's disk stalls at the very end, which must cost no session. 0 skips this check.
+        final_scan: How long all members scan their state at the end, which must cost no session. 0 skips this check.
         ignores_downtime: 1 if the members run with `count_downtime=False`.
     """
 
@@ -182,6 +190,7 @@ class Settings:
     check_interval: float = 0.0
     backup_interval: float = 0.0
     disk_stall: float = 0.0
+    final_scan: float = 0.0
     ignores_downtime: int = 0
 
     @classmethod
@@ -190,7 +199,9 @@ class Settings:
         drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
         if drawn.election_timeout_ms == RaftConfig().election_timeout_ms and not drawn.mixed:
             drawn = replace(drawn, disk_stall=DISK_STALL_SECONDS)
-        return drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
+        drawn = drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
+        rng = Random(f"{seed}/scanning")
+        return drawn.with_long_scans(rng) if rng.random() < LONG_SCAN_SEED_FRACTION else drawn
 
     @classmethod
     def draw(cls, rng: Random) -> "Settings":
@@ -304,6 +315,31 @@ class Settings:
             faults=DATA_LOSS_FAULTS,
             work=("map", "reads"),
         )
+
+    def with_long_scans(self, rng: Random) -> "Settings":
+        """Return a copy of the settings that adds long scans to the other faults, or is dedicated to them."""
+        if rng.random() < 0.5:
+            return self.with_sessions_ending_in_scans(rng)
+        scans = ("long-scan",) * (1 + len(self.faults) // 5)
+        return replace(self, faults=(*self.faults, *scans), final_scan=FINAL_SCAN_SECONDS)
+
+    def with_sessions_ending_in_scans(self, rng: Random) -> "Settings":
+        """Return settings in which sessions expire, close and overflow while members scan their state."""
+        drawn = Settings(
+            members=rng.choice((1, 3, 3, 3, 3)),
+            clients=3,
+            election_timeout_ms=1000,
+            heartbeat_ms=200,
+            lease_ms=500,
+            snapshot_log_size=self.snapshot_log_size,
+            session_timeout=rng.choice((1.0, 1.0, 2.0)),
+            pace=1.0,
+            faults=LONG_SCAN_FAULTS,
+            check_interval=self.check_interval,
+            final_scan=FINAL_SCAN_SECONDS,
+        ).with_upgrade(rng)
+        # Until the feature level has risen, an overflow passes a lock on before its holder knows.
+        return replace(drawn, work=("session-ends", "map") if drawn.upgrade else ("session-ends", "lock", "election"))
 
     def _with_slow_network(self, *, is_far: bool) -> "Settings":
         """Return a copy of the settings with a slow network, which must not disrupt the cluster.

@@ -36,6 +36,7 @@ from copycat_trials.workload.quotas import ByteQuotasWorkload, QuotasWorkload
 from copycat_trials.workload.readers import ReadersWorkload
 from copycat_trials.workload.reads import ReadsWorkload
 from copycat_trials.workload.rights import RightsWorkload
+from copycat_trials.workload.session_ends import SessionEndsWorkload
 from copycat_trials.workload.slow_commands import SlowCommandsWorkload, SlowMachine
 from copycat_trials.workload.topic import TopicWorkload
 from copycat_trials.workload.transactions import TransactionsWorkload
@@ -80,6 +81,7 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
     "byte-quotas": ByteQuotasWorkload,
     "expiry": ExpiryWorkload,
     "periodic": PeriodicWorkload,
+    "session-ends": SessionEndsWorkload,
 }
 """The standard workloads, plus optional workloads that put a heavy load on the cluster or change its settings."""
 

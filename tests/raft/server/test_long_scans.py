@@ -1,6 +1,7 @@
 """Tests that a scan of the state, as for a snapshot, costs no client its lock, and gives no lock two holders."""
 
 import asyncio
+import re
 from contextlib import suppress
 from random import Random
 
@@ -9,30 +10,113 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import CopycatError, LockLostError
+from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.sessions import EventQueue
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.rights import AdminCommand
+from copycat.raft.protocol.rights import AdminCommand, Mode, Right
+from copycat.resource import StateMachine, command
 from copycat.testing import simulate
 from copycat.testing.simulator.cluster import engine_of
+from copycat.testing.simulator.loop import Host
+from copycat_trials.faults import start_long_scan
+from copycat_trials.seeds.run import Settings, run_seed
+from copycat_trials.workload.rights import open_unprivileged_client
+from copycat_trials.workload.slow_commands import SlowCommands, SlowMachine
 
 pytestmark = pytest.mark.simulation
 
 
 def scan(cluster, name, seconds):
-    """Keep a member from applying entries for `seconds`, while its event loop goes on."""
-    node = cluster.nodes[name]
-    driver = node.server.driver
+    start_long_scan(cluster, (name,), seconds)
 
-    def steps():
-        for _ in range(round(seconds / 0.02)):
-            node.host.block(0.02)
-            yield None
 
-    async def start():
-        driver.start_scan(steps())
-        driver.wake()
+class Shop(StateMachine):
+    orders: dict[int, list[int]]
 
-    node.host.start(start(), name="scan")
+    def __init__(self):
+        self.orders = {}
+
+    @command
+    def place(self, count: int) -> None:
+        self.orders |= {len(self.orders) + number: [number] for number in range(count)}
+
+
+@pytest.mark.parametrize("cause", ["snapshot", "state check", "quota"])
+def test_copy_of_a_large_state_costs_no_lock_and_is_logged_with_its_resource(cause, monkeypatch, caplog):
+    capture = MachineHost.capture
+    slowed = set()
+
+    def capture_slowly(host, **options):
+        member = Host.current()
+        if host.path == "team/shop" and member not in slowed:
+            slowed.add(member)
+            for _ in range(400):
+                member.block(0.02)
+                yield
+        return (yield from capture(host, **options))
+
+    async def scenario(cluster):
+        client = await cluster.client(timeout=60)
+        shop = await client.create("team/shop", Shop)
+        await shop.place(20)
+        async with (await (await cluster.client()).create("lock", DistributedLock)).hold():
+            monkeypatch.setattr(MachineHost, "capture", capture_slowly)
+            if cause == "quota":
+                await client.access.set_quota(path="team", size_bytes=10**6)
+            waits = [0]
+            while max(waits) < 5:
+                assert len(waits) < 100
+                began = cluster.now
+                await shop.place(1)
+                waits.append(cluster.now - began)
+                await asyncio.sleep(0.1)
+
+    monkeypatch.setattr("copycat.raft.machine.host.ENTRIES_COPIED_PER_STEP", 10)
+    simulate(
+        scenario,
+        resources=[Shop],
+        storage={"snapshot_interval": 6 if cause == "snapshot" else None},
+        options={"check_interval": 6 if cause == "state check" else 0},
+    )
+    assert re.search(r"no command was applied for \d,\d+ ms, .*; resource 'team/shop' .* took longest", caplog.text)
+
+
+def test_each_pause_of_over_a_second_is_logged(caplog):
+    async def scenario(cluster):
+        for seconds in (0.7, 0.7, 1.2, 1.2):
+            scan(cluster, await cluster.elected(), seconds)
+            await asyncio.sleep(2)
+
+    simulate(scenario, members=1)
+    assert re.findall(r"no command was applied for (...)", caplog.text) == ["1,2", "1,2"]
+
+
+def test_holder_keeps_its_lock_while_the_leader_applies_the_backlog_of_a_scan():
+    async def scenario(cluster):
+        slow = await (await cluster.client(timeout=60)).create("slow", SlowCommands)
+        async with (await (await cluster.client()).create("lock", DistributedLock)).hold():
+            scan(cluster, await cluster.elected(), 12)
+            calls = []
+            for _ in range(100):
+                calls.append(slow.work(80))
+                await asyncio.sleep(0.1)
+            assert await asyncio.gather(*calls) == [*range(1, 101)]
+
+    simulate(scenario, members=1, resources=[SlowMachine])
+
+
+def test_user_with_permissions_keeps_its_lock_through_a_scanning_follower():
+    async def scenario(cluster):
+        cluster.partition(["admin"], [await cluster.elected()], refusing=True)
+        admin = await cluster.client("admin")
+        await admin.access.grant("guest", "lock", Right.READ | Right.LOCK | Right.CREATE)
+        await admin.access.set_mode(Mode.ON)
+        guest = await open_unprivileged_client(cluster, "admin", "guest")
+        async with (await guest.create("lock", DistributedLock)).hold():
+            start_long_scan(cluster, (*"abc",), 15)
+            await asyncio.sleep(16)
+
+    simulate(scenario)
 
 
 @pytest.mark.parametrize(("members", "is_relayed"), [(1, False), (3, False), (3, True)])
@@ -44,11 +128,11 @@ def test_holder_keeps_its_lock_and_the_order_of_its_commands(members, is_relayed
         client = await cluster.client("holder", timeout=60)
         values = await client.create("values", DistributedMap[str, int])
         async with (await client.create("lock", DistributedLock)).hold():
-            scan(cluster, leader, 40)
+            scan(cluster, leader, 20)
             await asyncio.sleep(0.1)
             began = cluster.now
             assert await asyncio.gather(*(values.put("key", each) for each in range(3))) == [None, 0, 1]
-            assert cluster.now > began + 39
+            assert cluster.now > began + 19
 
     simulate(scenario, members=members)
 
@@ -144,40 +228,9 @@ def test_client_of_a_follower_gets_a_grant_only_after_the_client_of_the_leader_h
     assert steps == ["first", "first", "second", "second"]
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_lock_has_one_holder_through_scans_and_partitions(seed):
-    holders = set()
-
-    async def contend(cluster, name, lock):
-        while True:
-            with suppress(CopycatError):
-                async with lock.hold():
-                    try:
-                        holders.add(name)
-                        assert holders == {name}, f"seed {seed} at {cluster.now}"
-                        await asyncio.sleep(12)
-                    finally:
-                        holders.remove(name)
-            await asyncio.sleep(0.1)
-
-    async def scenario(cluster):
-        random = Random(seed)
-        tasks = []
-        for name, member in zip("xyz", "abc", strict=True):
-            cluster.partition([name], "abc".replace(member, ""), refusing=True)
-            lock = await (await cluster.client(name)).create("lock", DistributedLock)
-            tasks.append(cluster.run_on(name, contend(cluster, name, lock)))
-        for _ in range(3):
-            leader = await cluster.elected()
-            scan(cluster, leader, 15)
-            await asyncio.sleep(random.uniform(0, 3))
-            cut_off = random.choice([leader, *holders])
-            heal = cluster.partition([cut_off], "abc".replace(cut_off, ""))
-            await asyncio.sleep(random.uniform(3, 9))
-            heal()
-            await asyncio.sleep(14)
-        for task in tasks:
-            assert task.cancel(), task.exception()
-        await asyncio.wait(tasks)
-
-    simulate(scenario, seed=seed)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_invariants_hold_through_scans_partitions_and_overflows(seed):
+    report = run_seed(seed, seconds=15, settings=Settings().with_sessions_ending_in_scans(Random(seed)))
+    assert not report.problems
+    assert report.faults["long scan"] > 1
