@@ -142,16 +142,17 @@ async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, capl
             await import_state(cc, tmp_path / "export", resources=[each.Handle], replace=True)
             assert each.imported == [EXPECTED]
         assert "misread" not in caplog.text
-
-        harmful = program(IMPORTABLE, HARMFUL, spelling=spelling)
-        await import_state(cc, tmp_path / "export", resources=[harmful.Handle], replace=True)
-        assert "PAID = 2" in caplog.text
         await buy(cc, release)
 
     await cli(
         "inspect", tmp_path / "data", "--at", "end", "--resource", "shop", "--resources", f"{release.__name__}:Shop"
     )
     assert "500" in capfd.readouterr().out
+
+    (tmp_path / "other").mkdir()
+    harmful = program(IMPORTABLE, HARMFUL, spelling=spelling)
+    await cli("import", tmp_path / "export", tmp_path / "other", "--resources", f"{harmful.__name__}:Handle")
+    assert "may misread data of another release" in caplog.text
 
 
 @pytest.mark.long

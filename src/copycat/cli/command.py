@@ -501,23 +501,28 @@ def log_to_stderr(level: str, formatter: logging.Formatter) -> None:
     logging.basicConfig(level=level.upper(), handlers=[handler])
 
 
+# They warn of an unexpanded path, and of data that an edited class misreads or drops.
+_UNSUPPRESSED_LOGGERS = ("copycat.util.place", "copycat.resource.edits", "copycat.io.exact")
+
+
 @contextmanager
 def suppress_logging() -> Iterator[None]:
-    """Suppress Copycat's log output within the `with` block, except for the warning about an unexpanded path.
+    """Suppress Copycat's log output within the `with` block, except for the warnings that the user must see.
 
     The log is meant for programmers. Users of the command line get an error message instead.
     """
     log = logging.getLogger("copycat")
     level = log.level
-    places = logging.getLogger("copycat.util.place")
-    places_level = places.level
-    places.setLevel(places.getEffectiveLevel())
+    kept = {each: each.level for each in map(logging.getLogger, _UNSUPPRESSED_LOGGERS)}
+    for each in kept:
+        each.setLevel(each.getEffectiveLevel())
     log.setLevel(logging.CRITICAL + 1)
     try:
         yield
     finally:
         log.setLevel(level)
-        places.setLevel(places_level)
+        for each, own_level in kept.items():
+            each.setLevel(own_level)
 
 
 # -- commands ----------------------------------------------------------------------------------------------------------
