@@ -35,7 +35,7 @@ ROOT: Final = Path(__file__).parents[3]
 WAIT_SECONDS: Final = 120.0
 ORDER_PAUSE_SECONDS: Final = 0.5
 SERVER_COMMANDS: Final = {
-    "django": "gunicorn {module}:django_site() --bind 127.0.0.1:{port} --workers 4 --max-requests 30 "
+    "django": "gunicorn {module}:django_site() --bind 127.0.0.1:{port} --workers 4 --max-requests 15 "
     "--max-requests-jitter 10 --timeout 90 --graceful-timeout 90 --no-control-socket",
     "fastapi": "uvicorn {module}:fastapi_site --factory --host 127.0.0.1 --port {port} --workers 4 "
     "--limit-max-requests 30 --timeout-worker-healthcheck 30 --no-access-log",

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from functools import partial
@@ -47,7 +47,8 @@ def django_site() -> object:
     for work in (
         partial(cc.run_periodic, "report", _report, every=PERIOD_SECONDS, first_run_now=True, **OPTIONS),
         partial(orders.run, _ship, **OPTIONS),
-        partial(cc.create("poll", blocking.DistributedLeaderElection).keep, _poll),
+        # An exit gives this daemon thread only a second. If Python froze it, it would keep the journal's file lock.
+        partial(cc.create("poll", blocking.DistributedLeaderElection).keep, lambda term: _poll(term, term.wait)),
     ):
         Thread(target=work, daemon=True).start()
     return application
@@ -100,11 +101,11 @@ def _ship(job: HeldItem[int]) -> None:
         _store("orders", job.item)
 
 
-def _poll(term: Term) -> None:
+def _poll(term: Term, pause: Callable[[float], object] = time.sleep) -> None:
     with Journal(Path()).execute("poll", term.epoch):
         while not term.lost:
             _store("poll", round(time.time() * 1000))
-            time.sleep(2)
+            pause(2)
 
 
 def _work(seconds: float) -> None:
