@@ -208,7 +208,7 @@ class EditCheck(Derived):
         for stored, counts in timers.items():
             name = declared_renames(cls).get(stored, stored)
             member = getattr(cls, name or "", None)
-            function = member.function if isinstance(member, Method) else member
+            function: Any = member.function if isinstance(member, Method) else member
             try:
                 for count in counts if isinstance(function, FunctionType) else ():
                     signature(function, follow_wrapped=False).bind(None, *range(count))
@@ -247,7 +247,7 @@ class EditCheck(Derived):
         return self._codec._exact(*annotations_and_modules(self._declared[key].cls))
 
 
-def warn_of_edited_client(cls: type[StateMachine], codec: ValueCodec, schema: str) -> None:
+def warn_of_edited_client(cls: type, codec: ValueCodec, schema: str) -> None:
     """Log, once, how a client's class would misread or miswrite what it exchanges with the members."""
     with _logging_errors(cls):
         exact = codec._exact(*annotations_and_modules(cls))
