@@ -15,7 +15,8 @@ from copycat.raft.client.keep_alive import KEEP_ALIVES_PER_TIMEOUT
 from copycat.raft.machine.sessions import BATCH_BYTES_MAX
 from copycat.resource import Commit, Executor, Resource, StateMachine
 from copycat.testing.history import History
-from copycat.testing.simulator.cluster import ADMIN_CERTIFICATE, SimulatedCluster
+from copycat.testing.simulator.cluster import SimulatedCluster
+from copycat.testing.simulator.network import ADMIN_CERTIFICATE
 from copycat_trials.workload.work import CheckResult, ResourceWorkload
 
 OVERFLOW_COMMAND_ID = 1
