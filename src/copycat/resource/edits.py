@@ -122,7 +122,7 @@ class EditCheck(Derived):
             texts = _confirmed(findings, facts) or self._uncallable_timers(key, timers)
             if not texts and is_thorough:
                 texts = self._unreadable_timers(hosts)
-            found += _describe(hosts[0].description, texts)
+            found += _describe(hosts[0].current_description, texts)
         return found
 
     def suspected_misreadings(self) -> list[str]:
@@ -130,7 +130,7 @@ class EditCheck(Derived):
         found = []
         for key, (host, *_) in self._edited_types().items():
             findings = self._compare(key, host.recorded_schema, frozenset())
-            found += _describe(host.description, [each.text for each in findings if each.effect in _HARMFUL])
+            found += _describe(host.current_description, [each.text for each in findings if each.effect in _HARMFUL])
         return found
 
     def remote_misreadings(self, key: Capability, schema: str, timers: TimerCalls, facts: Iterable[str]) -> list[str]:
