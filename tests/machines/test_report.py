@@ -42,6 +42,10 @@ class Order:
 class Gift(Order):
     note: str = ""
 
+@dataclass
+class Loose:
+    note: str = None
+
 class Model(pydantic.BaseModel):
     name: str
     id: UUID = pydantic.Field(default_factory=uuid4)
@@ -85,6 +89,7 @@ MISTAKES = {
     "command def j(self, one: Plain): pass": "in the parameter 'one' of Shop.j",
     "query def k(self) -> list[Plain]: pass": "in the result of Shop.k",
     "plain: dict[str, Plain] = {}": "attribute 'plain'",
+    "query def u(self) -> list[Loose]: pass": "if Loose.note is None: add `| None`",
     "votes = {}": "write `votes: dict = ...`",
     "stock = {'tea': 1}\ncommand def m(self, name): self.stock[name.lower()] -= 1": "write `stock: dict = ...`",
     "seen: ClassVar = []\ncommand def o(self): self.seen.append(1)": "changes self.seen, which is not stored",

@@ -3,6 +3,7 @@
 Earlier releases run classes with most of these mistakes, so a finding of this module never refuses a class.
 """
 
+import dataclasses
 import inspect
 import logging
 import re
@@ -15,6 +16,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from copycat.errors import ConfigurationError, CopycatError
+from copycat.io.exact.shapes import classes_in, shape_of
 from copycat.io.records import is_record
 from copycat.raft.machine.class_values import CONTAINERS, own_value_advice, shared_values
 from copycat.raft.machine.host import MachineHost
@@ -57,7 +59,7 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
     ):
         with suppress(Exception):  # advice must never keep a member from starting
             found.extend(search)
-    return found
+    return [*dict.fromkeys(found)]
 
 
 def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[str] = ()) -> None:
@@ -144,6 +146,10 @@ def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
         for name, hint in hints.items():
             where = "the result" if name == "return" else f"the parameter {name!r}"
             yield from (f"in {where} of {method}, {each}" for each in codec._exact((hint,)).unstorable_classes())
+        for record in classes_in(hints.values()):
+            for each in dataclasses.fields(record) if dataclasses.is_dataclass(record) else ():
+                if each.default is None and not shape_of(record).fields(record)[each.name].allows(type(None)):
+                    yield f"a call fails if {record.__name__}.{each.name} is None: add `| None` to its annotation"
 
 
 def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:

@@ -1,0 +1,124 @@
+"""Arguments and results arrive as they would in a plain call."""
+
+from dataclasses import dataclass
+
+import pydantic
+import pytest
+
+from copycat.errors import CopycatError
+from copycat.raft.protocol.levels import Level
+from copycat.resource import StateMachine, command
+from tests.machines.members import Members
+
+
+@dataclass
+class Credit:
+    amount: int
+
+
+@dataclass
+class Debit:
+    amount: int
+
+
+class Refund(Credit):
+    pass
+
+
+class Update(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+class Removal(Update):
+    pass
+
+
+def echo(kind, result=None):
+    class Echo(StateMachine):
+        last: object = None
+
+        @command
+        def send(self, value: kind, tags: list[str] = None) -> result or kind:  # noqa: RUF013  # as people write it
+            self.last = value, tags
+            return value
+
+    return Echo
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Credit | Debit, Debit(1)),
+        (Credit | Debit | None, Credit(1)),
+        (Credit | Refund, Refund(1)),
+        (list[Credit | Debit], [Debit(1), Credit(1)]),
+        (Update | Removal, Removal(name="a", email="b")),
+    ],
+)
+def test_union_of_records_with_the_same_fields_keeps_their_classes(kind, value, caplog):
+    cls = echo(kind)
+    cluster = Members(cls, cls)
+
+    assert cluster.call(cls.send(value, [])) == value
+    assert (cluster.machines[1].last, caplog.messages) == ((value, []), [])
+    cluster.check()
+
+
+def test_result_names_no_class_below_the_level():
+    cls = echo(Credit | Debit)
+    with pytest.raises(CopycatError, match="does not say whether"):
+        Members(cls, level=Level.PLAIN_MACHINES - 1).call(cls.send(Debit(1), []))
+
+
+def test_subclass_arrives_beside_an_argument_that_is_converted(caplog):
+    cls = echo(Credit, Credit | Refund)
+    cluster = Members(cls, cls)
+    for value, expected in ((Refund(1), Refund(1)), ({"amount": 2}, Credit(2))):
+        assert cluster.call(cls.send(value, {"a"})) == expected
+        assert (cluster.machines[1].last, caplog.messages) == ((expected, ["a"]), [])
+
+
+@pytest.mark.parametrize("fields", [{}, {"name": "ann"}, {"email": None}])
+def test_partial_update_keeps_which_fields_were_set(fields):
+    cls = echo(Update)
+    cluster = Members(cls, cls)
+    cluster.call(cls.send(Update(**fields)))
+
+    assert [each.last[0].model_dump(exclude_unset=True) for each in cluster.machines] == [fields] * 2
+
+
+@pytest.mark.parametrize("level", [Level.MODELS_IN_MACHINES, Level.PLAIN_MACHINES - 1])
+def test_parameter_accepts_its_default_none_from_the_level_on(level):
+    cls = echo(int)
+    cluster = Members(cls, cls, level=level)
+    with pytest.raises(CopycatError, match="tags is not as annotated"):
+        cluster.call(cls.send(1))
+    cluster.raise_level(Level.PLAIN_MACHINES)
+
+    assert cluster.call(cls.send(2)) == 2
+
+
+class Bare(StateMachine, name="Shop"):
+    @command
+    def make(self):
+        return [Refund(1)]
+
+
+class Annotated(StateMachine, name="Shop"):
+    @command
+    def make(self) -> list[Credit]:
+        return [Refund(1)]
+
+
+class Widened(StateMachine, name="Shop"):
+    @command
+    def make(self) -> list[Credit | Refund]:
+        return [Refund(1)]
+
+
+def test_members_agree_while_the_annotation_of_a_result_changes():
+    cluster = Members(Bare, Annotated, Widened)
+
+    assert cluster.call(Bare.make()) == [Refund(1)]
+    cluster.check()
