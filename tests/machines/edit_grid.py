@@ -172,6 +172,7 @@ class Edit(NamedTuple):
     drops: str = ""  # what the edit drops on purpose
     shows: str = EXPECTED
     kinds: tuple[str, ...] = ("dataclass",)
+    otherwise: "Edit | None" = None  # the advice and remedy that apply if the message lacks `advice`
 
 
 def declaring(changes, where, declaration, **options):
@@ -310,6 +311,7 @@ UNTYPED_EDITS = {
     "record and field renamed": EDITS["record and field renamed"]._replace(
         advice="Purchase = Order",
         remedy={"class Purchase": "class Order", "#classes": "Purchase = Order", **EDITS["field renamed"].remedy},
+        otherwise=EDITS["record and field renamed"],  # only annotated arguments hold the class so far
     ),
 }
 
@@ -394,6 +396,8 @@ def judge(stored, edit, old, new, kind, scratch):
         before, after = ([each.read_bytes() for each in sorted(d.glob("*.snapshot"))] for d in (stored, directory))
         if before != after or run(shutil.copytree(directory, scratch / "copy"), original)[0] != EXPECTED:
             return "DAMAGED", messages
+        if edit.otherwise and not re.search(edit.advice, messages):
+            edit = edit.otherwise
         if not re.search(edit.advice, messages):
             return "NO ADVICE", messages
         if edit.remedy is not None:
