@@ -26,6 +26,7 @@ from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import FragmentedPart
 from copycat.raft.protocol.wire import FRAGMENT_BYTES, decode_chunks, encode_chunks, encode_msgpack
 from copycat.raft.server import driver, snapshots
+from copycat.raft.server.machines import ScanPause
 from copycat.resource import StateMachine, command, query
 
 
@@ -245,6 +246,10 @@ async def test_slow_command_and_slow_snapshot_are_logged_with_resource_name(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(driver, "SLOW_OPERATION_MS", 0)  # everything counts as slow
+    monkeypatch.setattr("copycat.raft.server.machines.SLOW_OPERATION_MS", 0)
+    # Only the steps for the resource take time, whatever the real clock says.
+    record_step = ScanPause.record_step
+    monkeypatch.setattr(ScanPause, "record_step", lambda pause, part, _: record_step(pause, part, "jobs" in str(part)))
 
     async with CopycatReplica("a", "a=a:1", transport=LocalTransport(), thread=False, resources=[Jobs]) as cc:
         jobs: Any = await cc.create("jobs", Jobs)
@@ -255,4 +260,4 @@ async def test_slow_command_and_slow_snapshot_are_logged_with_resource_name(
 
     said = [record.getMessage() for record in caplog.records if "took" in record.getMessage()]
     assert len([each for each in said if "1 of turn on 'jobs'" in each]) == 1
-    assert any(each.startswith("resource 'jobs' of type") and "into a snapshot" in each for each in said)
+    assert any("; resource 'jobs' of type" in each and "for a snapshot" in each for each in said)
