@@ -13,12 +13,12 @@ from tests.canaries.search import SearchError, judge_of, search
 
 FOUND = {
     "A follower acknowledges entries before they are on its disk": 100,
-    "The name of a new segment is not synced": 104,
+    "The name of a new segment is not synced": 106,
     "Term and vote are written and not synced": 104,
     "Events sent again on a new connection are heard again": 113,
     "The tokens of a lock start from the beginning again": 103,
     "A leader that stood still says alone that a session has ended": 1,
-    "A snapshot that falls due is queued behind another scan": 2,
+    "A snapshot that falls due is queued behind another scan": 3,
     "A claim skips a limited number of expired items, and remembers that outside the snapshot": 6,
     "A quota refuses a batch by its estimate": 8,
     "A leader proposes nothing while its flush stalls": 3,
@@ -27,7 +27,7 @@ FOUND = {
     "A scanning leader acknowledges a keep-alive before its commit": 0,
     "A scanning leader forgets that it has proposed an expiry": 5,
     "A scanning leader forgets that a session is closing": 0,
-    "A scanning leader acknowledges keep-alives early at any level": 2,
+    "A scanning leader acknowledges keep-alives early at any level": 9,
     "An overflow ends a session at once": 0,
 }
 """Of each kind one that its seed finds within a few seconds."""
