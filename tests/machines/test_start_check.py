@@ -151,7 +151,7 @@ async def test_process_with_more_classes_is_checked_before_it_takes_over(tmp_pat
         assert cc.holds
 
         async with copycat.open(tmp_path, resources=[old.Shop, hall(int)], shared=True) as successor:
-            assert successor.holds
+            assert (successor.holds, successor.state.name) == (True, "CONNECTED")
             await buy(successor, old)
 
 
