@@ -117,8 +117,9 @@ async def call_in_thread(
     context.run(worker_of_thread.set, asyncio.current_task())
     call = run_in_new_thread(partial(context.run, _call_and_catch, function, argument), "copycat-function")
     thread = JobThread(call, grant)
-    # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task.
-    sentinel = asyncio.create_task(asyncio.wait([call]), name="copycat-function")
+    # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task. It must therefore
+    # have no owner. It cannot fail, and ends with the call.
+    sentinel = call.get_loop().create_task(asyncio.wait([call]), name="copycat-function")
     sentinel.add_done_callback(lambda _: thread.abandon() if _is_exit_forced() else None)
     with grant._owner.session.holders.track_job_thread():
         cancellation = await thread.wait(thread.interrupt)

@@ -268,6 +268,6 @@ def test_new_builtin_resource_types_are_enabled_only_after_feature_level_rises(
         types=types,
     )
     admission: Any = Recorder(level)
-    machines: Any = SimpleNamespace(recorded_capabilities=allowed)
+    machines: Any = SimpleNamespace(recorded_capabilities=allowed, schemas={})
     propose_machine_types(admission, machines, identity)
     assert admission.recorded == [recorded]
