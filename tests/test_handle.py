@@ -147,7 +147,7 @@ async def test_call_timeout_overrides_default_timeout(replicas: Replicas) -> Non
     await cc.exists("a", timeout=2)
     await cc.create("a", Counter, timeout=None)
 
-    assert [call["timeout"] for call in client.calls] == [9, 2, None]
+    assert [call["timeout"] for call in client.calls] == [9, 2, None, 2]  # the schema is read with its own limit
 
 
 # -- life --------------------------------------------------------------------------------------------------------------

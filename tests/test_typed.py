@@ -39,6 +39,7 @@ NOT_HERE: Final = {
     "systemctl": "needs systemd",
     "docker": "needs Docker; tests/deploy",
     "kubectl": "needs Kubernetes; tests/deploy",
+    **dict.fromkeys(("for pod in", "done", '"command":'), "is part of a kubectl step; tests/deploy"),
     "pip install": "needs a package index",
     "cc = await": "is a line of Python",
     "python": "tests/test_docs.py",
