@@ -11,6 +11,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
 
+from copycat.util.interruptions import is_interruption
 from copycat.util.tasks import error_with_causes
 
 _log = logging.getLogger(__name__)
@@ -72,4 +73,6 @@ def _for_each_connection(action: Callable[[Any], object]) -> None:
                 if each.connection is not None and not each.in_atomic_block:
                     action(each)
     except Exception as error:  # this must not change the outcome of a job
+        if is_interruption(error):  # an election's `run` calls this on the caller's thread, where signal handlers run
+            raise
         _log.debug("cannot close Django's database connections: %r", error)
