@@ -69,7 +69,7 @@ def test_promises_page_and_api_reference_agree_on_provisional_names() -> None:
 
 
 def test_every_stable_public_method_is_documented() -> None:
-    """So none is public by accident. Else the text of its class names it."""
+    """This prevents a method from becoming public by accident. A mention in the class's docstring suffices."""
     silent = [
         f"{name}.{member}"
         for module in interface.MODULES

@@ -126,7 +126,7 @@ async def test_single_replica_grows_to_three_members_with_join_option(tmp_path: 
 
 
 async def test_members_and_clients_use_given_transport(tmp_path: Path) -> None:
-    """As with TLS, which is a transport's."""
+    """TLS depends on this, because the transport implements it."""
     registry = LocalRegistry()
     member = copycat.open(tmp_path, id="a", members="a=127.0.0.1:1", transport=LocalTransport(registry))
     async with member, copycat.open("copycat://127.0.0.1:1", transport=LocalTransport(registry)) as cc:

@@ -190,7 +190,7 @@ def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
 
 
 def test_unescaped_url_path_resolves_to_existing_directory(tmp_path: Path) -> None:
-    """As in `f"copycat://{DATA}"`, where a build has made folders such as `job%2Fmain`."""
+    """`f"copycat://{DATA}"` does not escape its path, and CI systems create folders such as `job%2Fmain`."""
     (tmp_path / "job%2Fmain").mkdir()
 
     assert parse_directory(f"copycat://{tmp_path}/job%2Fmain/data") == f"{tmp_path}/job%2Fmain/data"

@@ -372,7 +372,7 @@ def ctrl_c() -> None:
 
 @pytest.mark.usefixtures("ctrl_c")
 def test_callback_wrapper_lets_ctrl_c_and_cancellation_propagate() -> None:
-    """Ctrl-C where Python raises it at any place of the main thread, and the end of a task that was cancelled."""
+    """Python can raise `KeyboardInterrupt` anywhere in the main thread."""
     with pytest.raises(KeyboardInterrupt), CallbackGuard():
         signal.raise_signal(signal.SIGINT)
 

@@ -148,7 +148,7 @@ async def test_conflicting_transaction_reruns_with_fresh_values_without_extra_re
 async def test_oversized_conflict_response_is_retried_unless_transaction_submits_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Then it was not applied, although the answer to any other command would mean that."""
+    """An oversized response means that the transaction was not applied, unlike for any other command."""
     monkeypatch.setattr("copycat.raft.machine.executor.RESULTS_BYTES_MAX", 10_000)
     runs = 0
     async with copycat.open(resources=[Account]) as cc:
@@ -227,7 +227,7 @@ async def test_exception_propagates_only_if_transaction_reads_were_current(
 
 @pytest.mark.parametrize("what", ["reads", "raises", "writes"])
 async def test_session_expiry_is_indeterminate_only_for_transactions_that_write(what: str) -> None:
-    """The session ends before the answer. What wrote nothing is read and checked again."""
+    """The session ends before the response. A read-only transaction is read and validated again."""
     outcomes: list[object] = []
     for moment in range(12):
         cc = await connect(Replicas(*KINDS))
@@ -593,7 +593,7 @@ async def test_transactions_are_rejected_until_all_members_support_them() -> Non
 @pytest.mark.parametrize("way", ["waiting", "gone on", "twice"])
 @virtual
 async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> None:
-    """At each place in turn. It loses twice, so it waits for its turn at both the gate and the lock."""
+    """The test cancels at each await in turn. The transaction conflicts twice, so it waits at the gate and the lock."""
     place, is_reached = 0, True
     while is_reached:
         replicas = Replicas(*KINDS)

@@ -150,7 +150,7 @@ async def test_wait_for_sees_a_transient_count(
 async def test_wait_for_ignores_changes_made_before_the_call(
     counters: list[DistributedCounter], are_others: bool
 ) -> None:
-    """Changes from before it may still be on their way, to other listeners of the handle."""
+    """Earlier changes may still be in flight to other listeners of the same handle."""
     ann, bob = counters
     listener = await ann.on_change(lambda _: None)
     waiting = asyncio.ensure_future(ann.wait_for(lambda number: number == 7))

@@ -147,7 +147,6 @@ def test_blocking_api_mirrors_values_and_sets() -> None:
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
 def test_mirrors_are_monotonic_under_server_crashes_and_session_loss(seed: int) -> None:
-    """One client writes numbers that grow: into a value, and then into a set."""
     told: list[Any] = []
 
     async def read(client: Any) -> None:

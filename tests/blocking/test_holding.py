@@ -158,7 +158,7 @@ def test_take_many_completes_whole_batch_unless_body_raises(cc: blocking.Copycat
 
 
 def test_current_leader_can_register_as_candidate_for_next_term(elections: list[DistributedLeaderElection]) -> None:
-    """That waits for no other holder."""
+    """The registration does not wait for the current holder, so it is not a deadlock."""
     elected = threading.Event()
     with elections[0].lead():
         listener = elections[0].on_election(lambda epoch: elected.set())
@@ -219,7 +219,7 @@ def test_exception_from_body_takes_precedence_over_lock_lost_error(locks: list[D
 
 
 def test_garbage_collected_scope_releases_its_lock(locks: list[DistributedLock]) -> None:
-    """As when Ctrl-C comes between the last line of a body and the first of leaving it."""
+    """Ctrl-C can arrive between the last line of a `with` block and the first line of `__exit__`."""
     locks[0].hold().__enter__()
 
     assert locks[1].lock(timeout=150)
@@ -229,7 +229,7 @@ def test_garbage_collected_scope_releases_its_lock(locks: list[DistributedLock])
 def test_event_loop_keeps_no_reference_to_entered_scope(
     locks: list[DistributedLock], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise it gives back too late what it holds: the next claim of the thread would wait for itself."""
+    """A reference would delay the release, and the thread's next acquisition would deadlock."""
     is_seen, end = threading.Event(), Pending._set_outcome
 
     def end_slowly(pending: Pending[Any], result: Any, error: BaseException | None = None) -> None:

@@ -102,7 +102,7 @@ def test_signal_handler_exception_in_election_run_releases_leadership_and_propag
 
 @pytest.mark.long
 def test_keeping_reference_to_interrupt_exception_does_not_keep_lock_held(cc: blocking.Copycat) -> None:
-    """But when the error comes before the first line of leaving, where nothing can be done until it is dropped."""
+    """One exception is allowed: an interrupt before the first line of `__exit__` keeps the lock until it is dropped."""
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
     line, kept = 0, 0
     is_interrupted = True

@@ -73,7 +73,7 @@ async def test_program_runs_under_the_lock_and_receives_the_fencing_token(cc: Co
 async def test_lock_command_serves_the_shared_directory_when_no_other_process_does(
     tmp_path: Path, is_held_first: bool
 ) -> None:
-    """As in a crontab, while the web workers are down; or when they end before the job."""
+    """A cron job may run while the web workers are down, or may outlive them."""
     data, go_on = tmp_path / "data", tmp_path / "go-on"
     data.mkdir()
     worker = open_copycat(data, shared=True)
@@ -113,7 +113,7 @@ async def test_program_is_terminated_when_the_lock_is_lost(cc: Copycat, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut off", "killed"])
 async def test_program_is_terminated_before_another_host_acquires_the_lock(tmp_path: Path, fault: str) -> None:
-    """Also one that does not listen, and what it started."""
+    """The program ignores SIGTERM, and has a child process that must end too."""
     port, far = free_ports(2)
     link = Link("far", far, Address("127.0.0.1", port), random=random.Random(0))
     noted, members = tmp_path / "noted", f"a=127.0.0.1:{far}"

@@ -85,7 +85,7 @@ def test_locked_program_reads_terminal_input_and_receives_ctrl_c(terminal: Termi
 
 @pytest.mark.parametrize("first", ["", "read first; "], ids=["by the lock", "by the program"])
 def test_locked_program_can_be_suspended_and_resumed_with_fg(terminal: Terminal, tmp_path: Path, first: str) -> None:
-    """The lock has the terminal until the program reads something."""
+    """`copycat lock` stays in the foreground until the program reads from the terminal."""
     go = tmp_path / "go"
     waiting = f"echo wait''ing; until [ -e {go} ]; do :; done"
     terminal.type(f"lock -- sh -c 'echo beg''un; {first}{waiting}; read name; echo hello-$name'\n")

@@ -210,7 +210,7 @@ async def test_resource_created_after_the_backup_is_absent_after_restore(tmp_pat
 async def test_interrupted_restore_can_be_rerun_until_the_cluster_has_formed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Whatever files are there: until a cluster was formed with them, nothing is lost."""
+    """The existing files can be overwritten safely, because no cluster has used them."""
     await backed_up(tmp_path / "backup")
     members = three()
     arguments = ["restore", str(tmp_path / "backup"), "--members", members, "--data", str(tmp_path / "new"), "--all"]

@@ -236,7 +236,7 @@ async def test_unreachable_member_that_was_removed_is_reported_as_removed(monkey
 async def test_member_reachable_by_peers_but_not_from_this_host_is_reported_as_such(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As through a published port, where members know one another by names of their own network."""
+    """This happens behind a published port, where the members use the addresses of their internal network."""
 
     async def ask(member: Member, timeout: float, *_way: None) -> dict[str, Any]:
         if member.address != "127.0.0.1:1":
@@ -253,7 +253,7 @@ async def test_member_reachable_by_peers_but_not_from_this_host_is_reported_as_s
 
 
 async def test_suspended_follower_is_not_reported_as_reachable_by_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its connections stay open, and only the leader sends it something."""
+    """The follower's connections stay open, and only the leader sends to it."""
     places = "a=h1:1,b=h2:1,c=h3:1"
 
     async def ask(member: Member, timeout: float, *_way: None) -> dict[str, Any]:
@@ -272,7 +272,6 @@ async def test_suspended_follower_is_not_reported_as_reachable_by_a_peer(monkeyp
 async def test_member_with_different_internal_and_external_addresses_is_listed_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As behind proxies, or with addresses of a network of their own."""
     inside = {"a": "10.0.0.1:1", "b": "10.0.0.2:1", "c": "10.0.0.3:1"}
     there = {"h1:1": "a", "h2:1": "b", "10.0.0.3:1": "c"}
 

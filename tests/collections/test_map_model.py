@@ -200,7 +200,6 @@ class World:
 def test_map_matches_dict_model_under_random_operations(
     plan: list[tuple[str, int, tuple[Any, ...], dict[str, Any]]],
 ) -> None:
-    """Random steps by two sessions, against a dict that knows times and owners; then the log once more."""
 
     async def run() -> None:
         world, model = World(), Model()

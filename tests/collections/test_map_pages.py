@@ -278,7 +278,7 @@ async def test_server_rejects_page_query_with_malformed_arguments(
 
 @pytest.mark.long
 def test_sorted_key_index_is_not_part_of_replicated_state() -> None:
-    """Only the server that is asked knows it, so replicas and replays must count as equal with and without."""
+    """Only the server that answers a query builds the index, so comparisons of replicas must ignore it."""
     bank = StateMachineHarness(MapMachine)
     for key in ("b", "a", "c"):
         bank.apply(1, encode_key(key), encode_value(1), 0, 0)
@@ -345,7 +345,6 @@ async def test_iteration_is_complete_while_keys_are_sorted_incrementally(
 
 @pytest.mark.long
 def test_key_order_sorts_many_keys_incrementally_during_writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While they are, some come and some go."""
     monkeypatch.setattr(order, "SORT_BATCH_KEYS", 100)
     chooser = Random(3)
     keys: dict[bytes, Any] = {}

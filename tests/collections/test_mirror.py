@@ -172,7 +172,6 @@ async def test_mirror_resyncs_after_gap_and_reports_differences(
 async def test_mirror_equals_map_at_every_version(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch, kept: int
 ) -> None:
-    """Pages are read while others write, sessions are lost, and changes are gone before they were asked for."""
     monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", kept)
     monkeypatch.setattr("copycat.collections.watching.PAGE_KEYS_MAX", 7)
     chooser = random.Random(kept)
@@ -351,7 +350,6 @@ async def test_set_mirror_supports_set_read_operations() -> None:
 
 @pytest.mark.parametrize("kept", [4, 10_000])
 async def test_set_mirror_equals_set_at_every_version(monkeypatch: pytest.MonkeyPatch, kept: int) -> None:
-    """As with a map: pages are read while others write, sessions are lost, and changes are gone too soon."""
     monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", kept)
     monkeypatch.setattr("copycat.collections.watching.PAGE_KEYS_MAX", 7)
     replicas = Replicas(DistributedSet, count=2)

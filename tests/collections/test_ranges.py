@@ -116,7 +116,7 @@ async def test_range_yields_each_stable_key_once_despite_concurrent_writes(
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_range_query_matches_sorted_and_filtered_keys(seed: int) -> None:
-    """Asked between the changes, for each question brings the order up to date."""
+    """Queries run between the changes, because each query updates the sorted index."""
     chooser = Random(seed)
     machine = StateMachineHarness(MapMachine)
     keys: set[int] = set()
@@ -141,7 +141,7 @@ def test_range_query_matches_sorted_and_filtered_keys(seed: int) -> None:
 
 @pytest.mark.long
 def test_range_index_is_built_only_on_first_range_query() -> None:
-    """And the one that is asked has it beside its state: replicas differ in it, and replays count as equal."""
+    """The index is not replicated state, so comparisons of replicas and replays must ignore it."""
     machine = StateMachineHarness(MapMachine)
     for number in range(100):
         machine.apply(PUT, encode_key(number), encode_value(1), 0, 0)

@@ -162,7 +162,7 @@ async def test_re_adding_member_renews_ttl_without_emitting_events(
 async def test_ephemeral_member_belongs_to_session_of_last_add(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
-    """A process that is started again lists itself before its earlier session has ended."""
+    """A restarted process adds its entry again before its previous session has expired."""
     await sets[0].add("worker", mode=EPHEMERAL)
     await sets[0].add("lease", mode=EPHEMERAL)
     assert await sets[1].add("worker", mode=EPHEMERAL) is False

@@ -61,7 +61,7 @@ async def test_iteration_over_many_keys_spans_several_pages() -> None:
 
 @pytest.mark.long
 async def test_concurrent_updates_retry_with_large_conflicting_values() -> None:
-    """The values that are there have no room in one answer."""
+    """Together, the current values exceed the size limit of one response."""
     async with open_copycat() as cc:
         texts = await cc.create("texts", DistributedMap[int, bytes])
         others: list[asyncio.Future[Any]] = []

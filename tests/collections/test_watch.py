@@ -171,7 +171,7 @@ async def test_watch_delivers_each_change_once_across_session_loss(maps: list[Di
 
 
 async def test_cancelling_anext_loses_no_changes(maps: list[DistributedMap[Any, Any]], replicas: Replicas) -> None:
-    """As by `asyncio.wait_for(anext(watch), 1)`."""
+    """`asyncio.wait_for(anext(watch), 1)` cancels in this way."""
     watch = maps[0].watch()
     seen: list[Any] = []
     for moment in range(60):
@@ -195,7 +195,7 @@ async def test_cancelling_anext_loses_no_changes(maps: list[DistributedMap[Any, 
 async def test_watch_continues_after_anext_raises_a_timeout(
     maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch, replicas: Replicas
 ) -> None:
-    """As when there is no leader for a while. The end of the loop would say that there is nothing more."""
+    """A timeout occurs while there is no leader. Ending the iteration would wrongly signal the end of the changes."""
     watch = maps[0].watch()
 
     def fail(*_: Any, **__: Any) -> asyncio.Future[Any]:

@@ -67,7 +67,7 @@ def test_grant_event_carries_request_id_and_fencing_token(line: StateMachineHarn
 def test_grants_at_same_log_index_get_distinct_fencing_tokens(
     line: StateMachineHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A session that is granted something and ends of it, for its events overflow, makes room at the same index."""
+    """A grant overflows the session's event queue. That ends the session, and causes another grant."""
     sessions = [line.session() for _ in range(3)]
     first = line.apply(ACQUIRE, 1, -1, session=sessions[0])
     for session in sessions[1:]:

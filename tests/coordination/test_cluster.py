@@ -72,7 +72,6 @@ async def hold_next(lock: DistributedLock, diary: list[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.long
 async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> None:
-    """Fifty of fifty: ten at a time."""
     async with Cluster(3, make=make_server) as cluster:
         await cluster.elected()
         for round_number in range(ROUNDS):
@@ -168,7 +167,7 @@ async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() ->
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_links(seed: int) -> None:
-    """Each holder reads the last number a topic was told, and publishes the next: two at a time would repeat one."""
+    """Each holder reads the last number of a topic and publishes the next, so two holders would repeat a number."""
     async with Cluster(3, faulty=True, make=make_server) as cluster:
         numbers: list[int] = []
         register = await handle(cluster, "register", "numbers", DistributedTopic)

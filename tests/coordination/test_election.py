@@ -353,7 +353,7 @@ async def return_epoch(term: Term) -> int:
 
 
 def test_keep_restarts_failed_job_with_exponential_backoff(caplog: pytest.LogCaptureFixture) -> None:
-    """After a second, then after twice as long, up to a minute; one that ends well rests a second."""
+    """The delay doubles from one second to one minute. After a successful run, it is one second."""
 
     async def main() -> None:
         replicas = Replicas(DistributedLeaderElection)
@@ -403,7 +403,7 @@ async def test_next_candidate_leads_while_failed_leader_backs_off(elections: lis
 async def test_keep_returns_quietly_when_handle_or_client_closes(
     election: DistributedLeaderElection, caplog: pytest.LogCaptureFixture, closes: str, fails: bool
 ) -> None:
-    """At once, also while it rests; it is no failure."""
+    """`keep` returns at once, even during its backoff."""
 
     async def job(term: Term) -> None:
         if fails:

@@ -285,7 +285,7 @@ def broken(epoch: int) -> None:
 def test_leader_resigns_and_backs_off_when_its_listener_raises(
     callback: Callable[[int], object], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Longer each time, so that one who stands alone does not go round and round."""
+    """The backoff grows, so that a sole candidate does not run in a tight loop."""
 
     async def main() -> list[float]:
         loop = asyncio.get_running_loop()

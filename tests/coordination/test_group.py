@@ -90,7 +90,7 @@ async def test_join_succeeds_if_session_expires_at_any_step(groups: list[Distrib
 
 
 async def test_member_stays_removed_if_session_expires_while_leaving(groups: list[DistributedGroup[Any]]) -> None:
-    """Other entries of a process return with its next session. A member writes its own again, while it is one."""
+    """A member restores its entry in each new session, but must stop doing so once it starts to leave."""
     for moment in range(15):
         team = await groups[0].join("a", moment).__aenter__()
         leaving = asyncio.ensure_future(team.__aexit__(None, None, None))
@@ -102,7 +102,7 @@ async def test_member_stays_removed_if_session_expires_while_leaving(groups: lis
 
 
 async def test_member_leaves_group_when_its_mirror_is_closed(groups: list[DistributedGroup[Any]]) -> None:
-    """As one that is closed just before the last step of joining."""
+    """The mirror can close just before the last step of joining."""
     team = await asyncio.ensure_future(groups[0].join("a").__aenter__())
     assert await groups[1].members() == {"a": None}
     team._mirror.close()
@@ -302,7 +302,6 @@ async def test_join_is_refused_on_older_release_without_watch_support() -> None:
 
 @pytest.mark.long
 def test_leave_during_partition_completes_after_partition_heals() -> None:
-    """However long that takes, if the session lives on."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client("ann", session_timeout=600)

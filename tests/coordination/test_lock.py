@@ -204,7 +204,7 @@ async def test_unlock_cannot_release_lock_acquired_with_hold(locks: list[Distrib
 
 @pytest.mark.long
 async def test_unlock_of_already_released_lock_raises_with_unknown_outcome() -> None:
-    """The outcome is that of the work. No release was applied, either."""
+    """The unknown outcome refers to the work that was done under the lock, not to the release."""
     async with copycat.open() as cc:
         lock = await cc.create(PATH, DistributedLock)
         token = await lock.lock()
@@ -279,7 +279,7 @@ async def awaited(claim: asyncio.Future[Any]) -> Any:
 @pytest.mark.parametrize(("timeout", "told"), [(0.0, 2), (0.1, 1), (1.0, 1), (1.5, 1.5)])
 @virtual
 async def test_try_lock_raises_instead_of_returning_none_without_a_response(timeout: float, told: float) -> None:
-    """A job that reads None leaves the work to whoever has the lock."""
+    """A job that gets None assumes that another holder does the work."""
     (lock,) = await handles(Replicas(DistributedLock), DistributedLock, 1)
     hurried = lock.with_timeout(2)
     hurried._submit_command = lambda *_, **__: asyncio.get_running_loop().create_future()

@@ -188,7 +188,7 @@ async def test_keyed_lock_token_guards_writes_only_while_held(cc: Copycat, other
 
 
 async def test_hold_all_avoids_deadlock_regardless_of_argument_order(cc: Copycat, other: Copycat) -> None:
-    """Two that took them one after the other would wait for each other."""
+    """Two clients that acquired the locks one by one, in opposite orders, would deadlock."""
     transfers = 0
 
     async def transfer(client: Copycat, *names: str) -> None:
@@ -388,7 +388,7 @@ async def test_lock_call_from_worker_thread_raises_runtime_error(cc: Copycat) ->
 
 
 async def test_self_deadlock_detection_ignores_child_tasks_and_other_keys(cc: Copycat) -> None:
-    """A task that it has started goes on when it has left, and a claim that it makes may be for later."""
+    """A child task can outlive the `with` block, and a pending acquisition can be awaited after the block."""
     lock, locks = await cc.create("lock", DistributedLock), await cc.create("locks", DistributedLocks[int])
     gpus = await cc.create("gpus", DistributedSemaphore)
     async with lock.hold(), locks.hold(1), gpus.hold(limit=2):

@@ -181,7 +181,6 @@ async def test_clear_removes_all_items_except_those_in_progress(
 
 @virtual
 async def test_worker_holds_failed_item_during_backoff_on_older_release() -> None:
-    """As it did then."""
     replicas = Replicas(DistributedQueue, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 1})
     ann, bob, _ = await handles(replicas, DistributedQueue, 3)
     await ann.put("letter")
@@ -454,7 +453,7 @@ async def test_run_rejects_non_async_function_and_requeues_item(mail: list[Distr
 
 
 async def test_cancelling_get_at_any_point_loses_no_item(mail: list[DistributedQueue[Any]]) -> None:
-    """As with asyncio's queue and `wait_for`."""
+    """`asyncio.Queue` gives the same guarantee under `wait_for`."""
     for moment in range(25):
         await mail[0].put("letter")
         getting = asyncio.ensure_future(mail[1].get())
@@ -473,7 +472,7 @@ async def test_cancelling_get_at_any_point_loses_no_item(mail: list[DistributedQ
 @pytest.mark.long
 @pytest.mark.parametrize("what", ["handle", "client"])
 async def test_cancelling_get_while_handle_or_client_closes_loses_no_item(replicas: Replicas, what: str) -> None:
-    """As at the end of a program: `asyncio.run` cancels who is still waiting."""
+    """At the end of a program, `asyncio.run` cancels the tasks that still wait."""
     for moment in range(40):
         cc, others = await connect(replicas), await connect(replicas)
         mail, other = await cc.create(PATH, DistributedQueue), await others.create(PATH, DistributedQueue)
@@ -496,7 +495,7 @@ async def test_cancelling_get_while_handle_or_client_closes_loses_no_item(replic
 async def test_cancelled_get_retries_requeueing_until_it_succeeds(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch, failure: type[CopycatError]
 ) -> None:
-    """The session may end between the two commands, or the cluster may be short of memory."""
+    """Requeueing can fail if the session ends between the two commands, or if the cluster is low on memory."""
     monkeypatch.setattr(queue, "REFUSAL_RETRY_SECONDS", 0.01)
     session, refused = client(mail[0]), 0
 
@@ -523,7 +522,7 @@ async def test_cancelled_get_retries_requeueing_until_it_succeeds(
 
 @pytest.mark.long
 async def test_concurrent_workers_all_receive_large_items() -> None:
-    """Together they are larger than an answer."""
+    """Together, the items exceed the size limit of one response."""
     large = bytes(1_000_000)
 
     async def work(queue: DistributedQueue[bytes]) -> tuple[int, int]:
@@ -562,7 +561,7 @@ async def test_item_too_large_for_a_response_stays_in_queue(
 async def test_get_of_large_item_raises_closed_error_when_handle_closes(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The handle is the same once more, with another timeout. The item has no room among other answers."""
+    """The item does not fit in a batch response. The call uses a copy of the handle from `with_timeout`."""
     await mail[0].put("letter")
 
     def answer(data: bytes) -> Any:

@@ -372,7 +372,7 @@ async def test_a_listener_may_close_its_handle(topics: list[DistributedTopic[Any
 async def test_on_message_raises_closed_error_while_handle_is_closing(
     topics: list[DistributedTopic[Any]], replicas: Replicas
 ) -> None:
-    """Closing waits for what listeners do: whoever adds one meanwhile would hear nothing."""
+    """Closing waits for running listeners. A listener that was added meanwhile would never be called."""
 
     async def slow(message: Any) -> None:
         try:

@@ -153,7 +153,7 @@ def test_documented_kustomization_scales_from_three_to_five_members(tmp_path: Pa
 @pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
 @pytest.mark.parametrize("section", ["Grow to five members", "Replace a lost volume", "Renew certificates"])
 def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:
-    """With files in the place of certificates, and nothing applied."""
+    """The test uses placeholder files as certificates, and applies nothing to a cluster."""
     yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
     (command,) = [
         line.partition(" | ")[0]
@@ -196,7 +196,7 @@ def test_systemd_does_not_restart_after_exit_statuses_of_permanent_failures() ->
 @pytest.mark.process
 @pytest.mark.long
 def test_server_started_from_the_unit_file_notifies_systemd_of_readiness(tmp_path: Path) -> None:
-    """With the configuration that stands in its comment, but for addresses, paths and TLS."""
+    """The test uses the configuration in the unit file's comment, except for addresses, paths and TLS."""
     settings = unit()
     example = commented("copycat.service", "[server]")
     ports = iter(free_ports(4))
@@ -240,7 +240,7 @@ def answers(url: str) -> int:
 def test_three_members_form_a_cluster_using_their_container_environment_variables(
     members: Callable[[], dict[str, dict[str, str]]], tmp_path: Path
 ) -> None:
-    """On loopback, and with directories of the test in the place of volumes and secrets."""
+    """The members run on loopback, with temporary directories in place of volumes and secrets."""
     environments = members()
     done = copycat("certificates", "--members", ",".join(environments), "--directory", str(tmp_path / "tls"))
     assert done.returncode == 0, done.stderr
@@ -278,7 +278,7 @@ def test_kubernetes_probes_use_the_served_health_paths_and_port() -> None:
 @pytest.mark.process
 @pytest.mark.long
 async def test_new_members_listed_in_copycat_members_setting_join_automatically(tmp_path: Path) -> None:
-    """As new pods do, with the settings of all others, while these still have the shorter list."""
+    """New pods start with the longer list of members, while the existing pods still have the shorter list."""
     async with running(tmp_path, 3, options=("--renew",)) as cluster:
         for name, port in zip("de", free_ports(2), strict=True):
             cluster.members[name] = Member(name, LOOPBACK, port)

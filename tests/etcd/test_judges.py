@@ -135,7 +135,7 @@ def test_etcd3gw_receives_watch_events(clients: tuple[Any, Any]) -> None:
 def test_python_etcd_client_test_suites_pass_as_they_do_on_real_etcd(
     cluster: EtcdCluster, tmp_path: Path, package: str, needs: list[str], leave_out: str, lacking: dict[str, str]
 ) -> None:
-    """Each test that fails here alone is one of `lacking`, with the reason."""
+    """A test may fail only on Copycat if `lacking` lists it, with the reason."""
     (tmp_path / "suite").mkdir()
     suite = python_suite(package, needs, tmp_path / "suite")
     ours = failed_in_python(suite, f"127.0.0.1:{cluster.ports['a']}", leave_out)
@@ -161,7 +161,6 @@ def answers(port: int, tls: ssl.SSLContext) -> None:
 
 
 async def test_node_etcd_client_test_suite_passes_as_on_real_etcd_except_for_auth(tmp_path: Path) -> None:
-    """But for users and passwords, which members refuse."""
     clone = os.environ.get("NODE_ETCD3")
     if clone is None or shutil.which("npx") is None:
         pytest.skip("its package has no tests: clone https://github.com/microsoft/etcd3, and name that in NODE_ETCD3")
@@ -208,7 +207,7 @@ def test_common_etcdctl_commands_work_against_copycat(cluster: EtcdCluster) -> N
 
 
 def test_etcdctl_mirrors_keys_between_etcd_and_copycat_in_both_directions(cluster: EtcdCluster, tmp_path: Path) -> None:
-    """While both are written to, `there/` goes from etcd here, and `here/` from here to etcd."""
+    """During writes to both stores, `there/` is mirrored from etcd to Copycat, and `here/` from Copycat to etcd."""
     program = shutil.which("etcdctl")
     if program is None:
         pytest.skip("etcdctl is not installed: apt install etcd-client")

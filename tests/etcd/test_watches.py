@@ -191,7 +191,7 @@ def test_watches_are_removed_when_the_client_disconnects() -> None:
 
 
 def test_deleting_the_store_ends_watch_streams_with_unavailable_error() -> None:
-    """Its revisions begin again, too: who goes on watching would miss whatever has a lower one."""
+    """Revisions restart in the new store, so a watch that continued would miss the changes with lower revisions."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster, urls=[URL]) as etcd, gateway(cluster) as other:

@@ -245,7 +245,7 @@ def test_transport_is_registered_as_compatible_with_mingle() -> None:
 def test_crontab_fires_at_local_time_after_dst_change_and_beat_takeover(
     place: Location,
 ) -> None:
-    """The cluster keeps the moment, and a crontab of some releases of Celery counts on from it in its zone."""
+    """The cluster stores an instant, but some Celery releases compute the next run in the zone of `last_run_at`."""
     berlin = ZoneInfo("Europe/Berlin")
     app = celery.Celery("shop", broker=f"copycat://{place}", set_as_current=False)
     app.conf.timezone = "Europe/Berlin"

@@ -307,7 +307,7 @@ async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
 
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_channel_capacity_is_enforced_as_on_redis(compare, redis_server, seed):
-    """Each worker has one socket, to which only that worker sends: the page lists the other cases."""
+    """Each worker has one socket, to which only that worker sends. The guide lists the cases that differ."""
     both = await compare(capacity=3, channel_capacity={"small*": 1, re.compile("^closed"): 0, "large": 5})
     rng = random.Random(seed)
     channels = [Socket(0), Socket(1), "small-jobs", "closed", "large", "thumbnails"]

@@ -108,7 +108,7 @@ def test_check_framework_rejects_unsupported_old_version(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", PLUGINS)
 def test_plugins_use_only_public_api(name: str) -> None:
-    """So a plug-in for another framework can do what these do."""
+    """This ensures that a third-party plug-in can do everything that these plug-ins do."""
     public = {"copycat", f"copycat.{name}", *MODULES}
     for path in [FOLDER / f"{name}.py"] if name == "limits" else (FOLDER / name).glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
@@ -130,7 +130,7 @@ def test_location_rejects_invalid_target_before_opening() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["__main__.py", "celery/__init__.py"])
 def test_running_package_file_as_script_does_not_shadow_frameworks_or_stdlib(name: str) -> None:
-    """Its folder comes first then, and has modules that are called as these."""
+    """The package's folder is then first in `sys.path`, and some of its modules have the names of frameworks."""
     done = subprocess.run([sys.executable, FOLDER / name, "--version"], capture_output=True, text=True, check=False)
 
     assert (done.returncode, done.stderr) == (0, "")
@@ -138,7 +138,6 @@ def test_running_package_file_as_script_does_not_shadow_frameworks_or_stdlib(nam
 
 @pytest.mark.long
 def test_namespaces_isolate_applications_that_share_a_directory(tmp_path: Path) -> None:
-    """Each door takes `open`; a URL of servers names its namespace itself."""
     limits, celery = pytest.importorskip("limits"), pytest.importorskip("celery")
     settings = pytest.importorskip("django.conf").settings
     if not settings.configured:

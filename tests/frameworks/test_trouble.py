@@ -205,7 +205,7 @@ def test_web_request_calls_fail_fast_when_cluster_is_down_or_full(shop: Shop, na
 def test_threads_do_not_queue_behind_slow_open_attempt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """All have missed, and another place was opened, while the first try to open has not ended."""
+    """While the first attempt blocks, all threads get a cache miss, and another location can be opened."""
     shop, may_open, tries = Shop(tmp_path / "a"), Event(), []
 
     def open_slowly(target: str, **options: Any) -> Any:
@@ -230,7 +230,7 @@ def test_threads_do_not_queue_behind_slow_open_attempt(
 @pytest.mark.long
 @pytest.mark.posix
 def test_calls_fail_fast_once_stalled_server_is_detected(tmp_path: Path) -> None:
-    """The client notices that only after a second of silence, and that second counts."""
+    """The client detects the stall after one second of silence, and that second counts towards the timeout."""
     shop = Shop(tmp_path / "a")
     shop.start()
     try:

@@ -116,7 +116,7 @@ LOGS = st.lists(st.tuples(BODIES, st.booleans()), min_size=1, max_size=8)  # bod
 def test_corrupted_log_recovers_the_same_prefix_of_its_blocks_on_every_open(
     data: st.DataObject, blocks: list[tuple[bytes, bool]], reopened: bool
 ) -> None:
-    """Segments damaged anywhere, replaced by anything, or gone: never other blocks than were appended."""
+    """Segments are damaged, replaced or deleted. Recovery must never return a block that was not appended."""
     disk = make_disk()
     log = open_log(disk, segment=4096 + 400)
     for body, flushed in blocks:
@@ -163,7 +163,7 @@ def test_corrupted_log_with_snapshot_recovers_the_same_contiguous_blocks_on_ever
     reset: bool,
     reopened: bool,
 ) -> None:
-    """As above, with a base: of a snapshot below the end or beyond it, and with segments discarded or void."""
+    """The snapshot lies before or beyond the end of the log, and some segments are discarded or superseded."""
     disk = make_disk()
     log = open_log(disk, segment=4096 + 200)
     base = EMPTY_LOG_BASE

@@ -128,7 +128,6 @@ PIECES = st.lists(st.binary(max_size=60).map(encode_frame) | LIES, max_size=6).m
 @fuzz
 @given(stream=damaged(PIECES.map(PREAMBLE.__add__)), cuts=st.lists(st.integers(0, 400), max_size=12))
 def test_malformed_frames_give_the_same_error_however_the_stream_is_chunked(stream: bytes, cuts: list[int]) -> None:
-    """However the stream is cut: the same frames before the same words."""
 
     def feed(*places: int) -> tuple[list[bytes], str]:
         decoder, found = FrameDecoder(64), []

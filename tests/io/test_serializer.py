@@ -529,7 +529,7 @@ def bomb(depth: int, head: bytes) -> bytes:
 
 @pytest.mark.parametrize("recursion_limit", [1000, 1_000_000])
 def test_deeply_nested_malicious_input_raises_decode_error(recursion_limit: int) -> None:
-    """Also when the recursion limit is so high that the C stack would overflow before it."""
+    """This must hold even if the recursion limit is so high that the C stack would overflow first."""
     extension = b"\x01"
     for _ in range(3000):
         body = b"\x91" + extension
@@ -559,7 +559,6 @@ def test_wide_value_does_not_trigger_the_depth_limit() -> None:
 @pytest.mark.long
 @given(VALUES, VALUES)
 def test_depth_limit_is_exact_regardless_of_sibling_values(before: Any, after: Any) -> None:
-    """A value one too deep is refused and one just deep enough is not, among siblings of every kind."""
     serializer, lax = registered(), Serializer(max_depth=10_000)
     siblings: list[list[int]] = [[]] * 70  # enough containers for the depth to be looked at
     deep = nested(62, lambda value: [value])
@@ -733,7 +732,7 @@ def test_typed_value_encoder_and_decoder_accept_the_same_values(kind: Any) -> No
 
 
 def test_encoders_and_decoders_are_cached_per_type() -> None:
-    """Ten thousand handles would each have their own."""
+    """Otherwise, each of ten thousand handles would have its own encoder and decoder."""
     serializer, other = registered(), registered()
     for make in (Serializer.key_encoder, Serializer.value_encoder, Serializer.value_decoder):
         assert make(serializer, str) is make(serializer, str)

@@ -155,7 +155,7 @@ def test_election_timeouts_are_randomized_within_an_interval() -> None:
 @pytest.mark.paper("3.4")
 @pytest.mark.parametrize("seed", range(8))
 def test_randomized_timeouts_resolve_split_votes(seed: int) -> None:
-    """Four members, so that votes can split evenly, and every follower is woken at the same moment."""
+    """Four members can split their votes evenly, and all followers time out at the same moment."""
     cluster = CoreCluster(4, seed=seed)
     for name in cluster.names:
         raft = cluster.nodes[name].raft

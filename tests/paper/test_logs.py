@@ -111,7 +111,7 @@ def test_rejection_hint_skips_all_entries_of_conflicting_term() -> None:
 
 @pytest.mark.paper("3.5")
 def test_leader_never_truncates_its_own_log() -> None:
-    """Leader append-only: whatever followers answer, it truncates nothing."""
+    """This is the Leader Append-Only Property."""
     member = ready()
     propose(member)
     effects = [*member.refuse("b", 0), *member.refuse("c", 99), *member.answer("b", match=1), *member.answer("c")]

@@ -79,7 +79,7 @@ def test_removed_leader_commits_its_removal_without_counting_itself_then_steps_d
 
 @pytest.mark.paper("4.2.2")
 def test_removed_server_still_campaigns_while_its_removal_is_uncommitted() -> None:
-    """b has no vote by its own list, and y, which has the only one, lacks the entry that says so."""
+    """The removed server is not a voter in its own configuration, and the only voter lacks that configuration."""
     cluster = CoreCluster(2, seed=3)
     leader = cluster.elect()
     other = "b" if leader == "a" else "a"

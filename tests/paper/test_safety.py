@@ -46,7 +46,7 @@ def committed(cluster: CoreCluster, name: str) -> list[tuple[int, int]]:
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_at_most_one_leader_is_elected_per_term(seed: int) -> None:
-    """Election safety."""
+    """This is the Election Safety Property."""
     leaders: dict[int, str] = {}
     for cluster in troubled(seed):
         for name, node in cluster.nodes.items():
@@ -58,7 +58,7 @@ def test_at_most_one_leader_is_elected_per_term(seed: int) -> None:
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_leader_only_appends_to_its_log(seed: int) -> None:
-    """Leader append-only."""
+    """This is the Leader Append-Only Property."""
     seen: dict[tuple[str, int], list[FakeBlock]] = {}
     for cluster in troubled(seed):
         for name, node in cluster.nodes.items():
@@ -72,7 +72,7 @@ def test_a_leader_only_appends_to_its_log(seed: int) -> None:
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_logs_with_same_index_and_term_are_identical_up_to_that_entry(seed: int) -> None:
-    """Log matching. `chain` covers all bodies up to an entry."""
+    """This is the Log Matching Property. `chain` covers the bodies of all entries up to an index."""
     differed = False
     for cluster in troubled(seed):
         chains: dict[tuple[int, int], int] = {}
@@ -87,7 +87,7 @@ def test_logs_with_same_index_and_term_are_identical_up_to_that_entry(seed: int)
 @pytest.mark.paper("3.6.3")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_committed_entries_are_in_log_of_every_later_leader(seed: int) -> None:
-    """Leader completeness."""
+    """This is the Leader Completeness Property."""
     known: list[tuple[int, int]] = []
     for cluster in troubled(seed):
         known = max([known, *(committed(cluster, name) for name in cluster.names)], key=len)
@@ -101,7 +101,7 @@ def test_committed_entries_are_in_log_of_every_later_leader(seed: int) -> None:
 @pytest.mark.paper("3.2")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_two_servers_apply_different_entries_at_an_index(seed: int) -> None:
-    """State machine safety."""
+    """This is the State Machine Safety Property."""
     applied: dict[int, tuple[int, int]] = {}
     for cluster in troubled(seed):
         for name in cluster.names:

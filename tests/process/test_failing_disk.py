@@ -86,7 +86,7 @@ async def test_cluster_stays_available_after_disk_failure_on_one_member(tmp_path
 @pytest.mark.long
 @pytest.mark.parametrize(("syncs", "status"), [(2, EXIT_STATUS), (3, EXIT_STATUS), (4, 1)])
 async def test_disk_failure_during_cluster_bootstrap_exits_process(syncs: int, status: int, tmp_path: Path) -> None:
-    """The first two syncs are of the member's own identity, the next two of the cluster's; then the log is made."""
+    """The first two syncs store the member's identity, and the next two the cluster's. The log is created next."""
     cluster = ProcessCluster(tmp_path, 2)
     process = start_failing(cluster, "a", syncs=syncs)
     try:

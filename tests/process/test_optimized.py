@@ -29,7 +29,7 @@ def test_failed_check_raises_invariant_error_under_python_optimize_flag() -> Non
 
 @pytest.mark.long
 async def test_leader_halts_on_seeing_second_leader_in_same_term(tmp_path: Path) -> None:
-    """Two leaders in a term cannot be: the member that sees it believes nothing any more, itself included."""
+    """Two leaders in one term violate Election Safety, so the member can no longer trust its own state."""
     async with running(tmp_path, interpreter=["-O"]) as cluster, client_of(cluster) as client:
         numbers = await client.create("numbers", Numbers)
         puts = [numbers.put("key", number) for number in range(100)]

@@ -130,7 +130,7 @@ async def test_peer_with_incompatible_protocol_version_is_sent_supported_version
 
 
 async def test_connection_flood_beyond_file_descriptor_limit_does_not_crash_members(tmp_path: Path) -> None:
-    """A member that cannot open a file ends itself, as with a failed disk: strangers must not bring that about."""
+    """A member halts if it cannot open a file. Unauthenticated connections must not be able to cause that."""
     openable = 100
     limited = ["sh", "-c", f'ulimit -n {openable}; exec "$@"', "sh"]
     async with running(tmp_path, wrapper=limited) as cluster:

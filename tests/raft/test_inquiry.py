@@ -122,7 +122,7 @@ async def test_status_request_failures_raise_specific_errors() -> None:
 async def test_connection_closed_during_the_handshake_fails_immediately(
     ask: Callable[[Transport, Address], Awaitable[object]],
 ) -> None:
-    """As when the cluster of that server forms just then."""
+    """A server closes its connections in this way when its cluster forms."""
 
     class Hasty(LocalTransport):
         async def connect(self, *arguments: Any, **more: Any) -> Connection:

@@ -124,7 +124,7 @@ async def test_session_restored_from_snapshot_is_assumed_to_have_used_every_reso
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [DistributedLock, DistributedSemaphore, DistributedQueue, DistributedLocks])
 async def test_session_end_after_restore_calls_only_machines_holding_its_state(kind: Any) -> None:
-    """However many locks there are, and however they were used before."""
+    """The cost must not depend on the number of locks, or on their earlier use."""
     replicas = Replicas(kind)
     cc, other = await connect(replicas), await connect(replicas)
     handles = [await cc.create(f"{number}", kind) for number in range(5)]

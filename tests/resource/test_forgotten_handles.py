@@ -113,7 +113,7 @@ async def test_held_or_pending_lock_keeps_unreferenced_handle_alive() -> None:
 
 
 async def test_custom_event_handler_keeps_unreferenced_handle_alive() -> None:
-    """Its author may have told nobody but the handle who is to hear them."""
+    """The handle may hold the only reference to the handler."""
     cc = await connect(Replicas(*KINDS))
     client = local_client(cc)
     handle = await cc.create("news", DistributedTopic[str])

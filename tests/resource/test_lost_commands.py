@@ -147,7 +147,7 @@ def test_command_stays_recorded_until_no_member_supports_it() -> None:
 
 @pytest.mark.long
 async def test_member_lacking_a_command_halts_while_other_members_continue(tmp_path: Path) -> None:
-    """Instead of a state that is not theirs."""
+    """If the member continued, its state would diverge."""
     transport, members = LocalTransport(), "a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3"
 
     def member(name: str, release: type[StateMachine]) -> CopycatReplica:

@@ -267,7 +267,7 @@ async def test_each_operation_of_a_batch_has_its_own_index_target_and_outcome(cc
 
 
 async def test_result_is_unaffected_by_later_mutation_in_same_batch(cc: Copycat, replicas: Replicas) -> None:
-    """A machine may answer with its own list, and go on changing it in the same batch."""
+    """A state machine may return its own list, and mutate the list later in the same batch."""
     await cc.create("a", Counter)
     session = replicas.replicas[0].executor.sessions.get(2)
     assert session is not None

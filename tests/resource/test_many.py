@@ -268,7 +268,6 @@ odd_operations = st.builds(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(odd_operations, min_size=2, max_size=6))
 def test_operation_behaves_the_same_alone_and_in_a_batch(operations: list[list[Any]]) -> None:
-    """Each in a batch of its own, and all in one: results, state, events and index are the same."""
     alone, together = Log(Odd), Log(Odd)
     rows = [[alone.target if target is None else target, *row] for target, *row in operations]
     assert alone.send_apart(*rows) == together.send(*rows)
@@ -305,7 +304,7 @@ runs = st.one_of(*(st.lists(kind, min_size=1, max_size=6) for kind in (puts, goo
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.one_of(runs, gets.map(lambda get: [get] * 3), listens.map(lambda row: [row])), max_size=8))
 def test_bulk_map_puts_and_gets_match_individual_operations(batches: list[list[list[Any]]]) -> None:
-    """The second of two replicas has forgotten how: the first is compared with it at every block."""
+    """The second replica has no batch handlers, and is compared with the first after every block."""
     log = Log(DistributedMap, count=2)
     machines: list[MapMachine] = []
     for replica in log.replicas.replicas:

@@ -130,7 +130,7 @@ def test_executor_is_unavailable_during_init() -> None:
 
 
 def test_server_rejects_arguments_that_do_not_match_annotations(bank: StateMachineHarness) -> None:
-    """A client may be of another version, so the state is not left to what it sends."""
+    """The client may run another version of the class, so the server cannot trust the arguments."""
     number, encode = Bank.deposit.operation_id, Serializer().encode_value
 
     assert bank.apply(number, encode(("ann",))) is not None  # as before `amount` was added
@@ -230,7 +230,7 @@ async def test_method_is_compatible_with_log_and_clients_of_operation_class() ->
 
 
 def test_operation_id_depends_only_on_method_name() -> None:
-    """These are in logs: they never change."""
+    """The ids are stored in logs, so they must never change."""
     assert [each.operation_id for each in (Bank.deposit, Bank.watch, Bank.account)] == [40249, 18982, 22180]
     assert (Bank.type_name, Bank.type_version) == ("Bank", 1)
 
@@ -292,7 +292,6 @@ async def test_single_machine_server_supports_method_operations() -> None:
 
 
 async def test_methods_and_operation_classes_can_be_mixed_in_one_resource() -> None:
-    """For operations of classes, for events, for what `import_state` needs."""
 
     @dataclass
     class Clear(Command[int], id=1):

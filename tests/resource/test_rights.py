@@ -214,7 +214,7 @@ def test_unauthorized_listener_gets_gap_event_after_permissions_are_enabled(leve
 
 @pytest.mark.parametrize("level", [Level.QUOTAS, Level.NO_EVENTS_AFTER_EVICTION])
 def test_session_gets_no_events_after_revoked_permission_is_granted_again(level: Level) -> None:
-    """It has missed something in between, of which nobody has told it."""
+    """The session has missed events in between, without a gap notice."""
     users = Users(levels={CORE_LEVEL_NAME: level})
     users.allow("ann", "news", Right.READ)
     admin, ann = users.session("admin"), users.session("ann")

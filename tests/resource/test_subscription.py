@@ -320,7 +320,7 @@ async def test_listener_reports_gap_and_resumes_when_read_permission_is_restored
 async def test_event_before_deregistration_does_not_suppress_later_gap(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The right was back before the cluster knew that the client had given up."""
+    """The permission is restored before the cluster learns that the client has deregistered."""
     monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     told: list[str] = []
     await stage.listener(told.append, lambda: told.append("gap"))
@@ -353,7 +353,7 @@ async def test_closing_denied_listener_stops_registration_retries(
 async def test_reregistration_while_client_closes_closes_listeners(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, occasion: str
 ) -> None:
-    """A client takes no more calls a second before it reports the end of its session."""
+    """A closing client refuses calls one second before it reports the end of its session."""
     monkeypatch.setattr(subscription, "PERMISSION_RETRY_SECONDS", 1e-6)
     listener = await stage.listener(print, print)
     if occasion in ("pause", "refusal"):

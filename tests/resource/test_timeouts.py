@@ -117,7 +117,7 @@ async def test_hold_all_and_mirror_wait_for_support_zero_timeout() -> None:
 
 @pytest.mark.long
 async def test_wait_is_unlimited_by_default_or_with_timeout_none(waiting: tuple[Any, Wait]) -> None:
-    """What `open(timeout=)` says is for answers of the cluster."""
+    """The timeout of `open` limits only the wait for a response from the cluster."""
     handle, wait = waiting
     handle._timeout = 0.01
     waits = [asyncio.ensure_future(wait(handle)), asyncio.ensure_future(wait(handle.with_timeout(0.01), timeout=None))]
@@ -161,7 +161,7 @@ async def test_calls_and_handles_reject_invalid_timeouts(timeout: Any) -> None:
 
 
 async def test_queue_and_election_run_ignore_handle_timeout() -> None:
-    """`with_timeout` is for calls: these are there until they are stopped."""
+    """`with_timeout` limits single calls, whereas these methods run until they are stopped."""
     cc = await connect(Replicas(*KINDS))
     queue = (await cc.create("jobs", DistributedQueue[str])).with_timeout(0.01)
     election = await cc.create("leader", DistributedLeaderElection)

@@ -80,7 +80,7 @@ async def test_update_proceeds_without_local_lock_after_timeout() -> None:
 
 @virtual
 async def test_update_ignores_cluster_lock_held_by_release_0_8_client() -> None:
-    """These hold a lock in the cluster meanwhile, which no program has made."""
+    """Clients of release 0.8 hold an internal lock during `update`."""
     replicas = Replicas(DistributedMap, DistributedLocks)
     earlier, cc = await connect(replicas), await connect(replicas)
     users = await cc.create("users", DistributedMap[str, int])

@@ -48,7 +48,7 @@ def test_moved_page_exists_only_at_its_new_path(old: str) -> None:
 @needs_browser
 @pytest.mark.long
 def test_old_urls_redirect_and_images_fit_in_a_browser() -> None:
-    """`python -m tools.site.look` looks at all pages."""
+    """`python -m tools.site.look` checks all pages."""
     with Browser() as browser:
         for old, new in (
             ("resources/semaphore.html", "resources/lock.html#semaphore"),

@@ -75,7 +75,7 @@ def test_checker_agrees_with_brute_force_search(calls: Any, model: Model[Any], d
 @settings(max_examples=200, deadline=None)
 @given(overlapping(GROUP))
 def test_checker_agrees_with_brute_force_search_for_the_group_model(operations: list[Operation]) -> None:
-    """So the checker tries no other order of these. What somebody says of itself is said once."""
+    """The checker prunes orders for this model, which is valid only if no update occurs twice."""
     said = [(each.f, each.argument) for each in operations if each.f != "members"]
     assume(len(set(said)) == len(said))
 
@@ -134,7 +134,7 @@ def test_unfinished_operation_may_apply_late_or_never_but_not_before_invocation(
 
 
 def test_checker_backtracks_over_which_unfinished_operation_took_effect() -> None:
-    """Both explain the first read, but the later one only the set: to have come to 1 by it is to fail at the end."""
+    """Either unfinished operation explains the first read, but only the `set` explains the last read."""
     lost = [op("set", 0, None, 1), op("cas", 1, None, (None, 1))]
     seen = [op("get", 2, 3, result=1), op("set", 4, 5, 2), op("get", 6, 7, result=1)]
     assert check([*lost, *seen], ValueModel())

@@ -285,7 +285,7 @@ assert set(sys.modules) - before == {{{MODULE!r}}}, set(sys.modules) - before
 
 @pytest.mark.long
 def test_plugin_loads_with_the_api_of_older_pytest_versions() -> None:
-    """Goal: it loads with pytest 6 and pluggy 1.0, whose hooks know no `wrapper` and which name fewer types."""
+    """pytest 6 and pluggy 1.0 have no `wrapper` option for hooks, and export fewer types."""
     program = f"""
 import pytest
 

@@ -56,6 +56,6 @@ def test_data_struct_behaves_like_a_frozen_dataclass() -> None:
     ],
 )
 def test_public_result_types_are_real_dataclasses(kind: type) -> None:
-    """Some web frameworks make such an object again from a dict, without its constructor. No Struct lets them."""
+    """Some web frameworks rebuild such an object from a dict, without its constructor. A Struct does not allow that."""
     assert dataclasses.is_dataclass(kind)
     assert type(object.__new__(kind)) is kind

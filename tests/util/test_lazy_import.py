@@ -69,7 +69,7 @@ def loaded(program: str, *rooms: str) -> set[str]:
 
 @pytest.mark.long
 def test_short_lived_shared_directory_client_imports_no_server_modules() -> None:
-    """That would take twice as long. The rest is loaded later: see `ReplicaHost.schedule_server_import`."""
+    """Importing them would double the start-up time. `ReplicaHost.schedule_server_import` loads them later."""
     # A command reads the metadata, to keep the options of the last serving process.
     for program, extra in ((SHORT, ()), (GET, ("io.storage.metadata",))):
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}

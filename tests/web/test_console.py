@@ -173,7 +173,6 @@ async def test_cross_origin_or_invalid_action_requests_are_refused(
 async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
     console: Console, cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without certificates, as in most clusters."""
     diary: list[str] = []
     held = asyncio.Event()
     acting = Console(cluster[0] if console._backend.__class__.__name__ == "MemberBackend" else cluster[1], acts=True)
@@ -211,7 +210,6 @@ async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
 
 
 async def test_console_works_in_every_process_sharing_a_directory(tmp_path: Path) -> None:
-    """Such as the workers of a web server, of which one holds the replica."""
     async with (
         copycat.open(tmp_path, shared=True, name="worker-1") as one,
         copycat.open(tmp_path, shared=True, name="worker-2") as two,
@@ -258,7 +256,7 @@ async def test_responses_include_content_security_policy_and_nosniff_headers(clu
 
 @pytest.mark.parametrize("leaves_root", [True, False], ids=["path with root", "path without"])
 async def test_console_can_be_mounted_under_a_path_prefix(cluster: Cluster, leaves_root: bool) -> None:
-    """Starlette leaves the place in the path, others take it away."""
+    """Starlette keeps the prefix in the path, whereas other frameworks strip it."""
 
     async def call(path: str) -> Response:
         async def mounted(scope: Any, receive: Any, send: Any) -> None:

@@ -213,7 +213,7 @@ def test_page_renders_cluster_data_and_escapes_user_content(
 def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The runbooks come with the page: nothing is asked of anybody else."""
+    """The runbooks are served with the page, which makes no external requests."""
     monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
     browser.look(width=1280)
     browser.open(f"{site.url}?open=flags")

@@ -132,7 +132,7 @@ def test_inspection_reports_path_and_offset_of_the_corrupt_record(seed: int) -> 
 
 @pytest.mark.parametrize("seed", range(60))
 def test_inspection_reports_only_the_corrupted_segment_as_damaged(seed: int) -> None:
-    """Also where the log had begun anew, behind a snapshot that came from the leader or at a truncation."""
+    """The log may have been reset to a snapshot from the leader, or truncated."""
     chooser = random.Random(seed)
     disk = make_disk()
     filled(disk, chooser)

@@ -70,7 +70,7 @@ def refuse_after(left: list[int], number: int, operation: str) -> None:
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOENT, errno.ENOMEM])
 def test_log_recovers_from_a_transient_os_error_at_any_step_of_a_flush(number: int) -> None:
-    """Each operation of a flush over several segments is refused in turn, but for writes and syncs of files."""
+    """Each operation of a flush over several segments fails in turn, except for writes and syncs of files."""
     refused = 0
     while True:
         disk = make_disk()

@@ -51,7 +51,7 @@ def test_log_ending_before_the_snapshot_is_reset_to_the_snapshot() -> None:
 
 @pytest.mark.parametrize("term", [4, 6, 9])
 def test_log_with_a_conflicting_term_is_reset_to_the_snapshot(term: int) -> None:
-    """Its entry there may be of a lower term or, from a leader that nobody followed, of a higher one."""
+    """The conflicting entry may have a lower term, or a higher term from a leader that committed nothing."""
     disk = make_disk()
     _, blocks = rolled(disk)
     assert blocks[4].term == 5
@@ -127,7 +127,7 @@ def test_gap_between_snapshot_and_log_marks_the_log_faulty(place: int | None, ca
 
 
 def test_missing_log_files_mark_the_log_faulty_if_a_snapshot_exists() -> None:
-    """A log has a file before there is a snapshot, so that file was lost, and what it acknowledged."""
+    """A log file is created before any snapshot, so the file was lost, together with acknowledged entries."""
     disk = make_disk()
     log = reopened(disk, FAR)
     assert (log.base, log.faulty_from, disk.list(DIRECTORY)) == (FAR, 101, [])
@@ -157,7 +157,7 @@ def test_corrupt_segment_covered_by_the_snapshot_does_not_mark_the_log_faulty() 
 
 
 def test_corrupt_segment_spanning_the_snapshot_index_makes_the_log_faulty_after_it() -> None:
-    """What lay above may have been acknowledged, and nothing tells how much there was."""
+    """The entries after the snapshot may have been acknowledged, and their number is unknown."""
     disk = make_disk()
     log = open_log(disk)
     blocks = []

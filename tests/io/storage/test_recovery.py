@@ -22,7 +22,7 @@ from tests.io.storage.helpers import (
 
 
 def test_write_torn_at_any_byte_preserves_all_earlier_blocks() -> None:
-    """Goal: no place to cut loses an earlier block or invents one. Method: zero the file from every byte on."""
+    """The test zeroes the file from each offset to its end. Recovery must neither lose nor invent a block."""
     disk = make_disk()
     log = open_log(disk)
     kept = [append(log, b"kept"), append(log, b"kept too")]
@@ -208,7 +208,7 @@ def test_records_embedded_in_a_block_body_are_ignored_by_recovery() -> None:
 
 
 def test_blocks_recovered_from_page_cache_after_a_failed_sync_are_made_durable() -> None:
-    """Goal: a restarted process may count on what it recovered. Source: reliability, "fsync error"."""
+    """After a failed `fsync`, the page cache can hold blocks that are not on the disk."""
     disk = make_disk()
     log = open_log(disk)
     append(log, b"durable")

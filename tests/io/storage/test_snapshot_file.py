@@ -245,7 +245,7 @@ def test_eio_becomes_corruption_error_and_other_os_errors_propagate(monkeypatch:
 
 
 def test_file_shrinking_during_a_read_raises_corruption_error() -> None:
-    """Only under another's hands, but then too."""
+    """Only another process can truncate a snapshot file."""
 
     class Shrinking(FaultyDisk):
         def open(self, path: str, *, create: bool = False):  # type: ignore[no-untyped-def]  # a file that lies

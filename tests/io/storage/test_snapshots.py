@@ -230,7 +230,7 @@ def test_large_snapshot_is_synced_every_8_mib() -> None:
 
 @pytest.mark.parametrize("how", ["written", "received"])
 def test_crash_while_writing_a_snapshot_always_leaves_valid_snapshots(how: str) -> None:
-    """Goal: never neither, never half. Method: stop at each operation, keep any of what was not synced."""
+    """The test crashes at each disk operation, and keeps an arbitrary part of the unsynced data."""
     finished = False
     stop = 0
     while not finished:

@@ -324,7 +324,7 @@ def test_pending_segment_removals_survive_a_reset() -> None:
 
 
 def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
-    """Opening it with the snapshot comes to the same either way; with no snapshot the old one is as it was."""
+    """With the snapshot, both logs open to the same state. Without the snapshot, the old log is unchanged."""
     stop, done = 0, False
     while not done:
         for seed in range(8):
@@ -354,7 +354,7 @@ def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("base", [FAR, LogBase(10, 3, 99, 1)], ids=["beyond the old log", "within the old log"])
 def test_segments_superseded_by_a_reset_stay_ignored_after_a_crash(base: LogBase) -> None:
-    """Not even when the segment that voids them has itself been replaced. Method: any of the removals is lost."""
+    """A crash may undo any of the removals, even after the superseding segment has itself been replaced."""
     for seed in range(40):
         disk = make_disk()
         log, _ = rolled(disk)

@@ -71,7 +71,7 @@ def test_decoder_raises_only_protocol_error_on_random_bytes(garbage: bytes, vali
 @pytest.mark.long
 @given(payloads=st.lists(st.binary(min_size=1, max_size=50), min_size=1, max_size=5), data=st.data())
 def test_flipped_bit_never_yields_a_corrupted_frame(payloads: list[bytes], data: st.DataObject) -> None:
-    """Goal: what comes out is a prefix of what went in, whichever bit was flipped."""
+    """The decoded frames must be a prefix of the encoded frames, whichever bit is flipped."""
     stream = bytearray(PREAMBLE + encode_frames(payloads))
     bit = data.draw(st.integers(0, len(stream) * 8 - 1))
     stream[bit // 8] ^= 1 << bit % 8
@@ -145,7 +145,7 @@ def test_truncated_frame_leaves_the_decoder_in_partial_state() -> None:
 
 
 def test_frame_wire_format_is_stable() -> None:
-    """Goal: a change of these bytes is a change of VERSION."""
+    """A change of these bytes requires a new `VERSION`."""
     assert PREAMBLE == b"CPYCAT\x00\x01"
     assert encode_frame(b"abc") == struct.pack(">II", 3, zlib.crc32(b"abc")) + b"abc"
     assert encode_frames([b"abc", b""]) == encode_frame(b"abc") + bytes(8)

@@ -47,7 +47,7 @@ async def listen_elsewhere(elsewhere: LoopThread, transport: LocalTransport, pee
 
 
 async def test_frames_between_threads_arrive_in_order(elsewhere: LoopThread) -> None:
-    """Goal: handlers run in their own loop's thread, and order survives the crossing, both ways."""
+    """Each handler must also run in the thread of its own event loop."""
     here, there = Peer(), Peer()
     threads: set[int] = set()
     there_handle = there.handle

@@ -182,7 +182,7 @@ async def test_unresolvable_host_name_is_reported_as_name_not_found(
 async def test_connect_tries_every_resolved_address_of_a_host(
     transport: TcpTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Goal: a name whose first address refuses is reached at its second; both refusing counts as refused."""
+    """If the first address refuses, the second is used. If both refuse, the connection counts as refused."""
     there = Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     port = server.address.port
@@ -479,7 +479,7 @@ async def test_tls_peer_that_never_reads_is_dropped() -> None:
 
 
 async def test_server_close_does_not_wait_for_a_client_that_never_starts_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From Python 3.12.1 on, and on uvloop, a listener's `wait_closed` waits for such callers."""
+    """From Python 3.12.1 on, and on uvloop, `wait_closed` waits for such clients."""
     _, server_context = contexts()
     transport = TcpTransport(server_ssl_context=server_context, handshake_timeout=NEVER)
     server = await transport.listen(ANY, Peer().accept, Peer().handle)
@@ -566,7 +566,7 @@ async def test_connects_racing_with_server_close_do_not_hang() -> None:
 
 @pytest.mark.posix  # the proactor reuses one buffer
 async def test_socket_read_size_is_capped_at_read_bytes_constant(transport: TcpTransport) -> None:
-    """From 128 KiB on, memory would be mapped for each read, and asyncio asks for 256."""
+    """asyncio reads 256 KiB at a time, and the allocator calls `mmap` for each buffer of 128 KiB or more."""
     here, there = Peer(), Peer()
     server = await transport.listen(ANY, there.accept, there.handle)
     connection: Any = await transport.connect(server.address, b"a friend", here.handle)

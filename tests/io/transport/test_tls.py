@@ -129,7 +129,7 @@ def test_plaintext_client_gets_authentication_error_from_a_tls_server(run: Run, 
 def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
-    """A user, who may not serve, and a member of another cluster."""
+    """The server presents a user's certificate, or the certificate of a member of another cluster."""
     stranger = Certificates(tmp_path / "..")
     stranger.directory = tmp_path
     file = certificates.user("orders")
@@ -152,7 +152,7 @@ def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
 def test_server_presenting_a_user_certificate_is_rejected(
     run: Run, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another CA may allow every certificate everything: then the name in it decides."""
+    """Another CA may issue every certificate for server use. The role in the certificate's name then decides."""
     orders = certificates.user("orders")
     monkeypatch.setattr(authority, "principal_uri", lambda _role, name: principal_uri(Role.USER, name))
     serves = certificates.member("mallory")
@@ -295,7 +295,6 @@ def test_an_oversized_hello_over_tls_is_refused(run: Run, certificates: Certific
 
 @pytest.mark.long
 def test_tls_handshake_succeeds_when_sent_byte_by_byte(run: Run, certificates: Certificates) -> None:
-    """However the network cuts it, it is the same."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = certificates.context(certificates.user("orders")).wrap_bio(incoming, outgoing)
 
@@ -419,7 +418,7 @@ def test_renewed_certificate_applies_only_to_new_connections(run: Run, certifica
 def test_ca_rotation_completes_without_refusing_any_connection(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
-    """Trust both everywhere, then show new certificates, then trust the new CA only."""
+    """The steps are: trust both CAs everywhere, present the new certificates, and then trust only the new CA."""
     old, new = certificates, Certificates(tmp_path)
 
     def write(issuer: Certificates, name: str, role: Role, *also: Certificates) -> Path:
@@ -450,7 +449,7 @@ def test_ca_rotation_completes_without_refusing_any_connection(
 
 
 def test_user_supplied_ssl_contexts_give_connections_no_principal(run: Run, certificates: Certificates) -> None:
-    """Whatever is in their certificates: they keep the rules they had."""
+    """The names in the certificates are ignored, so that existing deployments keep their access rules."""
     file = certificates.member("a")
     listening_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     listening_context.load_cert_chain(file)

@@ -125,7 +125,7 @@ async def test_session_that_expired_while_disconnected_is_replaced() -> None:
 
 @virtual
 async def test_events_are_delivered_before_a_session_end_read_at_the_same_time() -> None:
-    """As after a pause of the process, when all that waited is read at once: of the next session they know nothing."""
+    """After a pause, the process reads both frames at once. The events do not belong to the next session."""
     async with Cluster() as cluster:
         client = await cluster.client()
         heard: list[str] = []
@@ -309,7 +309,7 @@ async def test_response_timeout_doubles_while_no_server_responds() -> None:
 
 @virtual
 async def test_client_redials_its_only_server_after_a_long_time_without_a_leader() -> None:
-    """The connection may be one that only this end believes in, and nothing is sent that would tell."""
+    """The connection may be half-open, and the client sends nothing that would reveal this."""
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""

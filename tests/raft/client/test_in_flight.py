@@ -502,7 +502,7 @@ def test_malformed_events_frame_raises_protocol_error(bad: bytes) -> None:
 def test_events_are_delivered_once_and_in_order_despite_loss_and_reordering(
     chance: random.Random, steps: list[int]
 ) -> None:
-    """The server sends parts of its queue, some from far back; the client acknowledges now and then."""
+    """The server resends arbitrary parts of its event queue, and the client acknowledges at random times."""
     kept, inbox, published, delivered, under_way = EventQueue(), EventInbox(), [0], [], []
     for step in steps:
         published.append(published[-1] + step)
@@ -555,7 +555,7 @@ def test_out_of_order_batch_part_triggers_an_immediate_resend_request() -> None:
 
 
 def test_whole_event_batch_can_complete_a_partly_received_batch() -> None:
-    """Another server cuts as it likes."""
+    """After a reconnection, another server may split the batch differently."""
     inbox, kept = EventInbox(), queue(5, 5, 5, 9)
     inbox.receive(part(kept, 5, 0, 2))
 
@@ -685,7 +685,7 @@ def test_session_acknowledges_events_early_only_when_many_are_unacknowledged(
 
 @pytest.mark.parametrize("seconds", [3.0, 60.0])
 def test_steady_commands_do_not_delay_event_acknowledgements(seconds: float) -> None:
-    """They keep the session alive without a keep-alive, and only that acknowledges events."""
+    """Commands keep the session alive without keep-alives, but only a keep-alive acknowledges events."""
     client = Client(timeout_ms=round(seconds * 1000))
     client.hear(leader())
     client.hear(registered(client.nonce(), SESSION, round(seconds * 1000)))
@@ -725,8 +725,7 @@ def test_read_after_a_partial_event_batch_waits_for_the_rest_of_the_batch(client
 
 
 def test_query_response_overtaken_by_events_is_retried_only_once(client: Client) -> None:
-    """Events come from the server at hand, answers perhaps from further away: a stream of events must not hold up a
-    read for ever."""
+    """Events come from the connected server, and may outrun responses from the leader. They must not starve a read."""
     client.ask("q")
     client.frames()
     assert len(client.hear(frame(queue(3, 8), 0), answer_after(1, 3, "Q"))) == 1

@@ -65,7 +65,7 @@ def test_repeated_gap_rejections_cause_a_single_immediate_resend(client: Client)
 
 
 def test_keep_alive_precedes_the_resend_when_a_gap_coincides_with_a_new_leader(client: Client) -> None:
-    """The new leader takes no batch of a session that no keep-alive has tied to the connection."""
+    """The new leader rejects a session's batches until a keep-alive has bound the session to the connection."""
     client.call("a")
     client.frames()
     client.hear(leader("b", 2), rejected(1, Reason.GAP))
@@ -195,7 +195,7 @@ def test_batch_sent_once_and_refused_for_disk_space_returns_to_the_unsent_queue(
 
 
 def test_session_registers_again_with_each_keep_alive_while_the_disk_is_full(client: Client) -> None:
-    """So a leader learns what the client knows, if the session is older than the cluster's release."""
+    """The registration tells the leader the client's feature level, if the session predates the cluster's upgrade."""
     client.call("a")
     client.frames()
     client.hear(refused(1))

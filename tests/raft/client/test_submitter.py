@@ -563,7 +563,7 @@ async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries
 
 @virtual
 async def test_lock_release_is_resent_when_refused_together_with_another_command() -> None:
-    """Else a lock would stay held: it was to be released beside a command that found no memory."""
+    """Otherwise, the lock would stay held because another command in the batch was refused for low memory."""
     async with Cluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True

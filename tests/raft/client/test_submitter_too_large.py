@@ -162,8 +162,7 @@ async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_
 
 @pytest.mark.parametrize("small_end", ["client", "server"])
 async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature_level(small_end: str) -> None:
-    """As while not every member can part it. One may have been refused: a transaction that believed the contrary, or
-    ran again, would do harm."""
+    """At this level, results cannot be split. Any of the commands may have been refused, so no outcome is known."""
     async with Stage(small_end, level_max=Level.RESULTS_IN_PARTS - 1) as stage:
         await stage.fill(LARGE)
         calls = stage.asker.submit(Swap(b"")), stage.asker.submit(Tell(0, 0))
@@ -174,7 +173,7 @@ async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature
 
 
 async def test_results_exceeding_the_unread_bytes_limit_all_arrive_eventually(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What has come is acknowledged, and the rest asked for again, until nothing is left."""
+    """The client acknowledges the received results, and requests the remaining results until all have arrived."""
     monkeypatch.setattr(client_connections, "UNREAD_BYTES_MAX", 4 * FRAME)
     async with Stage("client") as stage:
         values = [bytes([number]) * (FRAME // 2) for number in range(40)]
@@ -184,5 +183,5 @@ async def test_results_exceeding_the_unread_bytes_limit_all_arrive_eventually(mo
 
 
 def test_results_too_large_error_is_not_listed_as_a_refusal() -> None:
-    """They know refusals by their names, and say of those that nothing was done."""
+    """Clients recognize refusals by name, and report that a refused command was not applied."""
     assert RESULTS_TOO_LARGE not in REFUSAL_ERRORS

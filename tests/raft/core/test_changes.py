@@ -78,7 +78,7 @@ def test_promoted_learner_counts_toward_the_quorum_only_while_in_contact() -> No
 
 
 def test_reachability_check_ignores_a_configuration_that_is_already_in_the_log() -> None:
-    """The rule is about what a leader proposes, not about what is in a log."""
+    """The check applies only to the configurations that a leader proposes."""
     old, new = Membership(3, ("a", "b", "c"), (), b""), Membership(4, ("a", "c"), (), b"")
     assert missing_quorum_reason(old, new, {"a", "b"}) is not None
     assert missing_quorum_reason(new, new, {"a", "b"}) is None

@@ -11,7 +11,7 @@ from tests.seeds import seeds
 @pytest.mark.parametrize("seed", seeds(60, quick=15))
 @pytest.mark.parametrize("more", ["nothing", "snapshots", "members"])
 def test_random_faults_never_break_an_invariant_and_the_cluster_recovers(seed: int, more: str) -> None:
-    """Crashes, cuts, losses and slow disks at random, then calm: everyone must hold what was acknowledged."""
+    """After random crashes, partitions, message loss and slow disks, each member must hold all acknowledged writes."""
     config = RaftConfig(notice_ms=0, install_bytes_max=(40, 400)[seed % 2])
     cluster = CoreCluster((3, 3, 5, 4, 2)[seed % 5], seed=seed, config=config)
     if more == "members":
@@ -93,8 +93,7 @@ def change_members(cluster: CoreCluster) -> None:
 
 @pytest.mark.parametrize("seed", seeds(80, quick=20))
 def test_damaged_logs_are_repaired_without_stale_reads_under_random_faults(seed: int) -> None:
-    """Disks lose what was durable, members stand still and then take everything in one turn, and leadership is handed
-    over while a refill ends: what a member says it holds, it holds, and what a leader reads is the latest."""
+    """Disks lose durable data, members pause, and leadership is transferred just as a repair ends."""
     cluster = CoreCluster((3, 5)[seed % 2], seed=seed)
     draw, names = cluster.random, list(cluster.names)
     asked: dict[object, int] = {}  # by read, the highest index that anybody had committed

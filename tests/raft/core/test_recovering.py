@@ -199,7 +199,7 @@ def test_recovering_member_restarts_catch_up_when_it_learns_of_a_rollback(hurt: 
     [(2, "b", 0), (3, "b", 1), (4, "b", 1), (4, "bc", 1), (5, "b", 2), (5, "bc", 2), (6, "b", 2), (7, "bcd", 3)],
 )
 def test_rolled_back_members_are_excluded_from_the_commit_quorum(size: int, put_back: str, needed: int) -> None:
-    """Every majority to which they belonged has one of those in it that are needed now."""
+    """The remaining quorum must intersect every majority that included a rolled-back member."""
     leader = ready(size)
     propose(leader)
     for name in put_back:
@@ -246,7 +246,7 @@ def leader_with_a_passive_member(size: int) -> Member:
 def test_configuration_commit_quorum_intersects_all_majorities_without_the_rolled_back_member(
     size: int, change: str
 ) -> None:
-    """The copy may have elected a later leader, by either list, with any majority. So one of the others must know."""
+    """Before its rollback, the member may have elected a later leader with any majority of either configuration."""
     before = "abcdefg"[:size]
     after = f"{before}x" if change == "a vote more" else before[:-1]
     majorities = [

@@ -507,7 +507,7 @@ def test_storage_events_for_another_snapshot_are_ignored() -> None:
 
 @pytest.mark.parametrize("then", ["no leader", "another", "another that sends", "an election"])
 def test_complete_snapshot_is_installed_even_after_a_leader_change(then: str) -> None:
-    """The next leader's may be older, and older ones than it has are refused."""
+    """The next leader's snapshot may be older, and a member refuses a snapshot that is older than its own."""
     member = following()
     member.hear("b", piece(0, size=100))
     older = SnapshotId(index=19, term=2, chain=190, time=1_900, size=80)

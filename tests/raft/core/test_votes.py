@@ -359,7 +359,7 @@ def test_election_is_lost_when_a_quorum_becomes_impossible(refusals: list[tuple[
 def test_rival_candidates_do_not_split_the_vote_after_the_leader_dies(
     delay_ms: tuple[int, int], timeouts: float
 ) -> None:
-    """Also where a message needs nearly a heartbeat, and both campaign before they hear of each other."""
+    """This holds even if the latency is almost a heartbeat, so that both campaign before they hear of each other."""
     for seed in range(100):
         cluster = CoreCluster(3, seed=seed)
         cluster.delay_ms = delay_ms

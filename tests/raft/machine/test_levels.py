@@ -125,7 +125,7 @@ def test_a_session_keeps_its_name_in_snapshots(name: str, has_missed: bool, monk
 def test_session_adopts_its_clients_feature_level_on_registering_again(
     in_force: Level, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also its queue of events, which may hold some: it is the same as that of a member that begins with a snapshot."""
+    """The session's event queue is upgraded too, and must equal the queue of a member that loads a snapshot."""
     monkeypatch.setattr(levels, "NEWEST_LEVEL", Level.SESSION_LEVEL_UPGRADES)
     replica = Replica(Notebook)
     (outcome,) = replica.apply(register("one"))

@@ -351,7 +351,7 @@ def test_full_queue_drops_events_and_reports_one_gap_when_half_empty() -> None:
 
 
 def test_gap_notice_has_a_later_index_than_all_dropped_events() -> None:
-    """So what it reads then is no older; and answers wait for the word of the gap, as for any event before them."""
+    """A read after the notice then reflects the dropped events, and responses wait for the notice as for any event."""
     log = Log()
     for word in range(20):
         log.tell(word)

@@ -233,7 +233,7 @@ async def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
 async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_path: Path, seed: int) -> None:
-    """Members stop at different times; any two directories of three have all that was acknowledged."""
+    """The members stop at different times, and any two of the three directories are used."""
     chooser = random.Random(seed)
     acknowledged = 0
     async with Cluster(3, tmp_path) as cluster:

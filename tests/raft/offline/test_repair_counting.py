@@ -95,7 +95,7 @@ def test_promoted_learner_counts_toward_the_quorum(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_uncommitted_configuration_of_a_deposed_leader_is_not_used(tmp_path: Path) -> None:
-    """By that configuration, which has the highest index, two directories would be a majority."""
+    """Under that configuration, which has the highest index, two directories would be a majority."""
     names: list[str] = []
 
     async def scenario(cluster: SimulatedCluster) -> None:

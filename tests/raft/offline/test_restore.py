@@ -250,7 +250,7 @@ async def used(restored: dict[str, RestoredState], path: Path | None = None) -> 
 @pytest.mark.long
 @pytest.mark.parametrize("days", [0, 1, 400])
 async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path, days: int) -> None:
-    """Members are restored at their own moments; in one of the clusters on hosts whose clocks differ by hours."""
+    """The members are restored at different times. In one cluster, the clocks of their hosts differ by hours."""
     await backed_up(tmp_path / "backup")
     now_ms = read(tmp_path / "backup").executor.context.wall_ms + days * 86_400_000
     last = read(tmp_path / "backup").base.index
@@ -396,7 +396,7 @@ async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path)
 
 
 async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_path: Path) -> None:
-    """At whatever operation the power fails: it is empty, or refused, or whole."""
+    """After a power failure at any operation, the directory is empty, refused or complete."""
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
     whole = 0
@@ -493,7 +493,7 @@ def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed:
 
 @pytest.mark.long
 def test_gap_blocks_of_the_same_term_never_partly_overlap() -> None:
-    """So no log holds another entry of the same index and term."""
+    """Otherwise, two logs could hold different entries with the same index and term."""
     chance = random.Random(1)
     spans: set[tuple[int, int, int]] = set()
     for _ in range(2000):

@@ -72,7 +72,7 @@ async def test_access_control_is_inactive_before_first_admin_command(cluster: Cl
 async def test_first_admin_command_records_owner_of_session_that_sends_no_keep_alives(
     cluster: ClusterOfUsers, place: str
 ) -> None:
-    """As that of a client which writes all the time. It had kept permissions from being turned on."""
+    """A client that writes constantly sends no keep-alives. Its session must not prevent enabling permissions."""
     leader = await cluster.elected()
     cluster.network.principals["ann"] = Principal(Role.USER, "ann", "0A")
     ann = await call_as(cluster, "ann", leader if place == "leader" else cluster.others(leader)[0])

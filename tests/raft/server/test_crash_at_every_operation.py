@@ -169,7 +169,6 @@ def test_acknowledged_state_survives_power_loss_at_any_disk_operation(kept: floa
 
 
 def test_crash_workload_covers_every_type_of_disk_operation() -> None:
-    """Every kind of operation that a member does, some of them often."""
     disk = FaultyDisk()
     kinds: list[str] = []
     disk.delay = kinds.append

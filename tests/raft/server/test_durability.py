@@ -180,7 +180,7 @@ def open_nothing(disk: SpoiltDisk) -> None:
 async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without_restart(
     trouble: Callable[[SpoiltDisk], None],
 ) -> None:
-    """It cannot even write down its vote, and so gives none."""
+    """The member cannot persist a vote during the error, so it grants none."""
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
@@ -343,7 +343,7 @@ PUTS = 300
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
 async def test_cluster_wide_power_loss_neither_loses_nor_repeats_acknowledged_writes(seed: int) -> None:
-    """One key, each put saying which value it replaced: a lost or a repeated one breaks the chain."""
+    """Each put of the one key returns the previous value, so a lost or repeated write breaks the chain."""
     chooser = random.Random(seed)
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)

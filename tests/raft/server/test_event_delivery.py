@@ -321,7 +321,7 @@ def test_missed_part_is_resent_and_new_connection_receives_whole_batch(
 def test_delivery_window_advances_when_client_acknowledges_events(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    """Else what tells it that its session lives would come behind megabytes."""
+    """Without the window, a keep-alive response could queue behind megabytes of events."""
     monkeypatch.setattr(
         event_delivery, limit, 3 if limit == "FLOW_CONTROL_WINDOW_EVENTS" else 12
     )  # an event has four bytes
@@ -621,7 +621,7 @@ def test_encode_many_groups_frames_by_size_into_bounded_messages() -> None:
 
 
 def test_pending_keep_alives_do_not_delay_read_on_single_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With some dozens of idle workers, one waits at any moment."""
+    """With a few dozen idle clients, a keep-alive is almost always pending."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         reader = await cluster.client("reader", session_timeout=60)

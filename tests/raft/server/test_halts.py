@@ -190,7 +190,7 @@ def test_adding_member_is_refused_if_configuration_would_outgrow_metadata() -> N
 async def test_malformed_command_in_slow_block_halts_no_member(
     operation: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log names the commands of a slow block, which it decodes once more for that."""
+    """The warning about a slow block names its commands, and decodes the block again to do so."""
     monkeypatch.setattr(driver, "SLOW_OPERATION_MS", 0)
     async with Cluster() as cluster:
         caller = await call(cluster, await cluster.elected())

@@ -110,7 +110,7 @@ def test_cluster_does_not_form_if_no_member_reaches_all_others() -> None:
 
 
 def test_members_adopt_cluster_id_formed_by_member_of_earlier_release() -> None:
-    """They form when they have heard everybody once, and name no cluster that they would form."""
+    """A member of an earlier release forms the cluster after one hello from each peer, and sends no `would_form`."""
     a, c = fresh("a"), fresh("c")
     b = msgspec.structs.replace(fresh("b").hello(), incarnations={}, would_form=b"")
     for _ in range(3):

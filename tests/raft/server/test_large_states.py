@@ -99,7 +99,7 @@ async def test_snapshot_capture_delays_commands_without_blocking_event_loop(
 async def test_large_resource_is_copied_over_many_event_loop_iterations(
     kind: Any, is_written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither when it is its turn to be written, nor when a command comes before that."""
+    """The copy is incremental whether the snapshot writer or a command triggers it."""
     for module in (timers, host):
         monkeypatch.setattr(module, "ENTRIES_COPIED_PER_STEP", 10)
     monkeypatch.setattr(driver, "SCAN_SECONDS_PER_TURN", 0)

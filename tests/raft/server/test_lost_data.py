@@ -41,8 +41,10 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
 def test_acknowledged_write_survives_data_loss_on_one_member(
     seconds: float, role: str, loss: str, all_stop: bool, seed: int
 ) -> None:
-    """It and a member that was down have the majority, and both lack the write. The third one has it. If the loser
-    stops at once, the third one has not heard, or not written down, that the loser had it."""
+    """The member that loses data and a member that was down form a majority, and both lack the write.
+
+    Only the third member has the write. After an immediate crash, that member has not yet recorded who else had it.
+    """
 
     async def scenario(cluster: SimulatedCluster) -> int | None:
         leader = await cluster.elected()
@@ -107,8 +109,11 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
 def test_peer_unknown_to_rolled_back_member_contacts_it_before_it_can_vote(
     change: Callable[..., Awaitable[str]], missed: str, machine: str, seed: int
 ) -> None:
-    """The witness has joined or moved since the copy was made. The copy would elect the member that was cut off,
-    whatever that has missed. A dial to a machine that is off waits long, so there that member tells the witness."""
+    """The witness has joined or moved since the directory was copied, so the rolled-back member does not know it.
+
+    The rolled-back member could elect the partitioned member, which lacks writes. A dial to a host that is off takes
+    long to fail, so in that case the partitioned member notifies the witness.
+    """
 
     async def scenario(cluster: SimulatedCluster) -> int | None:
         leader = await cluster.elected()
@@ -152,7 +157,7 @@ def test_peer_unknown_to_rolled_back_member_contacts_it_before_it_can_vote(
 
 
 def test_redial_does_nothing_after_peer_links_are_closed() -> None:
-    """Its links close before its listeners, so a hello may still come."""
+    """A member closes its links before its listeners, so a hello may still arrive."""
 
     async def scenario(cluster: SimulatedCluster) -> list[str]:
         peers = cluster.nodes["a"].server.links.peers
@@ -223,7 +228,10 @@ def test_wiped_founding_members_stop_when_contacted_by_their_old_cluster(founder
 @pytest.mark.parametrize("opened", ["before", "after"])
 @pytest.mark.parametrize("late_seconds", [0.0, 3.0], ids=["at once", "while it waits at a member"])
 def test_client_refuses_new_cluster_formed_after_all_disks_are_wiped(opened: str, late_seconds: float) -> None:
-    """opened: before or after its own cluster had formed. In the new one its numbers stand for other resources."""
+    """The client's resource ids would refer to other resources in the new cluster.
+
+    `opened` says whether the client connects before or after its original cluster forms.
+    """
 
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.later(2, cluster.start, "c")
@@ -250,7 +258,7 @@ def test_client_refuses_new_cluster_formed_after_all_disks_are_wiped(opened: str
 def test_member_rolled_back_to_single_member_state_stops_without_disturbing_cluster(
     elections: int, starts: int, arguments: str
 ) -> None:
-    """elections: in the cluster, meanwhile. starts: of the copy, while no other member reaches it."""
+    """`elections` counts the cluster's elections, and `starts` the member's restarts, before the member reconnects."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         values = await numbers(cluster, "writer")
@@ -313,7 +321,7 @@ def test_founder_with_corrupt_log_catches_up_and_is_not_treated_as_rolled_back(p
 
 
 def test_feature_levels_are_recorded_for_member_that_joined_during_downtime() -> None:
-    """They decide whether it says who calls, when it passes on a frame. Else every caller lacks a certificate there."""
+    """The levels decide whether a forwarded frame names its caller. Without the name, the caller has no certificate."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         server, newcomer = cluster.nodes["c"].server, cluster.nodes["a"].server

@@ -380,7 +380,7 @@ async def test_membership_change_without_quorum_raises_indeterminate_error() -> 
 @pytest.mark.long
 @pytest.mark.parametrize("hangs_up", [False, True])
 async def test_unanswered_membership_change_request_raises_indeterminate_error(hangs_up: bool) -> None:
-    """As when a server ends with the question in its hands. One that was never reached has done nothing."""
+    """The server may have crashed after it received the request. If the request was never sent, nothing was done."""
     cluster = Growing()
     transport, address = cluster.network.transport("operator"), Address("127.0.0.1", 5001)
 

@@ -220,7 +220,7 @@ def test_brief_leader_loss_is_not_reported_as_problem() -> None:
 
 @pytest.mark.long
 def test_flapping_problem_logs_only_a_few_lines_per_day() -> None:
-    """A link that fails for three seconds in every six."""
+    """The link fails for three of every six seconds."""
     leader = Watched("no_leader")
     for _ in range(24 * 600):
         leader.pass_time(3, "no majority: 2 of 3 members are needed")

@@ -146,7 +146,7 @@ async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) ->
 @pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
 @pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])
 def test_member_that_joined_a_cloned_cluster_is_refused_by_original(event: str, vote: bool) -> None:
-    """It knows later starts of all members, so its hello says that they all run on older copies."""
+    """The member knows later starts of all other members, so its hello claims that they were all rolled back."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         await fork(cluster, "d", vote=vote)
@@ -251,7 +251,7 @@ def test_member_removed_before_it_finishes_joining_halts() -> None:
 
 @pytest.mark.long
 def test_working_rolled_back_cluster_refuses_single_newer_member_with_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """They cannot tell it from a stray. Had it called before they had a leader, they would have believed it."""
+    """The members cannot distinguish it from a stray. They would have believed it before they had a leader."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         await fork(cluster, "d")

@@ -105,7 +105,7 @@ def test_search_finds_a_bug_that_needs_two_faults() -> None:
     ],
 )
 def test_saved_two_fault_plan_exposes_a_bug_with_rolled_back_directories(name: str, file: str) -> None:
-    """Members that do not notice it lose a write; the plan is kept because of that."""
+    """Members that do not detect the rollback lose a write under this plan."""
     plan = (Path(__file__).parent / "plans" / f"{file}.txt").read_text(encoding="utf-8")
 
     assert find(by_name(name), "members", mishaps=0, plan=plan).mishaps == 2

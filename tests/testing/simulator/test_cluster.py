@@ -122,7 +122,7 @@ def test_connection_refusing_partition_cannot_be_one_way() -> None:
 
 @pytest.mark.long
 def test_lock_holder_sees_its_lock_as_lost_after_host_suspend() -> None:
-    """The loop's time stands still while a machine sleeps; the session's must not (protocol §5.6)."""
+    """The event loop's clock stops during a suspend, but the session's clock must not (protocol §5.6)."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         first = await (await cluster.client("first", session_timeout=2.0)).create("lock", DistributedLock)

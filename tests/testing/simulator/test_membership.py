@@ -72,7 +72,7 @@ def test_removed_member_exits_and_cannot_be_restarted(itself: bool) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["goes on", "starts again"])
 def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: bool) -> None:
-    """It was cut off while it was removed, and until nobody called it any more; its own calls still stood."""
+    """The member stays partitioned until no peer dials it any more, so it must learn through its own connections."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -97,7 +97,7 @@ def test_partitioned_member_learns_of_its_removal_on_reconnect(is_restarted: boo
 
 @pytest.mark.long
 def test_uncommitted_removal_does_not_stop_the_member() -> None:
-    """A leader alone with the member that it removes cannot commit that: the member goes on."""
+    """The leader and the member that it removes cannot commit the change alone."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -163,7 +163,7 @@ def test_simulator_disallows_membership_changes_and_losses_that_break_quorum() -
 
 @pytest.mark.long
 def test_returning_member_catches_up_from_a_leader_that_joined_in_its_absence() -> None:
-    """Those it knows, it cannot reach; the leader, which joined meanwhile, it does not dial, but is called by."""
+    """The member cannot reach the peers that it knows, and does not know the leader, so the leader must dial it."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
         def follows(name: str, leader: str) -> bool:

@@ -79,7 +79,7 @@ def test_stopped_nemesis_neither_starts_nor_ends_faults() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
 def test_faults_can_target_hosts_that_are_already_down(kind: str) -> None:
-    """When some are left out, the others find a cluster they were not drawn for."""
+    """Shrinking omits some faults, so the remaining faults meet a cluster in another state."""
     _, drawn, _ = run(lambda cluster, it: it.start_random(cluster.streams["faults"], repeat(kind), pause=5, length=3))
     dead = [
         Action(at=1.0, fault="kill", arguments={"members": ("a", "b", "c")}),

@@ -36,5 +36,5 @@ def test_different_seeds_produce_different_traces_and_settings() -> None:
 
 @pytest.mark.long
 def test_previously_isolated_leader_may_step_down_just_after_healing() -> None:
-    """It had been cut off, and everybody still followed it. Only from the next one on is there to be no election."""
+    """The followers still followed the isolated leader. Only the next leader must keep its leadership."""
     assert run_seed(200039, seconds=15).problems == []

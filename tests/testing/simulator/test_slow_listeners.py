@@ -124,7 +124,7 @@ def test_listener_that_rereads_after_a_gap_converges_to_the_current_state(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in (3, 4, 5))])
 def test_messages_are_never_missed_without_a_gap_notification(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All clients are slow: they acknowledge what they hear with their keep-alives only."""
+    """All clients are slow: they acknowledge events only with their keep-alives."""
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 8)
     monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 1000)
     gaps: list[str] = []
