@@ -51,6 +51,7 @@ MENU: Final[Entries] = [
             *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
             *_pages("reference", "promises", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
+            "reference/upgrade-notes.md",
             {"API": []},  # filled with a page for each documented module
             {
                 "For contributors": [
