@@ -28,7 +28,7 @@ from benchmarks.cases.cluster import (
     tls,
     topics,
 )
-from benchmarks.cases.host import cache, cache_growth, calls, frameworks, startup, threads
+from benchmarks.cases.host import cache, cache_growth, calls, frameworks, machines, startup, threads
 from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
 from benchmarks.harness.benchmark import Benchmark, Options, run
 from benchmarks.reporting.performance_page import fill_summary_tables
@@ -51,6 +51,7 @@ BENCHMARKS: Sequence[Benchmark] = (
     cache.BENCHMARK,
     cache_growth.BENCHMARK,
     takeover.BENCHMARK,
+    machines.BENCHMARK,
     commands.BENCHMARK,
     reads.BENCHMARK,
     latency.BENCHMARK,
