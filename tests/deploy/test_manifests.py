@@ -121,7 +121,7 @@ def blocks(language: str = "", section: str = "") -> list[str]:
     """The examples on the page about Kubernetes, or in one section of it, as they are saved or typed."""
     text = (DEPLOY.parent / "docs" / "how-to" / "run-in-kubernetes.md").read_text(encoding="utf-8")
     if section:
-        text = text.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+        text = text.partition(f"## {section}\n")[2].partition("\n##")[0]
     found = re.findall(rf"^( *)```{language}\n(.*?)^ *```$", text, re.MULTILINE | re.DOTALL)
     return [dedent(block) for _, block in found]
 
