@@ -31,6 +31,10 @@ from copycat.util.system.directory import PinnedDirectory, make_directory
 from copycat.util.system.owners import resolve_group_id
 from copycat.util.system.unsupported import suppress_unsupported_errors
 
+# The defaults of both `Storage` and `Log`. They are here because `Storage` imports `Log` only when it opens a log.
+SEGMENT_BYTES = 32 << 20
+CACHE_BYTES = 16 << 20
+
 
 class File(Protocol):
     """An open file, read and written at given offsets. `read` returns fewer bytes only at the end of the file."""
