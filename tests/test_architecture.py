@@ -1,7 +1,10 @@
-"""Tests that ARCHITECTURE.md lists every package, and names only files that exist."""
+"""Tests that ARCHITECTURE.md and the import contracts list every package, and name only files that exist."""
 
+import ast
 import re
+import tomllib
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -38,6 +41,8 @@ def files_named(heading: str) -> set[str]:
     [
         "A put",
         "A command of your own",
+        "An edited class",
+        "Encoders and comparers",
         "A blocking get",
         "A lost lock",
         "Failover of a shared directory",
@@ -63,3 +68,34 @@ def test_server_module_table_matches_server_package() -> None:
     modules = {path.stem for path in (PACKAGE / "raft" / "server").glob("*.py")} - {"__init__"}
 
     assert first_cells("A server, module by module") == modules
+
+
+def io_contract() -> dict[str, Any]:
+    """Return the import contract that orders the modules of `copycat.io`."""
+    settings = tomllib.loads(PAGE.with_name("pyproject.toml").read_text(encoding="utf-8"))
+    (found,) = (
+        each for each in settings["tool"]["importlinter"]["contracts"] if each.get("containers") == ["copycat.io"]
+    )
+    return dict(found)
+
+
+def test_io_contract_orders_every_module_and_allows_one_cycle() -> None:
+    files = [*(PACKAGE / "io").glob("*.py"), *(PACKAGE / "io" / "exact").glob("*.py")]
+    modules = {
+        ".".join(each.relative_to(PACKAGE / "io").with_suffix("").parts) for each in files if each.stem != "__init__"
+    }
+    packages = {each.parent.name for each in (PACKAGE / "io").glob("*/__init__.py")} - {"exact"}
+    layers = io_contract()["layers"]
+
+    assert set(re.findall(r"[\w.]+", " ".join(layers))) == modules | packages
+    assert [layer for layer in layers if ":" in layer] == ["values : models"]
+
+
+def test_io_contract_ignores_only_imports_for_type_checking() -> None:
+    for line in io_contract()["ignore_imports"]:
+        importer, imported = line.split(" -> ")
+        tree = ast.parse((PACKAGE.parent / f"{importer.replace('.', '/')}.py").read_text(encoding="utf-8"))
+        at_run_time = [each for each in tree.body if not ast.unparse(each).startswith("if TYPE_CHECKING:")]
+        imports = [node for each in at_run_time for node in ast.walk(each) if isinstance(node, ast.ImportFrom)]
+
+        assert imported not in {each.module for each in imports}, line
