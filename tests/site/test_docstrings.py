@@ -5,6 +5,7 @@ from pathlib import Path
 
 import griffe
 import pytest
+from tools.site.build import PRELOADED_PACKAGES
 
 from copycat import CopycatReplica
 from copycat.util.address import Address
@@ -17,14 +18,17 @@ ROOT = Path(__file__).parent.parent.parent
 @pytest.fixture(scope="module")
 def package() -> griffe.Module:
     """The package as the site's builder sees it. It is loaded once, because that takes seconds."""
+    loader = griffe.GriffeLoader(
+        search_paths=[ROOT / "src"],
+        allow_inspection=False,
+        extensions=griffe.load_extensions(str(ROOT / "tools/site/docstrings.py")),
+    )
     with paused_collector():
-        return griffe.load(
-            "copycat",
-            search_paths=[ROOT / "src"],
-            try_relative_path=False,
-            allow_inspection=False,
-            extensions=griffe.load_extensions(str(ROOT / "tools/site/docstrings.py")),
-        )
+        for name in PRELOADED_PACKAGES:
+            loader.load(name, try_relative_path=False)
+        loaded = loader.load("copycat", try_relative_path=False)
+    assert isinstance(loaded, griffe.Module)
+    return loaded
 
 
 @pytest.mark.long

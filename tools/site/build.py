@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from posixpath import normpath, relpath
 from typing import Any, Final
@@ -16,6 +17,7 @@ from typing import Any, Final
 from tests.releases.interface import DOCUMENTED
 
 from tools.site import search
+from tools.site.interface import MERGED_SECTIONS
 from tools.site.menu import MENU, MOVED_PAGES, Entries
 from tools.site.public_names import PUBLIC
 
@@ -35,6 +37,9 @@ SITE_PATHS: Final = {
 }
 """The site path of each page that is outside docs/. Pages inside docs/ keep their relative paths."""
 
+PRELOADED_PACKAGES: Final = ["copycat_pytest", "copycat_trials"]
+"""The other packages that define documented names, which `copycat.testing` exports."""
+
 SEARCH_WORKER_SCRIPT: Final = "iframe-worker.js"
 STYLESHEET: Final = "style.css"
 PALETTE: Final = [
@@ -45,8 +50,15 @@ PALETTE: Final = [
 """The colour schemes. The default follows the reader's system, and each toggle is labelled with the next scheme."""
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
+REFERENCE_ENTRY: Final = re.compile(r"^- (?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)", re.MULTILINE)
 IMAGE_SUFFIXES: Final = {".png", ".svg"}
 LANGUAGES: Final = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini", ".md": "markdown"}
+
+PROVISIONAL_NOTE: Final = """\
+A name with the label `provisional` [keeps working](../reference/promises.md#what-every-release-keeps), like every other
+name, but a release may add a better name for it.
+
+"""
 
 REDIRECT_TEMPLATE: Final = """\
 <!doctype html>
@@ -77,9 +89,10 @@ class SiteSources:
         for source in sorted(
             [*map(Path, SITE_PATHS), *(each.relative_to(ROOT) for each in (ROOT / "docs").rglob("*.md"))]
         ):
-            self._write(site_path_of(source.as_posix()), self._rewrite_links(source.as_posix()))
-        for name, members in DOCUMENTED.items():
-            self._write(f"api/{name}.md", api_page(name, members))
+            page, text = site_path_of(source.as_posix()), self._rewrite_links(source.as_posix())
+            self._write(page, link_names_to_api_pages(text) if page == "reference/python.md" else text)
+        for name in DOCUMENTED:
+            self._write(f"api/{name}.md", api_page(name))
         for each in (SEARCH_WORKER_SCRIPT, STYLESHEET):
             shutil.copy(HERE / each, self._pages)
         (self._folder / "mkdocs.yml").write_text(json.dumps(self._mkdocs_config(), indent=1))
@@ -132,7 +145,8 @@ class SiteSources:
         decisions: Entries = [f"decisions/{each.name}" for each in sorted((ROOT / "docs/decisions").glob("*.md"))]
         options = {
             "show_source": False,
-            "inherited_members": False,
+            "inherited_members": False,  # the extension `ListedMembers` adds those that are listed
+            "preload_modules": PRELOADED_PACKAGES,
             "show_if_no_docstring": True,
             "show_root_heading": False,
             "show_root_toc_entry": False,
@@ -172,19 +186,30 @@ def site_path_of(source: str) -> str:
     return SITE_PATHS.get(source, source.removeprefix("docs/"))
 
 
-def api_page(name: str, members: tuple[str, ...]) -> str:
-    """Return the Markdown source of a module's API page.
+def api_page(module: str) -> str:
+    """Return the Markdown source of a module's API page, which shows only the listed names."""
+    names = PUBLIC[module].children
+    has_provisional = any(each.is_provisional for name in names.values() for each in (name, *name.children.values()))
+    note = PROVISIONAL_NOTE if has_provisional else ""
+    return f"# {module}\n\n{note}::: {module}\n    options:\n      members: {json.dumps([*names])}\n"
 
-    Args:
-        members: The names to document. An empty tuple means all public names of the module.
+
+def link_names_to_api_pages(text: str) -> str:
+    """Return the text of python.md, with a link from the name of each entry to its place on an API page.
+
+    The file in the repository cannot have these links, because the API pages exist only on the site.
     """
-    chosen = f"    options:\n      members: {json.dumps(members)}\n" if members else ""
-    provisional = []
-    for owner, listed in PUBLIC[name].children.items():
-        inner = [f"`{owner}.{member}`" for member, each in listed.children.items() if each.is_provisional]
-        provisional += [f"`{owner}`"] if listed.is_provisional else inner
-    note = f"**[Provisional](../reference/promises.md#what-1x-keeps):** {', '.join(provisional)}.\n\n"
-    return f"# {name}\n\n{note if provisional else ''}::: {name}\n{chosen}"
+
+    def link(section: str, entry: re.Match[str]) -> str:
+        modules = (section, *MERGED_SECTIONS.get(section, ()))
+        module = next(each for each in modules if entry["name"] in PUBLIC[each].children)
+        return f"- [{entry['title']}](../api/{module}.md#{module}.{entry['name']})"
+
+    sections = text.split("\n## ")
+    for number, section in enumerate(sections):
+        if (heading := section.partition("\n")[0]) in DOCUMENTED:
+            sections[number] = REFERENCE_ENTRY.sub(partial(link, heading), section)
+    return "\n## ".join(sections)
 
 
 def fill_menu(entries: Entries, sections: dict[str, Entries]) -> Entries:

@@ -1,6 +1,7 @@
-"""Griffe extensions that expose the signatures of constructors which are generated at run time."""
+"""Griffe extensions that make the API pages match the running code and the list of public names."""
 
 from collections.abc import Iterator
+from copy import copy
 from pathlib import Path
 from runpy import run_path
 from typing import Any
@@ -49,10 +50,49 @@ class PrivateMembers(griffe.Extension):
     """Removes the private members that have no underscore."""
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
-        private = run_path(str(Path(__file__).with_name("public_names.py")))["PRIVATE_MEMBERS"]  # not importable here
+        private = _load_public_names()["PRIVATE_MEMBERS"]
         for kind in _classes(pkg):
             for name in private.get(kind.name, "").split():
                 kind.members.pop(name, None)
+
+
+class ListedMembers(griffe.Extension):
+    """Adds to each class the listed members that it inherits, and labels the provisional names.
+
+    The option `inherited_members` would instead repeat every method of `Resource` under every resource.
+    """
+
+    def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
+        if pkg.name != "copycat":
+            return
+        names = _load_public_names()
+        found = [
+            (_resolve(pkg.modules_collection[f"{module}.{name}"]), listed)
+            for module in names["MODULES"]
+            for name, listed in names["PUBLIC"][module].children.items()
+        ]
+        # An inherited member is copied before any label is set, because it may be provisional in only one class.
+        for owner, listed in found:
+            for name in listed.children:
+                if name not in owner.members:
+                    member = copy(_resolve(owner.inherited_members[name]))
+                    member.labels = {*member.labels}
+                    owner.set_member(name, member)
+        for owner, listed in found:
+            if listed.is_provisional:
+                owner.labels.add("provisional")
+            for name, member in listed.children.items():
+                if member.is_provisional:
+                    owner.members[name].labels.add("provisional")
+
+
+def _load_public_names() -> dict[str, Any]:
+    """Return the globals of `public_names.py`. Griffe loads this file by its path, so `tools` is not importable."""
+    return run_path(str(Path(__file__).with_name("public_names.py")))
+
+
+def _resolve(found: griffe.Object | griffe.Alias) -> griffe.Object:
+    return found.final_target if isinstance(found, griffe.Alias) else found
 
 
 def _classes(place: griffe.Object) -> Iterator[griffe.Class]:
