@@ -102,6 +102,7 @@ ITEMS = {
     "optional": (Line | None, lambda n, tags: line(n, tags) if n % 5 else None),
     "attrs": (Key, lambda n, _: Key((n,))),
     "models": (Model, lambda n, tags: Model.model_construct(tags=tags, **({"price": Decimal(n)} if n % 2 else {}))),
+    "anything": (Any, lambda n, tags: [line(n, tags), Color.RED, Access(3), {"$class": "Line"}, {"a": tags}, n][n % 6]),
     "extra fields": (Open, lambda _, tags: Open(tags=[], more=tags)),
     "private attributes": (Private, private),
     "containers": (
@@ -143,11 +144,12 @@ def given_fields(items):
     return [getattr(each, "model_fields_set", None) for each in items]
 
 
+@pytest.mark.parametrize("is_annotated", [False, True])
 @pytest.mark.parametrize("is_shared", [False, True])
 @pytest.mark.parametrize("name", ITEMS)
-def test_restore_returns_the_same_values_classes_and_sharing(name, is_shared):
+def test_restore_returns_the_same_values_classes_and_sharing(name, is_shared, is_annotated):
     items, hint = state_of(name, is_shared)
-    found = restored(items, hint)
+    found = restored(items, hint if is_annotated else Any)
     assert dump(found) == dump(items)
     assert given_fields(found) == given_fields(items)
 
@@ -160,11 +162,12 @@ def test_changes_of_a_hook_to_the_records_of_a_column_are_undone():
     assert given_fields(found.models) == given_fields(state.models)
 
 
+@pytest.mark.parametrize("is_annotated", [False, True])
 @pytest.mark.parametrize("cls", [RenamedLine, RenamedModel])
-def test_renamed_fields_are_read_by_columns(cls, monkeypatch):
+def test_renamed_fields_are_read_by_columns(cls, is_annotated, monkeypatch):
     items = [cls(amount=n) if n % 2 or cls is RenamedLine else cls() for n in range(COUNT)]
     monkeypatch.delattr(reader.ExactReader, "_fill_record")
-    found = restored(items, list[cls])
+    found = restored(items, list[cls] if is_annotated else Any)
     assert (found, given_fields(found)) == (items, given_fields(items))
 
 
