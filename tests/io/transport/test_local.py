@@ -8,6 +8,7 @@ import pytest
 
 from copycat.errors import ConfigurationError
 from copycat.io.transport import DialError, LocalRegistry, LocalTransport, Server
+from copycat.io.transport.local import Pipe
 from copycat.util.address import Address
 from tests.io.transport.support import Peer, wait_until
 
@@ -126,3 +127,37 @@ async def test_port_zero_finds_free_ports() -> None:
     with pytest.raises(ConfigurationError):
         await transport.listen(servers[1].address, peer.accept, peer.handle)
     await transport.close()
+
+
+class Recorder(asyncio.Protocol):
+    def __init__(self):
+        self.events = []
+
+    def data_received(self, data):
+        self.events.append(len(data))
+
+    def pause_writing(self):
+        self.events.append("pause")
+
+    def resume_writing(self):
+        self.events.append("resume")
+
+
+@pytest.mark.parametrize(("size", "events"), [(100, []), (100_000, ["pause", "resume"])])
+async def test_reader_wakes_the_writer_only_if_the_writer_has_paused(size, events, elsewhere, monkeypatch):
+    loop = asyncio.get_running_loop()
+    sender, receiver = Recorder(), Recorder()
+    writer, reader = Pipe(loop, sender, peer="reader"), Pipe(elsewhere.loop, receiver, peer="writer")
+    writer.other, reader.other = reader, writer
+    wakeups = []
+    wake = loop.call_soon_threadsafe
+    monkeypatch.setattr(loop, "call_soon_threadsafe", lambda *call: wakeups.append(wake(*call)))
+
+    for _ in range(50):
+        sender.events.clear()
+        writer.write(bytes(size))
+        await wait_until(lambda: writer.get_write_buffer_size() == 0 and sender.events == events)
+    elsewhere.stop()
+
+    assert receiver.events == [size] * 50
+    assert len(wakeups) == (50 if events else 0)

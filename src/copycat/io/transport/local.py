@@ -175,7 +175,9 @@ class Pipe(asyncio.Transport):
         self._is_connection_lost = False
         self._high_water_bytes = 64 * 1024
         self._low_water_bytes = 16 * 1024
-        self._bytes_in_flight = 0  # bytes written that the other end has not yet consumed
+        # The difference of these counters is in flight. Each is changed by only one thread, so neither needs a lock.
+        self._bytes_written = 0
+        self._bytes_consumed = 0  # changed by the other end
         self._writing_paused = False
         self._reading_paused = False
         self._receive_queue: deque[bytes] = deque()  # data received while reading was paused
@@ -191,10 +193,12 @@ class Pipe(asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing or not data:
             return
-        self._bytes_in_flight += len(data)
+        self._bytes_written += len(data)
+        must_pause = not self._writing_paused and self.get_write_buffer_size() > self._high_water_bytes
+        # The flag is set before the other end can get the data, so that it wakes this end after consuming them.
+        self._writing_paused |= must_pause
         self._tell(self.other._on_data, bytes(data))
-        if self._bytes_in_flight > self._high_water_bytes and not self._writing_paused and self._protocol is not None:
-            self._writing_paused = True
+        if must_pause and self._protocol is not None:
             self._protocol.pause_writing()
 
     def close(self, error: Exception | None = None) -> None:
@@ -222,7 +226,7 @@ class Pipe(asyncio.Transport):
             self.loop.call_soon(self._deliver_received_data)
 
     def get_write_buffer_size(self) -> int:
-        return self._bytes_in_flight
+        return 0 if self._is_connection_lost else self._bytes_written - self._bytes_consumed
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         self._high_water_bytes = 64 * 1024 if high is None else high
@@ -244,8 +248,10 @@ class Pipe(asyncio.Transport):
                 self.loop.call_soon(self._lose, ConnectionResetError("the other side's event loop is closed"))
 
     def _report_consumed(self, size: int) -> None:
-        """Notify the other end that `size` bytes were consumed, so that it can write more."""
-        self._tell(self.other._on_consumed, size)
+        """Count `size` bytes as consumed. Waking the other end's thread is costly, and needed only if it has paused."""
+        self.other._bytes_consumed += size
+        if self.other._writing_paused:
+            self._tell(self.other._on_consumed)
 
     def _on_data(self, data: bytes) -> None:
         self._receive_queue.append(data)
@@ -263,11 +269,12 @@ class Pipe(asyncio.Transport):
             self._closing = True
             self._lose(None)
 
-    def _on_consumed(self, size: int) -> None:
+    def _on_consumed(self, uncounted_bytes: int = 0) -> None:
+        """Resume writing if enough was consumed. A simulated network reports the bytes here, after a delay."""
         if self._is_connection_lost:
             return
-        self._bytes_in_flight -= size
-        if self._writing_paused and self._bytes_in_flight <= self._low_water_bytes:
+        self._bytes_written -= uncounted_bytes
+        if self._writing_paused and self.get_write_buffer_size() <= self._low_water_bytes:
             self._writing_paused = False
             if self._protocol is not None:
                 self._protocol.resume_writing()
@@ -284,7 +291,6 @@ class Pipe(asyncio.Transport):
         if self._is_connection_lost:
             return
         self._is_connection_lost = True
-        self._bytes_in_flight = 0
         self._receive_queue.clear()
         if self._protocol is not None:
             self._protocol.connection_lost(error)
