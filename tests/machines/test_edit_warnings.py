@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from tests.deploy.drill import Runbook
 from tests.machines.edit_grid import EDITS, EXPECTED
 from tests.machines.test_edits import program
 from tests.machines.test_start_check import HARMFUL, buy, run
+from tests.raft.server.test_state_checks import halted
 from tests.releases.released import released
 
 HEADINGS = EDITED, DIFFERING = "edited_class", "classes_differ"
@@ -99,6 +101,22 @@ def test_status_names_classes_that_keep_differing(monkeypatch):
 
     simulate(scenario, resources=[program().Shop], options={"observer": None})
     assert runbook.steps == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("members", [2, 3])  # without and with a majority
+def test_divergence_names_the_resource_before_the_timers(members):
+    uneven = {
+        "import enum,": "from copycat.testing.simulator.loop import Host\nimport enum,",
+        "self.finish()": "self.paid = Host.current().name == 'a'; self.executor.schedule(1e6 + self.paid, self.finish)",
+    }
+
+    async def scenario(cluster):
+        await buy(await cluster.client(), release)
+        errors = await halted(cluster, *("ab" if members == 2 else "a"))
+        assert re.search(r"(hashes of|majority's:) resource 'shop'.*(more|the timers)", str(errors[0]))
+
+    simulate(scenario, members, resources=[(release := program(uneven)).Shop], options={"check_interval": 1.0})
 
 
 @pytest.mark.parametrize("opening", ["create", "get"])
