@@ -38,7 +38,9 @@ import copycat
 PROGRAM = """
 import enum, attrs, msgspec, pydantic
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from decimal import Decimal
+from typing import Any, NamedTuple, TypedDict
+from uuid import UUID
 from copycat.resource import StateMachine, command, query
 
 class Status(enum.Enum):
@@ -173,6 +175,7 @@ class Edit(NamedTuple):
     shows: str = EXPECTED
     kinds: tuple[str, ...] = ("dataclass",)
     otherwise: "Edit | None" = None  # the advice and remedy that apply if the message lacks `advice`
+    retypes: tuple[str, ...] = ()  # the places whose values get another type, which must not pass in silence
 
 
 def declaring(changes, where, declaration, **options):
@@ -183,6 +186,12 @@ def declaring(changes, where, declaration, **options):
         {where: f"__renamed__ = {{{declaration}}}"},
         **options,
     )
+
+
+def retyping(name, old, new, places=PLACES, **options):
+    before, after = (f"{name}: {each}" for each in (old, new))
+    advice = r"write \w+ \| .* in its annotation"
+    return Edit({before: after}, advice, {after: f"{before} | {new}"}, retypes=places, **options)
 
 
 ALL = (*KINDS,)
@@ -212,7 +221,11 @@ EDITS = {
     ),
     "fields reordered": Edit({CENTS: "#first", COUNT: CENTS, "#first": COUNT}, "order", kinds=ALL),
     "field to float": Edit({"cents: int": "cents: float"}, kinds=ALL),
-    "field to str": Edit({CENTS: "cents: str = ''"}, kinds=ALL),
+    "field to str": retyping("cents", "int", "str", kinds=ALL),
+    "field to bytes": retyping("article", "str", "bytes", kinds=TWO),
+    "field to UUID": retyping("article", "str", "UUID", kinds=TWO),
+    "field to Decimal": Edit({"cents: int": "cents: Decimal"}, drops="cents", retypes=PLACES),
+    "field to Any": Edit({"cents: int": "cents: Any"}, kinds=TWO),
     "field to optional": Edit({"cents: int": "cents: int | None"}, kinds=ALL),
     "field to list": Edit({"article: str": "article: list[str]"}, "annotation", kinds=TWO),
     "field default": Edit({CENTS: "cents: int = 5"}, kinds=ALL),
@@ -260,6 +273,10 @@ EDITS = {
     "attribute renamed": declaring({"paid": "income"}, "#machine", '"paid": "income"'),
     "attributes reordered": Edit({"paid: int = 0": "", "#machine": "paid: int = 0"}),
     "attribute to float": Edit({"paid: int": "paid: float"}),
+    "attribute to str": Edit({"paid: int = 0": "paid: str = ''"}, r"int \| str", retypes=PLACES),
+    "attribute to list": retyping("paid", "int", "list[int]"),
+    "attribute to tuple": Edit({"sizes: list[int]": "sizes: tuple[int, ...]"}),
+    "attribute items to str": Edit({"list[int]": "list[str]"}, r"int \| str", {"[str]": "[int | str]"}, retypes=PLACES),
     "attribute to dict": Edit({"sizes: list[int]": "sizes: dict[int, int]", "sizes = []": "sizes = {}"}, "annotation"),
     "attribute to set": Edit(
         {"sizes: list[int]": "sizes: set[int]", "sizes = []": "sizes = set()"},
@@ -279,15 +296,19 @@ EDITS = {
     ),
     "attribute default": Edit({"= 100": "= 200"}, drops="limit", shows=EXPECTED.replace("100", "200")),
     "parameter added": Edit({"rebate: int": "rebate: int, tip: int = 0"}),
-    "parameter required": Edit({"rebate: int": "rebate: int, tip: int"}, "(?i)start the"),
+    "parameter required": Edit({"rebate: int": "rebate: int, tip: int"}, "a default", {"tip: int": "tip: int = 0"}),
+    "parameter to str": retyping("price", "int", "str", ("log",)),
+    "parameter to float": Edit({"price: int": "price: float", "due=price": "due=int(price)"}),
     "parameter inserted": Edit({"rebate: int": "tip: int = 0, rebate: int = 0"}, "order"),
-    "parameter removed": Edit({", rebate: int": "", "=rebate": "=2"}, "(?i)start the"),
+    "parameter removed": Edit({", rebate: int": "", "=rebate": "=2"}, "back"),
     "parameter renamed": Edit({"rebate": "discount"}),
     "parameters reordered": Edit({"price: int, rebate: int": "rebate: int, price: int"}, "order"),
     "parameter default": Edit({"rebate: int": "rebate: int = 1"}),
     "parameter starred": Edit({"rebate: int": "*rebate: int", "=rebate": "=sum(rebate)"}, "another id"),
     "parameter to options": Edit({"rebate: int": "**more: int", "=rebate": "=more['rebate']"}, "another id"),
-    "command renamed": Edit({"def buy": "def purchase"}, "back"),
+    "command renamed": Edit(
+        {"def buy": "def purchase"}, 'id="buy"', {"@command\n    def pur": '@command(id="buy")\n    def pur'}
+    ),
     "machine renamed": Edit(
         {"class Shop": "class Store", "def example": "Shop = Store\ndef example"},
         "name='Shop'",
@@ -298,6 +319,7 @@ EDITS = {
     "timer parameter required": Edit(
         {"off: int": "off: int, tip: int", "=rebate": "=rebate, tip=0"}, "default", {"tip: int": "tip: int = 0"}
     ),
+    "timer parameter to str": retyping("due", "int", "str", ("timer",)),
     "timer parameter removed": Edit({", off: int": "", ", off=rebate": "", "- off": "- 2"}, "parameters"),
     "timer parameters reordered": Edit({"due: int, off: int": "off: int, due: int"}, "order"),
 }
@@ -335,7 +357,7 @@ def cells():
 def edit_between(name, before, after):
     edit = EDITS[name] if before == "typed" else UNTYPED_EDITS.get(name, EDITS[name])
     if before == after == "star" and name.startswith("parameter"):
-        return edit._replace(advice="order")
+        return edit._replace(advice="order", remedy=None)
     return edit if before == after else edit._replace(advice=f"{edit.advice}|annotation|order", remedy=None)
 
 
@@ -407,6 +429,8 @@ def judge(stored, edit, old, new, kind, scratch):
             ):
                 return "BAD ADVICE", f"{shown} {messages}"
         return "refused", messages
+    if stored.name.endswith(edit.retypes) and not messages:
+        return "SILENT", shown
     if edit.drops and edit.drops in messages and shown in (edit.shows, EXPECTED):
         return "warned", messages
     undone, later = run(directory, original)

@@ -21,7 +21,6 @@ from copycat.testing.replicas import Block
 
 SCHEMAS_LEVEL = 28
 VERDICTS_LEVEL = 24  # release 0.10 has no name for it
-SCHEMAS_LEVEL = 28
 
 add_verdicts = with_schemas = refuse_misreadings = None
 with suppress(ImportError):

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from copycat.errors import CopycatError
-from tests.machines.edit_grid import EDITS, KINDS, UNTYPED_EDITS, Edit, source
+from tests.machines.edit_grid import EDITS, KINDS, UNTYPED_EDITS, Edit, retyping, source
 from tests.machines.members import Members
 from tests.machines.test_edits import program, work
 
@@ -23,6 +23,7 @@ class Row(NamedTuple):
     snapshots: bool = True  # whether the data is in a snapshot when the edit is first tried
     before: str = "typed"
     after: str = "typed"
+    draft: dict[str, str] | None = None  # the changes that the first release already has
 
 
 def remedied(name, remedy):
@@ -32,9 +33,7 @@ def remedied(name, remedy):
 VERSION_2 = {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}
 ROWS = {
     "Add a method": Row(Edit({"#machine": "@command\n    def ping(self) -> None: ..."})),
-    "Rename a command": Row(
-        remedied("command renamed", {"@command\n    def pur": '@command(id="buy")\n    def pur'}), False
-    ),
+    "Rename a command": Row(EDITS["command renamed"], False),
     "Remove a command": Row(
         Edit(
             {"@command\n    def buy": "def buy"}, "until=2", {"def buy": "@command(until=2)\n    def buy", **VERSION_2}
@@ -48,6 +47,11 @@ ROWS = {
         Edit({"import Any": "import Annotated, Any", "price: int": "price: Annotated[int, msgspec.Meta(gt=99)]"}), False
     ),
     "Loosen a parameter to `Any` or a base class": Row(Edit({"Order, price": "Any, price"}, "stop the earlier"), False),
+    "Annotate a parameter with a `TypedDict`": Row(
+        Edit({"notes: dict": "notes: TypedDict('Notes', {'gift': bool})"}, "stop the earlier"),
+        False,
+        draft={"rebate: int": "rebate: int, notes: dict", "return example(), 9, 2": "return example(), 9, 2, {}"},
+    ),
     "Rename a method that timers call": Row(EDITS["timer renamed"]),
     "Add a parameter to a method that timers call": Row(EDITS["timer parameter required"]),
     "Add a field to a record": Row(EDITS["field added"]),
@@ -67,6 +71,15 @@ ROWS = {
     "Change an initial value": Row(EDITS["attribute default"]),
     "Move an initial value into `__init__`": Row(Edit({}), after="assigned"),
     "Annotate an attribute": Row(Edit({}), before="init"),
+    "Widen a type: `int` to `float`, to `int \\| None` or to `Any`": Row(
+        Edit({"cents: int": "cents: float", "count: int": "count: int | None", "paid: int": "paid: Any"})
+    ),
+    "Narrow a type: `int \\| None` to `int`": Row(
+        Edit({"count: int | None": "count: int"}, drops="Order.count"), draft={"count: int": "count: int | None"}
+    ),
+    "Change a type: `float` to `Decimal`": Row(
+        retyping("cents", "float", "Decimal"), draft={"cents: int": "cents: float"}
+    ),
     "Widen an attribute to a base class": Row(EDITS["widened to base"]),
     "Change a list into a dict": Row(
         remedied(
@@ -87,14 +100,15 @@ ROWS = {
 
 
 def test_every_row_is_run():
-    assert [*TABLE] == [*ROWS]
+    assert sorted(TABLE) == sorted(ROWS)
 
 
 @pytest.mark.parametrize("name", ROWS)
 def test_edit_has_the_outcome_in_its_row(name, caplog):
-    edit, snapshots, before, after = ROWS[name]
+    edit, snapshots, before, after, draft = ROWS[name]
+    draft = draft or {}
     write, outcome = TABLE[name]
-    old, edited = program(spelling=before), program(edit.changes, spelling=after)
+    old, edited = program(draft, spelling=before), program(draft, edit.changes, spelling=after)
     cluster = Members(old.Shop, old.Shop)
     work(cluster, old)
     caplog.clear()
@@ -109,7 +123,7 @@ def test_edit_has_the_outcome_in_its_row(name, caplog):
         assert outcome.startswith("Warns" if warnings else "Works")
         assert edit.drops in warnings
 
-    steps = edit.changes, edit.remedy or {}
+    steps = draft, edit.changes, edit.remedy or {}
     for code in re.findall("`(.+?)`", write):
         assert code.replace("\\", "") in source(*steps, KINDS["dataclass"])
     for number in range(2):

@@ -160,7 +160,7 @@ def test_annotated_declaration_is_not_state(caplog):
         ({}, {"off: int": "off: Status"}, "plain values instead of objects"),
         ({"#classes": "class Tax(enum.Enum):\n    LOW = 0.07", "[int]": "[Tax]"}, {"LOW": "HIGH"}, "LOW = 0.07"),
         ({"due: int, off: int": "*rest: int"}, {"*rest": "tip=0, *rest"}, "keep the order"),
-        ({"#classes": "from decimal import Decimal", "price: int": "price: Decimal"}, {": Decimal": ""}, "annotation"),
+        ({"price: int": "price: Decimal"}, {": Decimal": ""}, "annotation"),
         ({"#classes": "from pathlib import Path", "[int]": "[Path]"}, {"[Path]": ""}, "annotation"),
     ],
 )
@@ -169,7 +169,7 @@ def test_harmful_edit_of_a_first_draft_is_refused(before, change, advice):
     cluster = Members(old.Shop)
     cluster.call(old.Shop.later())
     cluster.restart(0, program(before, EDITS["field added"].changes).Shop, snapshots=True)
-    if hasattr(old, "Decimal"):  # a looser parameter is refused only for a call that is replayed
+    if "price: int" in before:  # a looser parameter is refused only for a call that is replayed
         cluster.call(old.Shop.buy(old.example(), old.Decimal(9), 2))
 
     with pytest.raises(EditedClassError, match=advice):

@@ -1,6 +1,7 @@
 """When an edited class is refused, and when it only causes a warning, on real directories."""
 
 import asyncio
+import re
 import shutil
 import sys
 
@@ -113,7 +114,7 @@ async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, mon
 
     monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
     await run(tmp_path, new)
-    assert "'paid' of Shop is dropped" in caplog.text
+    assert "drops its stored attribute 'paid'" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -121,7 +122,8 @@ async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, mon
     [
         *((name, "typed") for name in ("timer renamed", "timer parameter required", "field required", "field to list")),
         *((name, "typed") for name in ("member removed, used", "attribute removed", "attribute to dict")),
-        ("parameters reordered", "typed"),
+        *((name, "typed") for name in ("parameters reordered", "parameter required", "parameter removed")),
+        *((name, "typed") for name in ("command renamed", "machine renamed", "field to str", "parameter to str")),
         ("field renamed", "bare"),
     ],
 )
@@ -141,6 +143,36 @@ async def test_open_accepts_an_edit_of_what_the_serving_process_lacks(tmp_path, 
     async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
         await buy(cc, old)
         await run(tmp_path, program(EDITS[name].changes), shared=True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["command renamed", "parameter required"])
+async def test_open_only_warns_of_a_command_that_the_log_does_not_call(tmp_path, name, caplog):
+    await run(tmp_path, old := program(), shared=True)
+    async with copycat.open(tmp_path, resources=[old.Shop], shared=True):
+        await (await copycat.open(tmp_path, resources=[program(EDITS[name].changes).Shop], shared=True)).close()
+
+    assert re.search(f"still makes such calls.*{EDITS[name].advice}", caplog.text)
+
+
+@pytest.mark.long
+async def test_open_only_warns_of_a_class_that_the_process_lacks(tmp_path, caplog):
+    old, twin = program(), program(EDITS["machine renamed"].changes)
+    async with copycat.open(tmp_path, resources=[old.Shop, twin.Shop], shared=True) as cc:
+        await buy(cc, old)
+        for other in (twin.Shop, hall(int)):
+            await (await copycat.open(tmp_path, resources=[other], shared=True)).close()
+
+    assert "there is a resource of type 'Shop'" in caplog.text
+
+
+@pytest.mark.long
+async def test_refused_start_does_not_claim_to_have_dropped_data(tmp_path, caplog):
+    await run(tmp_path, program())
+    with pytest.raises(EditedClassError):
+        await run(tmp_path, program(EDITS["field renamed"].changes))
+
+    assert "dropped" not in caplog.text
 
 
 async def test_process_with_more_classes_is_checked_before_it_takes_over(tmp_path):
@@ -176,7 +208,9 @@ def test_class_that_only_a_replayed_call_holds_is_protected():
 
 
 @pytest.mark.parametrize("in_transaction", [False, True])
-async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(tmp_path, in_transaction):
+async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
+    tmp_path, in_transaction, monkeypatch, caplog
+):
     old, new = program(), program(EDITS["parameters reordered"].changes)
 
     async def sell(transaction):
@@ -188,8 +222,12 @@ async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(t
         shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
 
     await run(tmp_path / "stopped", new)
+    assert "keep the order" not in caplog.text  # following that advice would be another reordering
     with pytest.raises(EditedClassError, match="keep the order"):
         await run(tmp_path / "killed", new)
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    await run(tmp_path / "killed", new)
+    assert "keep the order" in caplog.text
 
 
 async def test_harmless_edit_replays_the_log_once(tmp_path):

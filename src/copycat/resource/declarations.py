@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum
 from inspect import CO_VARARGS, signature, unwrap
-from numbers import Number
 from types import FunctionType
 from typing import Any, Final, get_args
 
@@ -72,12 +71,15 @@ def find_interface(cls: Any) -> Declarations:
     commands: dict[str, dict[str, TypeHint]] = {}
     queries: dict[str, dict[str, TypeHint]] = {}
     results = {}
+    arguments_min = {}
     for each in operation_methods(cls):
         key = each.log_name + (f" since {each.since}" if each.since > 1 else "")
         stars = dict(zip(each._variadic_names, ("*", "**"), strict=True))
         names = [stars.get(name, "") + name for name in each.parameters]
         (commands if issubclass(each.operation, Command) else queries)[key] = dict(zip(names, each.kinds, strict=True))
         results[key] = each._hints.get("return", Any)
+        if key in commands:
+            arguments_min[key] = each.count_min
     return Declarations(
         cls=cls,
         version=cls.latest_version,
@@ -85,6 +87,7 @@ def find_interface(cls: Any) -> Declarations:
         attributes=streams,
         defaults={},
         commands=commands,
+        arguments_min=arguments_min,
         queries=queries,
         results=results,
         methods={},
@@ -100,7 +103,7 @@ def _content_hint(default: object, hint: TypeHint) -> TypeHint:
 
 def _describe_value(value: Any, state: UserState) -> InitialValue:
     cls: Any = type(value)
-    kind = "number" if isinstance(value, Number) else cls.__name__
+    kind = cls.__name__
     if isinstance(value, Enum):
         kind = "member of an Enum"
     elif is_record(cls) or hasattr(cls, "_fields"):

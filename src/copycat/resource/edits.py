@@ -31,7 +31,7 @@ from copycat.raft.protocol.state_machine import Derived, StateMachine
 from copycat.raft.protocol.wire import decode_operations
 from copycat.resource.declarations import find_declarations, find_interface
 from copycat.resource.operations import CATALOG, TOGETHER
-from copycat.util.class_edits import HAS_PEERS, Declarations, Effect, Finding
+from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
@@ -65,14 +65,18 @@ class EditCheck(Derived):
         self._findings: dict[object, list[Finding]] = {}  # a class may have very many resources
         self._logged_facts: dict[int, set[str]] = {}  # by resource id
 
-    def warn(self, host: MachineHost) -> None:
-        """Log, once, how the class of a resource differs from the recorded schema."""
+    def warn(self, host: MachineHost, replaced: str = "") -> None:
+        """Log, once, how the class of a resource differs from the recorded schema, and from the schema before it."""
+        key = _type_of(host)
+        # Only now is it known which calls were applied. Advice about other calls would undo a harmless edit.
+        if replaced and host.user_state is not None:
+            self._warn_of_calls(key, replaced, host.user_state.calls.keys())
         if schema := host.recorded_schema:
-            self.warn_of_schema(_type_of(host), schema, self._context.timers.pending_by_method(host.target))
+            self.warn_of_schema(key, schema, self._context.timers.pending_by_method(host.target))
 
     def warn_of_schema(self, key: Capability, schema: str, timers: Iterable[str] = ()) -> None:
-        """Log, once, how a class differs from a schema."""
-        findings = self._compare(key, schema, frozenset(timers))
+        """Log, once, how a class would change or misread the state and timers that a schema describes."""
+        findings = [each for each in self._compare(key, schema, frozenset(timers)) if not each.calls]
         certain = {each.text for each in findings if each.evidence is None}
         for each in findings:
             cls = self._declared[key].cls
@@ -81,6 +85,14 @@ class EditCheck(Derived):
                 _warn_once(cls, f"{cls.__name__} may misread data of another release{doubt}: {each.text}")
             elif each.effect is Effect.INTENDED:
                 _warn_once(cls, each.text)
+
+    def _warn_of_calls(self, key: Capability, schema: str, calls: Collection[str] | None) -> None:
+        """Log, once, how a class would misread the calls of some commands. None stands for all commands."""
+        for each in self._compare(key, schema, frozenset()):
+            if each.calls and (calls is None or (each.effect in _HARMFUL and each.calls.intersection(calls))):
+                cls = self._declared[key].cls
+                doubt = ", if that release still makes such calls" if calls is None else ""
+                _warn_once(cls, f"{cls.__name__} may misread calls of another release{doubt}: {each.text}")
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool:
         """Return whether any comparison with these schemas has a finding, so that the data is worth a look."""
@@ -99,7 +111,7 @@ class EditCheck(Derived):
 
     def _note_call(self, host: MachineHost, operation_id: int, data: bytes) -> None:
         facts = self._logged_facts.setdefault(host.target, set())
-        facts.add(f"call {_log_names(self._declared[_type_of(host)].cls).get(operation_id)}")
+        facts.add(f"{CALL}{_log_names(self._declared[_type_of(host)].cls).get(operation_id)}")
         # The state does not show an object from which the command has only copied a field.
         for short, long, rest in _CLASS_TAG.findall(data):
             facts.add(f"tag {rest[: ord(long) if long else ord(short) - 0xA0].decode(errors='replace')}")
@@ -143,6 +155,35 @@ class EditCheck(Derived):
         texts = _confirmed(findings, {HAS_PEERS, *facts}) or self._uncallable_timers(key, timers)
         return _describe(f"a resource of type {key[0]!r}", texts)
 
+    def warn_of_remote_schema(self, key: Capability, schema: str, timers: Iterable[str]) -> None:
+        """Like `warn_of_schema`, but for a process that still serves, and may yet log any call."""
+        self.warn_of_schema(key, schema, timers)
+        self._warn_of_calls(key, schema, None)
+
+    def renamed_types(self, recorded: Mapping[Capability, str]) -> list[str]:
+        """Describe the types that another process serves, and that this process seems to have under another name.
+
+        The other missing types only cause a warning, because the processes of a directory need not have all classes.
+
+        Args:
+            recorded: The schema of each type of the serving process, or "" for a type without resources.
+        """
+        from copycat.io.exact.schema import decode_schema  # only programs with classes of their own load that package
+
+        unknown = {call for key, each in self._declared.items() if key not in recorded for call in each.commands}
+        found = []
+        for (name, version), schema in recorded.items():
+            if schema and (name, version) not in self.schemas:
+                text = (
+                    f"there is a resource of type {name!r} version {version}, so this process could not serve the "
+                    f"directory: add its class to resources=[...]. If the class has another name now, give it "
+                    f"name={name!r} in its class statement. If it has another version, give it upgrades={version}"
+                )
+                _log.warning("%s", text)
+                if not unknown.isdisjoint(decode_schema(schema).commands):
+                    found.append(text)
+        return found
+
     def forget_schemas_of_lost_fields(self) -> None:
         """Drop the schemas that can protect nothing, because a restore is about to write the data without a field.
 
@@ -185,6 +226,8 @@ class EditCheck(Derived):
         """Return the facts that some resources of one type show. See `Finding.evidence`."""
         key = _type_of(hosts[0])
         facts = {fact for host in hosts for fact in self._logged_facts.get(host.target, ())}
+        for _, state in _with_states(hosts):
+            facts.update(CALL + name for name, is_only_in_log in state.calls.items() if is_only_in_log)
 
         def values() -> Iterator[tuple[Any, TypeHint]]:
             for host, state in _with_states(hosts):

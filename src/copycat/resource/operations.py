@@ -28,8 +28,9 @@ RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permission
 # Fails as an unknown operation until SET_DURABLE may be sent. Members of earlier releases would store another failure
 # for that command, so it must not enter the log before then.
 SUPPORTS_NON_DURABLE: Final = 23
-# with evidence? -> [type name, type version, recorded schema] for each type that has a readable resource. The evidence
-# adds the calls of its pending timers, and facts about a sample of its data. See `copycat.resource.edits`.
+# with evidence? -> [type name, type version, recorded schema] for each type that has a schema. The schema is "" unless
+# the type has a readable resource. The evidence then adds the calls of its pending timers, and facts about a sample of
+# its data. See `copycat.resource.edits`.
 SCHEMAS: Final = 24
 SCHEMA: Final = 25  # path -> the recorded schema of the resource's type, or ""
 

@@ -12,6 +12,9 @@ ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
 HAS_PEERS: Final = "peers"
 """The fact that other members or processes may still log calls with the earlier class."""
 
+CALL: Final = "call "
+"""The start of the fact that the log calls a command."""
+
 
 class Effect(Enum):
     """What an edit does to the data that it affects."""
@@ -43,12 +46,17 @@ class Finding(Struct, kw_only=True, frozen=True):
     text: str
     evidence: frozenset[str] | None = None
 
+    @property
+    def calls(self) -> set[str]:
+        """The commands whose logged calls are the only data that is affected."""
+        return {each.removeprefix(CALL) for each in self.evidence or () if each.startswith(CALL)}
+
 
 class InitialValue(Struct, kw_only=True, frozen=True):
     """What an attribute holds in a new resource, whether the class body or `__init__` assigns it.
 
     Attributes:
-        kind: The name of a standard class, or "number", "record" or "member of an Enum".
+        kind: The name of its class, or "record" or "member of an Enum".
         text: The start of a scalar's text, for messages. It is empty for other values.
         digest: What state checks hash for the value.
     """
@@ -65,6 +73,7 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
         version: The latest version of the class.
         streams: The attributes that are event streams.
         commands: The parameters of each command. The names of `*args` and `**kwargs` include the stars.
+        arguments_min: How many arguments a call of each command must have.
         queries: The parameters of each query.
         results: The result of each command and query.
         methods: The parameters of each method that a timer could call.
@@ -77,6 +86,7 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     attributes: dict[str, TypeHint]
     defaults: dict[str, InitialValue]
     commands: dict[str, dict[str, TypeHint]]
+    arguments_min: dict[str, int]
     queries: dict[str, dict[str, TypeHint]]
     results: dict[str, TypeHint]
     methods: dict[str, dict[str, TypeHint]]

@@ -9,6 +9,7 @@ import enum
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from decimal import Decimal
 from itertools import chain, cycle, islice
 from types import NoneType
 from typing import Any, Final, NamedTuple, TypeVar, get_args
@@ -27,16 +28,18 @@ from copycat.io.exact.schema import (
     standard_container,
     untagged_form,
 )
-from copycat.io.exact.shapes import ANY, STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of
+from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of
 from copycat.io.exact.stored_names import unknown_keys
-from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
-from copycat.util.class_edits import HAS_PEERS, Declarations, Effect, Finding, InitialValue
+from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
+from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding, InitialValue
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
 T = TypeVar("T")
 
 _COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
+_PLAIN_NUMBERS: Final = frozenset({"bool", "int", "float"})
+_ORDERLY_STOP: Final = "first stop the earlier release in order, so that no call is replayed"
 
 
 class _Place(NamedTuple):
@@ -46,12 +49,14 @@ class _Place(NamedTuple):
         evidence: As for a `Finding`.
         call: The command whose arguments hold the values in the ordinary encoding, if there is one.
         holder: The fact which shows that this place has a value. There is none for the items of a container.
+        is_untyped: Whether the values are read without the annotation, as a timer's arguments may be.
     """
 
     text: str
     evidence: frozenset[str] | None = None
     call: str = ""
     holder: str = ""
+    is_untyped: bool = False
 
 
 class EditFinder:
@@ -62,14 +67,14 @@ class EditFinder:
         self._declared = declared
         self._owner = declared.cls.__name__
         self._classes = classes
+        self._version = min(self._schema.version, declared.version)  # the code of earlier versions may be removed
         self._findings: dict[Finding, None] = {}
         self._left: list[tuple[int, Shape, _Place]] = []  # the arguments of `_compare_annotation`
 
     def compare_data(self, timers: Collection[str] | None) -> list[Finding]:
         """Compare the attributes, the commands, and the methods that `timers` call. None stands for all methods."""
         self._compare_attributes()
-        for each in self._pair_operations(self._schema.commands, self._declared.commands):
-            self._compare_parameters(*each)
+        self._compare_commands()
         for name in self._schema.methods:
             if timers is None or name in timers:
                 self._compare_timer(name)
@@ -121,17 +126,27 @@ class EditFinder:
             place = _Place(f"{self._owner}.{renames.get(name, name)}", holder=f"attribute {name}")
             self._left.append((stored.get(name, 0), shape_of(hint), place))
             if name in schema.defaults and name in declared.defaults:
-                self._compare_default(place.text, schema.defaults[name], declared.defaults[name], hint)
+                was_any = ANYTHING in schema.annotations[stored.get(name, 0)]
+                self._compare_default(place.text, schema.defaults[name], declared.defaults[name], hint, was_any)
 
-    def _compare_default(self, where: str, old: InitialValue, new: InitialValue, hint: TypeHint) -> None:
+    def _compare_default(self, where: str, old: InitialValue, new: InitialValue, hint: TypeHint, was_any: bool) -> None:
+        kinds = {old.kind, new.kind}
+        is_other_kind = len(kinds) > 1 and not kinds <= _PLAIN_NUMBERS
         # Without an annotation, only the initial value says which class the methods expect.
-        if hint is Any and old.kind != new.kind and "NoneType" not in (old.kind, new.kind):
-            self._add(
-                Effect.MISREAD,
-                f"{where} starts as a {new.kind}, but a stored {old.kind} would stay one: give it an annotation in "
-                f"the body of the class, or start it as a {old.kind} and convert it in the upgrade to a new version",
-            )
-        elif (old.kind, old.digest) != (new.kind, new.digest):
+        if is_other_kind and "NoneType" not in kinds and (was_any or hint is Any):
+            cls = STANDARD_CLASSES.get(old.kind)
+            expected = STANDARD_CLASSES.get(new.kind) if hint is Any else hint
+            if cls is not None and standard_container(cls) is None and expected is not None:
+                scalar = Alternative(name=old.kind, is_scalar=True)
+                self._compare_scalar(scalar, {old.kind}, shape_of(expected), _Place(where, is_untyped=hint is Any))
+            elif hint is Any:
+                self._add(
+                    Effect.MISREAD,
+                    f"{where} starts as a {new.kind}, but a stored {old.kind} would stay one: give it an annotation in "
+                    f"the body of the class, or start it as a {old.kind} and convert it in the upgrade to a new "
+                    "version",
+                )
+        if is_other_kind or old.digest != new.digest:
             now = new.text or f"{'another' if old.kind == new.kind else 'a'} {new.kind}"
             self._add(
                 Effect.INTENDED,
@@ -139,19 +154,36 @@ class EditFinder:
                 "have not stored it",
             )
 
+    def _compare_commands(self) -> None:
+        counts_min = _operations_in(self._version, self._declared.arguments_min)
+        own = _operations_in(self._version, self._declared.commands)
+        for call, stored in _operations_in(self._version, self._schema.commands).items():
+            if call not in own:
+                problem = f'{self._owner} lacks the command {call!r}: write @command(id="{call}") for a rename'
+            elif not self._compare_parameters(call, stored, own[call]):
+                continue
+            elif counts_min[call] > len(stored):
+                name = [*own[call]][counts_min[call] - 1]
+                problem = f"{self._owner}.{call} has the new parameter {name!r}: give it a default"
+            elif len(own[call]) < len(stored):
+                problem = f"{self._owner}.{call} has lost the parameter {[*stored][-1]!r}: put it back"
+            else:
+                continue
+            self._add(Effect.UNREADABLE, f"{problem}, or {_ORDERLY_STOP}", [CALL + call])
+
     def _pair_operations(self, stored: Mapping[str, T], own: Mapping[str, Any]) -> list[tuple[str, T, Any]]:
-        version = min(self._schema.version, self._declared.version)  # the code of earlier versions may be removed
-        old = _operations_in(version, stored)
-        new = _operations_in(version, own)
+        old = _operations_in(self._version, stored)
+        new = _operations_in(self._version, own)
         return [(name, old[name], new[name]) for name in sorted(old.keys() & new.keys())]
 
-    def _compare_parameters(self, call: str, stored: dict[str, int], hints: dict[str, TypeHint]) -> None:
+    def _compare_parameters(self, call: str, stored: dict[str, int], hints: dict[str, TypeHint]) -> bool:
+        """Compare the parameters of an operation, and return whether they have kept their positions."""
         where = f"{self._owner}.{call}"
         # Members refuse a new call with more arguments than one of them takes.
         is_shorter = len(hints) < len(stored) and "*" not in "".join((*stored, *hints))
-        evidence = [f"call {call}"] if is_shorter else [f"call {call}", HAS_PEERS]
+        evidence = [CALL + call] if is_shorter else [CALL + call, HAS_PEERS]
         if not self._require_order(f"parameters of {where}", [*stored], [*hints], evidence):
-            return
+            return False
         for (old, number), (name, hint) in zip(stored.items(), hints.items(), strict=False):
             if old.count("*") != name.count("*"):
                 self._add(
@@ -160,7 +192,9 @@ class EditFinder:
                     "another id",
                     evidence,
                 )
+                return False
             self._left.append((number, shape_of(hint), _Place(f"{where}({name})", call=call)))
+        return True
 
     def _compare_timer(self, method: str) -> None:
         declared = self._declared
@@ -168,7 +202,7 @@ class EditFinder:
         stored = self._schema.methods[method]
         if (hints := declared.methods.get(method)) is None:
             if method in (renames := declared_renames(declared.cls)):
-                self._add(Effect.INTENDED, f"the timers that call {where} are dropped")
+                self._add(Effect.INTENDED, f"a process that runs {self._owner} drops the timers that call {where}")
             elif not callable(getattr(declared.cls, method, None)):
                 gained = [renames.get(each) or each for each in declared.methods if each not in self._schema.methods]
                 advice = _rename_advice(self._owner, method, gained)
@@ -193,6 +227,8 @@ class EditFinder:
                         f"pending timers would pass {where}({name}) plain values instead of objects: restore the "
                         "annotation, and schedule another method from now on",
                     )
+                else:
+                    self._left.append((stored[old], shape_of(hints[name]), _Place(f"{where}({name})", is_untyped=True)))
 
     def _names_class(self, number: int, seen: set[int]) -> bool:
         """Return whether a recorded annotation names a record or an Enum."""
@@ -200,7 +236,7 @@ class EditFinder:
         alternatives = self._schema.annotations[number]
         inner = {each for old in alternatives if old.items for each in (*old.items, *old.fields.values())} - seen
         return ANYTHING not in alternatives and (
-            any(not (old.items or old.is_converted) for old in alternatives)
+            any(not (old.items or old.is_scalar) for old in alternatives)
             or any(self._names_class(each, seen) for each in inner)
         )
 
@@ -218,7 +254,7 @@ class EditFinder:
         for number, shape, place in islice(self._left, _COMPARISONS_MAX):  # the list grows during the iteration
             # All places with `Any` are alike, and there may be one in each class of the module.
             is_any = object in shape.members and ANYTHING in self._schema.annotations[number]
-            key = number, repr(shape.hint), None if is_any else place
+            key = number, repr(shape.hint), place.is_untyped if is_any else place
             if number and key not in seen:
                 seen.add(key)
                 self._compare_annotation(number, shape, place)
@@ -228,17 +264,22 @@ class EditFinder:
         alternatives = self._schema.annotations[number]
         names = {each.name for each in alternatives}
         was_any = ANYTHING in alternatives
-        if not alternatives and shape.members.keys() <= {*MAPPINGS, *SEQUENCES}:
-            self._add_mismatch("a scalar", shape, place)
+        if was_any and place.is_untyped:  # it holds no objects, and nothing converts its values
+            return
         for old in alternatives:
             if old == ANYTHING:  # its objects may be anywhere in a new annotation
                 inner = _Place(place.text, place.evidence)
                 self._left += [(self._schema.anything, each, inner) for each in _contents(shape)]
+                if place.call:
+                    self._compare_new_annotation(shape, place)
             elif object in shape.members and not was_any and (old.untagged or (old.is_converted and place.call)):
                 self._add_lost_class(old, shape, place, "restore the annotation")
             elif old.items:
                 self._compare_container(old, shape, place)
-            elif not (old.fields or old.values or old.untagged) or old.is_converted:
+            elif old.is_scalar:
+                if not was_any:
+                    self._compare_scalar(old, names, shape, place)
+            elif not (old.fields or old.values or old.untagged):
                 continue
             elif (cls := self._reading_class(old, names, shape, place)) is not None:
                 inner = place
@@ -249,23 +290,100 @@ class EditFinder:
                 else:
                     self._compare_record(old, cls, shape, inner)
 
-    def _compare_container(self, old: Alternative, shape: Shape, place: _Place) -> None:
-        candidates = shape.candidates(STANDARD_CLASSES[old.name])
-        if not candidates:
-            self._add_mismatch(f"a {old.name}", shape, place)
-        elif not has_fields(cls := candidates[0]):
-            if cls in (set, frozenset) and old.name in ("list", "tuple", "deque"):
-                self._add(
-                    Effect.INTENDED,
-                    f"{place.text} was a {old.name} and is a set, so its duplicates and order are dropped",
-                )
-            keys = [(each, shape.fields(dict).get(key, ANY)) for key, each in old.fields.items()]
-            inner = place._replace(holder="")
-            self._left += [(*each, inner) for each in (*zip(old.items, cycle(shape.items(cls))), *keys)]
+    def _compare_new_annotation(self, shape: Shape, place: _Place) -> None:
+        """Report how an annotation changes the replayed arguments of a parameter that allowed anything."""
+        if object in shape.members:
+            return
+        self._compare_keys({}, shape, place)
+        if any(cls in EXTENSION_ENCODERS for cls in shape.members):
+            self._add(Effect.INTENDED, f"{place.text} converts replayed arguments to {describe_hint(shape.hint)}")
+        for standard in filter(None, map(standard_container, shape.members)):
+            self._left += [(self._schema.anything, each, place) for each in shape.items(standard)]
 
-    def _add_mismatch(self, stored: str, shape: Shape, place: _Place) -> None:
-        text = f"{place.text} holds {stored}, which is no {describe_hint(shape.hint)}: restore the annotation"
-        self._add(Effect.UNREADABLE, text, () if NoneType in shape.members else [place.holder])
+    def _compare_scalar(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> None:
+        """Report stored scalars that an annotation no longer allows. They keep their type, or are parsed as another."""
+        cls: Any = STANDARD_CLASSES.get(old.name)  # None for the classes that not every process imports
+        allowed = shape.members.keys() - {NoneType}
+        if (
+            object in allowed
+            or any(each.__name__ == old.name for each in shape.members)
+            or (cls is not None and shape.allows(cls))
+            or (cls in (int, bool) and not allowed.isdisjoint({float, complex}))
+        ):
+            return
+        gained = [each for each in allowed if each.__name__ not in old_names and (cls, each) != (float, int)]
+        if cls is NoneType or not gained:
+            if not place.call:  # stricter validation does not affect accepted arguments
+                self._add(Effect.INTENDED, f"{place.text} no longer allows {old.name}, but may hold such values")
+            return
+        form = STANDARD_CLASSES.get(old.untagged, cls)
+        # An Enum or a Path is stored as a plain scalar, and is built from such a scalar.
+        is_built = not place.is_untyped and any(each in allowed for each in shape.candidates(form or object))
+        hint = describe_hint(shape.hint)
+        if is_built or any(_may_stand_for(cls, each) for each in gained):
+            self._add(Effect.INTENDED, f"{place.text} may hold {old.name} values, and is now {hint}")
+        else:
+            self._add_other_type(f"{old.name} values", old.name, shape, place)
+
+    def _add_other_type(self, held: str, old_hint: str, shape: Shape, place: _Place) -> None:
+        hint = describe_hint(shape.hint)
+        self._add(
+            Effect.MISREAD,
+            f"{place.text} holds {held}, but is now {hint}: write {old_hint} | {hint} in its annotation, and convert "
+            "the values in your methods or in the upgrade to a new version",
+            [CALL + place.call, HAS_PEERS] if place.call else place.evidence,
+        )
+
+    def _compare_container(self, old: Alternative, shape: Shape, place: _Place) -> None:
+        stored = STANDARD_CLASSES[old.name]
+        hint = describe_hint(shape.hint)
+        candidates = shape.candidates(stored)
+        if not candidates and place.is_untyped:
+            self._add_other_type(f"a {old.name}", old.name, shape, place)
+        elif not candidates:
+            text = f"{place.text} holds a {old.name}, which is no {hint}: restore the annotation"
+            facts = [CALL + place.call] if place.call else () if NoneType in shape.members else [place.holder]
+            self._add(Effect.UNREADABLE, text, facts)
+        elif has_fields(cls := candidates[0]):
+            self._add(Effect.INTENDED, f"{place.text} reads a stored {old.name} as {hint}, which keeps only its fields")
+        else:
+            items = shape.items(cls)
+            if cls is tuple and stored is tuple and 1 < len(items) != len(old.items) > 1:
+                self._add_other_type(f"tuples of {len(old.items)} items", "tuple", shape, place)
+                return
+            if place.is_untyped and cls is not stored:
+                self._add(Effect.INTENDED, f"{place.text} is now {hint}, but pending timers pass a {old.name}")
+            elif cls in (set, frozenset) and stored in (list, tuple, deque):
+                self._add(
+                    Effect.INTENDED, f"{place.text} reads a stored {old.name} as a set, without duplicates or order"
+                )
+            self._compare_keys(old.fields, shape, place)
+            keys = shape.fields(dict) if cls is dict else {}
+            pairs = [*islice(zip(cycle(old.items), cycle(items)), max(len(items), len(old.items)))]
+            pairs += [(number, keys.get(key, items[-1])) for key, number in old.fields.items()]
+            self._left += [(*each, place._replace(holder="")) for each in pairs]
+
+    def _compare_keys(self, stored: Collection[str], shape: Shape, place: _Place) -> None:
+        """Compare the keys of a TypedDict. A snapshot keeps all keys, but a call keeps only the declared keys."""
+        if not (keys := shape.fields(dict)):
+            return
+        hint = describe_hint(shape.members[dict])
+        lost = [each for each in stored if each not in keys]
+        gained = [each for each in keys if each not in stored]
+        if place.call and not stored:
+            text = f"{place.text} would lose the keys that {hint} does not declare: restore the annotation"
+            self._add(Effect.MISREAD, f"{text}, or {_ORDERLY_STOP}", [CALL + place.call])
+        elif lost and gained:
+            self._add(
+                Effect.MISREAD,
+                f"{hint} has lost the keys {lost}, and gained {gained}, but stored dicts keep their keys: declare both "
+                "as NotRequired",
+                [CALL + place.call] if place.call else place.evidence,
+            )
+        elif lost and place.call:
+            self._add(
+                Effect.INTENDED, f"{hint} has lost the keys {lost}, so a replayed call of {place.call} lacks them"
+            )
 
     def _add_lost_class(self, old: Alternative, shape: Shape, place: _Place, advice: str) -> None:
         text = f"{place.text} holds {old.name} objects, which would lose their class as {describe_hint(shape.hint)}"
@@ -276,8 +394,8 @@ class EditFinder:
         elif issubclass(same, int | str) or (same is not object and same in shape.members):
             self._add(Effect.INTENDED, text)
         else:
-            advice += ", or first stop the earlier release in order, so that no call is replayed"
-            self._add(Effect.MISREAD, f"{text}: {advice}", [f"call {place.call}"])
+            advice += f", or {_ORDERLY_STOP}"
+            self._add(Effect.MISREAD, f"{text}: {advice}", [CALL + place.call])
 
     def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> Any:
         """Return the record class or Enum as which the stored objects are read, or None."""
@@ -298,6 +416,8 @@ class EditFinder:
             return self._renamed_class(old, old_names, allowed)
         if same is None or not is_alike(same) or not shape.allows(same):
             new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
+            if old.values and old.untagged and not new:  # the stored values remain as plain scalars
+                self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
             if old.untagged and not new:
                 hint = describe_hint(shape.hint)
                 self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
@@ -338,10 +458,10 @@ class EditFinder:
         for name in lost:
             text = _describe_loss(owner, "field", name, lost, gained)
             self._add(Effect.LOST_FIELD if gained else Effect.INTENDED, text, place.evidence)
+        for name in sorted({*old.derived} - {*kind.derived_names, *kind.stored_names}):
+            self._add(Effect.INTENDED, f"{owner} no longer sets {name!r}, which its stored objects may have")
         if place.call and old.untagged == "list":
-            self._require_order(
-                f"fields of {owner}", [*old.fields], [*keys.values()], [f"call {place.call}", HAS_PEERS]
-            )
+            self._require_order(f"fields of {owner}", [*old.fields], [*keys.values()], [CALL + place.call, HAS_PEERS])
         for name, each in shape.fields(cls).items():
             inner = place._replace(text=f"{owner}.{name}", holder=f"class {old.name}")
             if (number := old.fields.get(keys[name])) is None:
@@ -435,7 +555,16 @@ def _has_union_with_any(hint: TypeHint) -> bool:
 
 def _is_new_enum(cls: type, alternatives: list[Alternative]) -> bool:
     """Return whether `cls` is an Enum whose members do not equal the scalars that the alternatives have allowed."""
-    return issubclass(cls, enum.Enum) and not issubclass(cls, int | str) and not alternatives
+    were_scalars = all(each.is_scalar for each in alternatives)
+    return issubclass(cls, enum.Enum) and not issubclass(cls, int | str) and were_scalars
+
+
+def _may_stand_for(stored: type | None, cls: type) -> bool:
+    """Return whether a stored scalar may serve where methods expect `cls`, which does not allow it."""
+    is_narrower = stored is not None and issubclass(cls, stored) and cls not in EXTENSION_ENCODERS
+    # Only its library knows which values a class such as pydantic's EmailStr stands for.
+    is_known = cls in STANDARD_CLASSES.values() or has_fields(cls) or issubclass(cls, enum.Enum)
+    return is_narrower or (stored, cls) == (int, Decimal) or not (is_known or standard_container(cls))
 
 
 def _is_required(cls: type, name: str) -> bool:

@@ -1,8 +1,8 @@
 """Describes a state machine's class as a schema, which the log records. See `copycat.resource.edits`.
 
 Stored data omits whatever its annotation implies: the class of a record, the name of an Enum member, the name of a
-parameter. A schema holds these omissions. `Any`, and thus a missing annotation, stands for every record and Enum of the
-state machine's modules.
+parameter, the type that methods expect of a scalar. A schema holds these omissions. `Any`, and thus a missing
+annotation, stands for every record and Enum of the state machine's modules.
 """
 
 import enum
@@ -17,8 +17,8 @@ import msgspec
 
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
 from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of, text_form
-from copycat.io.msgpack import EXTENSION_ENCODERS
-from copycat.io.registry import TypeRegistry, is_copycat_serializable
+from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
+from copycat.io.registry import RESERVED_IDS, TypeRegistry, is_copycat_serializable
 from copycat.util.class_edits import Declarations, InitialValue
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
@@ -44,7 +44,7 @@ class Schema(msgspec.Struct, kw_only=True):
 
 
 class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A class that an annotation allows, other than a plain scalar.
+    """A class that an annotation allows.
 
     Attributes:
         name: The name of the class. It is all that is recorded of an Enum that is stored by name, and of a record that
@@ -54,6 +54,8 @@ class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
         fields: The fields of a record or a TypedDict, by stored name.
         dropped: The fields that `__renamed__` drops. An earlier release that has them has not gained them.
         values: The members of an Enum.
+        derived: The attributes besides the fields that a record's hooks assign.
+        is_scalar: Whether it is neither a container, a record nor an Enum.
         is_converted: Whether the annotation builds the objects from a scalar, as it builds a Path from a str.
     """
 
@@ -63,6 +65,8 @@ class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
     fields: dict[str, int] = {}
     dropped: list[str] = []
     values: dict[str, int | float | str] = {}
+    derived: list[str] = []
+    is_scalar: bool = False
     is_converted: bool = False
 
 
@@ -85,8 +89,10 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         if cls is object:
             schema.anything = number(Any)
             return ANYTHING
+        if cls in SCALAR_OR_NONE_TYPES:
+            return Alternative(name=cls.__name__, is_scalar=True)
         if text_form(cls) or cls in EXTENSION_ENCODERS:
-            return Alternative(name=cls.__name__, untagged=untagged_form(cls, shape), is_converted=True)
+            return Alternative(name=cls.__name__, untagged=untagged_form(cls, shape), is_scalar=True, is_converted=True)
         is_under_any = object in shape.members
         label = (is_under_any and classes.name_of(cls)) or cls.__name__
         registration = registry.find_exact(cls)
@@ -94,7 +100,13 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         if has_fields(cls) and not is_custom:
             kind = record_class(cls)
             fields = numbers({kind.stored_names[name]: each.hint for name, each in shape.fields(cls).items()})
-            return Alternative(name=label, untagged=untagged_form(cls, shape), fields=fields, dropped=_dropped(cls))
+            return Alternative(
+                name=label,
+                untagged=untagged_form(cls, shape),
+                fields=fields,
+                dropped=_dropped(cls),
+                derived=sorted(kind.derived_names),
+            )
         if has_fields(cls):  # it has a serializer of its own
             return Alternative(name=label)
         if issubclass(cls, enum.Enum):
@@ -105,7 +117,8 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
             return found if values and is_by_value else Alternative(name=label)
         standard = standard_container(cls)
         if standard is None:
-            return None
+            is_built_in = registration is not None and registration.wire_id in RESERVED_IDS  # such as Fraction
+            return Alternative(name=cls.__name__, is_scalar=True) if is_built_in else None
         keys = numbers({key: each.hint for key, each in shape.fields(dict).items()}) if cls is dict else {}
         return Alternative(name=standard.__name__, items=[number(e.hint) for e in shape.items(standard)], fields=keys)
 
@@ -149,7 +162,7 @@ def implies_new_class(schema: Schema, position: int, hint: TypeHint) -> bool:
         alternatives = schema.annotations[number]
         shape = shape_of(each)
         if ANYTHING in alternatives and object not in shape.members:
-            known = {old.name for old in alternatives}
+            known = {old.name for old in alternatives if not old.is_scalar}
             if any(cls.__name__ in known or text_form(cls) for cls in classes_in([each])):
                 return True
         for old in (old for old in alternatives if old.items):

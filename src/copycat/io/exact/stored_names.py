@@ -41,7 +41,8 @@ def warn_of_dropped_fields(kind: RecordClass, keys: tuple[str, ...]) -> None:
     """Log, once, the keys of a stored record that its class does not read."""
     if dropped := unknown_keys(kind, keys):
         _log.warning(
-            "%s has no field %s, so those stored values are dropped. A renamed field needs __renamed__",
+            "%s has no field %s, so a process that runs with this class drops those stored values. A renamed field "
+            "needs __renamed__",
             type_name(kind.cls),
             " or ".join(map(repr, dropped)),
         )
