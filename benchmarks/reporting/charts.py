@@ -9,6 +9,7 @@ from copycat.cli.text import format_number
 WIDTH = 760
 BAR_HEIGHT, ROW_HEIGHT = 14, 20  # the height of a bar, and the distance between rows
 LABEL_WIDTH, VALUE_WIDTH = 300, 90  # space for labels on the left and values on the right
+GROUP_LABEL_WIDTH = 110
 TOP_MARGIN = 34
 BOTTOM_MARGIN = 12
 PLOT_HEIGHT = 260
@@ -30,6 +31,33 @@ def bar_chart(title: str, values: Sequence[tuple[str, float]], digits: int = 0) 
             svg_text(LABEL_WIDTH + length + 6, y + BAR_HEIGHT - 3, format_number(value, digits)),
         ]
     return svg_document(title, TOP_MARGIN + len(values) * ROW_HEIGHT + BOTTOM_MARGIN, parts)
+
+
+def grouped_bar_chart(title: str, groups: Mapping[str, Mapping[str, float]]) -> str:
+    """Draw groups of horizontal bars on one axis that starts at 0. A name has the same colour in every group.
+
+    Args:
+        groups: For the heading of each group, the value of each of its bars by name.
+    """
+    most = max((value for bars in groups.values() for value in bars.values()), default=0.0)
+    names = list(dict.fromkeys(name for bars in groups.values() for name in bars))
+    bar_width_max = WIDTH - GROUP_LABEL_WIDTH - VALUE_WIDTH
+    parts = []
+    y = TOP_MARGIN
+    for heading, bars in groups.items():
+        parts.append(svg_text(12, y + BAR_HEIGHT - 3, heading))
+        y += ROW_HEIGHT
+        for name, value in bars.items():
+            length = bar_width_max * value / most if most else 0.0
+            colour = COLOURS[names.index(name) % len(COLOURS)]
+            parts += [
+                svg_text(GROUP_LABEL_WIDTH - 8, y + BAR_HEIGHT - 3, name, "end"),
+                f'<rect x="{GROUP_LABEL_WIDTH}" y="{y}" width="{length:.1f}" height="{BAR_HEIGHT}" fill="{colour}"/>',
+                svg_text(GROUP_LABEL_WIDTH + length + 6, y + BAR_HEIGHT - 3, format_number(value)),
+            ]
+            y += ROW_HEIGHT
+        y += BOTTOM_MARGIN
+    return svg_document(title, y, parts)
 
 
 def line_chart(title: str, series: Mapping[str, Sequence[tuple[float, float]]], digits: int = 0) -> str:

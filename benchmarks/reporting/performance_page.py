@@ -1,4 +1,4 @@
-"""Fill the tables of docs/reference/performance.md from the committed benchmark results."""
+"""Fill the tables of docs/reference/performance.md, and draw its chart, from the committed benchmark results."""
 
 import json
 import re
@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from benchmarks.cases.host import cache, calls
-from benchmarks.reporting.figures import Column
+from benchmarks.cases.host import cache, calls, machines
+from benchmarks.harness.peer_servers import ETCD, ZOOKEEPER
+from benchmarks.reporting.charts import grouped_bar_chart
+from benchmarks.reporting.figures import PER_SECOND, Column
 from benchmarks.reporting.report import BUSY_MACHINE_WARNING, Report, format_ratio, was_busy
 
 TABLE_PATTERN: Final = re.compile(
@@ -16,21 +18,18 @@ TABLE_PATTERN: Final = re.compile(
 RESULT_PATTERN: Final = re.compile(r"\{(\w+): ([^}]+): (\w+): ([^}]+)\}")
 """A result in a template: `{benchmark: case: key: format}`."""
 
-TAKEOVER_TEMPLATE: Final = """\
-| Writes when the keeper is killed | Time until the next put returns |
-|---|---:|
-| one put at a time | {takeover: this checkout: one put at a time: seconds: .1f} s |
-| 1,000 puts at once | {takeover: this checkout: 1,000 puts at once: seconds: .1f} s |
-"""
 PEERS_TEMPLATE: Final = """\
 | Question | Copycat | etcd | ZooKeeper |
 |---|---:|---:|---:|
 | How long does one write take? | {peers: Copycat: put, 1: median_ms: .1f} ms | \
 {peers: etcd: put, 1: median_ms: .1f} ms | \
 {peers: ZooKeeper: put, 1: median_ms: .1f} ms |
-| How many writes a second, with 64 at once? | {peers: Copycat: put, 64: per_second: ,.0f} | \
-{peers: etcd: put, 64: per_second: ,.0f} | \
-{peers: ZooKeeper: put, 64: per_second: ,.0f} |
+| How long does one read take? | {peers: Copycat: get, 1: median_ms: .2f} ms | \
+{peers: etcd: get, 1: median_ms: .2f} ms | – |
+| And a read that [may be slightly old](../how-to/choose-a-consistency-level.md)? | \
+{peers: Copycat: stale get, 1: median_ms: .2f} ms | \
+{peers: etcd: stale get, 1: median_ms: .2f} ms | \
+{peers: ZooKeeper: stale get, 1: median_ms: .2f} ms |
 | How long does it take to lock and unlock? | {peers: Copycat: lock and unlock, 1: median_ms: .1f} ms | \
 {peers: etcd: lock and unlock, 1: median_ms: .1f} ms | \
 {peers: ZooKeeper: lock and unlock, 1: median_ms: .1f} ms |
@@ -40,24 +39,59 @@ CLUSTER_TEMPLATE: Final = """\
 |---|---|
 | How many writes a second from one busy client? | \
 {commands: put 100 B, 1 × 1,024: per_second: ,.0f} with 1,024 at once |
-| How long does one read take? | {reads: linearizable, leader, 1: median_ms: .1f} ms; \
-{reads: serializable, leader, 1: median_ms: .2f} ms if it \
-[may be slightly old](../how-to/choose-a-consistency-level.md) |
-| How many reads a second? | {reads: linearizable, leader, 1: per_second: ,.0f} one after another, \
-{reads: linearizable, leader, 1,024: per_second: ,.0f} with 1,024 at once |
 | How soon does a waiting process get a released lock? | {locks: hand-off between 2 sessions: median_ms: .1f} ms |
-| How soon is the lock of a killed process free? | At once where processes [share a \
-directory](../how-to/share-a-directory.md), elsewhere after its session timeout, 5 s by default |
+| How soon does it get the lock of a killed process? | \
+{locks: holder killed, session of 5 s: median_ms: ,.0f} ms with the default session timeout of 5 s |
 | How long do writes stop when the leader is killed? | \
-{failover: leader killed, a client of any server: median_ms: .0f} ms, \
-{failover: leader killed, a client of any server: worst_ms: .0f} ms at worst |
+{failover: leader killed, a client of any server: median_ms: ,.0f} ms; \
+{failover: leader killed, a client of any server: worst_ms: ,.0f} ms at worst |
+| And when the leader freezes? | \
+{failover: leader stopped, a client of any server: median_ms: ,.0f} ms; \
+{failover: leader stopped, a client of any server: worst_ms: ,.0f} ms at worst |
 | What do idle clients cost? | 10,000 take \
 {sessions: idle sessions with a connection each 10,000: percent_leader: .0f} % of the leader's processor, and \
 {sessions: idle sessions with a connection each 10,000: kib_per_session: .1f} KiB of its memory each |
-| How long does a start take? | {startup: import copycat: ms: .0f} ms for `import copycat`, \
-{startup: one replica on disk, to its first write: ms: .0f} ms to the first write on disk |
 """
-TEMPLATES: Final = {"takeover": TAKEOVER_TEMPLATE, "peers": PEERS_TEMPLATE, "cluster": CLUSTER_TEMPLATE}
+TAKEOVER_TEMPLATE: Final = """\
+| Writes when the keeper is killed | Time until the next put returns |
+|---|---:|
+| one put at a time | {takeover: this checkout: one put at a time: seconds: .1f} s |
+| 1,000 puts at once | {takeover: this checkout: 1,000 puts at once: seconds: .1f} s |
+"""
+STARTUP_TEMPLATE: Final = """\
+| Program | Time |
+|---|---:|
+| `import copycat` | {startup: import copycat: ms: ,.0f} ms |
+| Open a new directory, write, and close | {startup: one replica on disk, to its first write: ms: ,.0f} ms |
+| Open a shared directory that others use, lock, write, and close | \
+{startup: lock, write and end, in a directory that others use: ms: ,.0f} ms |
+"""
+TEMPLATES: Final = {
+    "peers": PEERS_TEMPLATE,
+    "cluster": CLUSTER_TEMPLATE,
+    "takeover": TAKEOVER_TEMPLATE,
+    "startup": STARTUP_TEMPLATE,
+}
+
+CHART_FILE: Final = "three_servers.svg"
+CHART_SYSTEMS: Final = (calls.COPYCAT, ETCD.name, ZOOKEEPER.name)
+CHART_WORKLOADS: Final = {
+    "Writes, 64 at once": "put, 64",
+    "Reads, 1,024 at once": "get, 1,024",
+    "Reads that may be slightly old, 1,024 at once": "stale get, 1,024",
+}
+"""For the heading of each group of bars, the workload of the benchmark `peers`."""
+
+MACHINES_ROWS: Final = (
+    ("Command, with its share of snapshots", machines.COMMAND_US, "µs", False),
+    ("Query", machines.QUERY_US, "µs", False),
+    ("Longest pause during a snapshot", machines.PAUSE_MS, "ms", False),
+    ("Longest pause, indexed", machines.PAUSE_MS, "ms", True),
+    ("Start from a snapshot", machines.START_MS, "ms", False),
+    ("Start, indexed", machines.START_MS, "ms", True),
+    ("Peak memory of the start", machines.PEAK_MIB, "MiB", False),
+)
+"""The label, the result and the unit of each row, and whether it is that of the indexed shop."""
 
 COMPARISON_HEADER: Final = "| | Copycat | Redis `always` | Redis `everysec` | diskcache |\n|---|---:|---:|---:|---:|\n"
 UNITS: Final = {calls.MEMORY_MIB: "MiB", calls.BYTES_PER_KEY: "bytes"}
@@ -69,25 +103,57 @@ LABEL_SUFFIXES: Final = {cache.P99_US: ", 99th percentile", cache.TOTAL_CPU: ", 
 def fill_summary_tables(page: str, directory: Path) -> str:
     """Return `page` with its tables regenerated from the result files in `directory`.
 
+    Below each table, a line says how it was measured. A case that was not measured is shown as a dash.
+
     Raises:
-        KeyError: If the tables refer to a result that is missing.
+        FileNotFoundError: If a table refers to a benchmark that has no result file.
     """
-    reports = {path.stem: json.loads(path.read_text(encoding="utf-8")) for path in directory.glob("*.json")}
-    formatters = {"cache": format_cache_table, "cache_growth": format_growth_table, "calls": format_calls_table}
+    formatters = {"machines": format_machines_tables, "cache": format_cache_table, "calls": format_calls_table}
 
     def format_result(found: re.Match[str]) -> str:
         benchmark, case, key, form = found.groups()
-        return format(results_by_case(reports[benchmark])[case][key], form)
+        figure = results_by_case(read_report(directory, benchmark)).get(case, {}).get(key)
+        return "–" if figure is None else format(figure, form)
 
     def format_table(found: re.Match[str]) -> str:
         begin, name, end = found.groups()
-        table = (
-            RESULT_PATTERN.sub(format_result, TEMPLATES[name]) if name in TEMPLATES else formatters[name](reports[name])
-        )
-        warning = f"{BUSY_MACHINE_WARNING}\n\n" if name in reports and was_busy(reports[name]) else ""
-        return f"{begin}\n{table}\n{warning}{end}"
+        if name in TEMPLATES:
+            table = RESULT_PATTERN.sub(format_result, TEMPLATES[name])
+            sources = list(dict.fromkeys(benchmark for benchmark, *_ in RESULT_PATTERN.findall(TEMPLATES[name])))
+        else:
+            table = formatters[name](read_report(directory, name))
+            sources = [name]
+        return f"{begin}\n{table}\n{describe_sources([read_report(directory, each) for each in sources])}\n\n{end}"
 
     return TABLE_PATTERN.sub(format_table, page)
+
+
+def read_report(directory: Path, benchmark: str) -> Report:
+    return dict(json.loads((directory / f"{benchmark}.json").read_text(encoding="utf-8")))
+
+
+def describe_sources(reports: Sequence[Report]) -> str:
+    """Name the benchmarks behind a table and the release that each measured, and warn if the machine was busy."""
+    links_by_release: dict[str, list[str]] = {}
+    for report in reports:
+        link = f"[`{report['benchmark']}`](../../benchmarks/results/README.md#{report['benchmark']})"
+        links_by_release.setdefault(report["machine"]["copycat"], []).append(link)
+    sources = "; ".join(f"{', '.join(links)} with Copycat {release}" for release, links in links_by_release.items())
+    return f"Measured by {sources}." + (f"\n\n{BUSY_MACHINE_WARNING}" if any(map(was_busy, reports)) else "")
+
+
+def draw_peers_chart(directory: Path) -> str:
+    """Draw the throughput of Copycat, etcd and ZooKeeper from the result of `peers` in `directory`."""
+    results = results_by_case(read_report(directory, "peers"))
+    groups = {
+        heading: {
+            system: rate
+            for system in CHART_SYSTEMS
+            if (rate := results.get(f"{system}: {workload}", {}).get(PER_SECOND.key)) is not None
+        }
+        for heading, workload in CHART_WORKLOADS.items()
+    }
+    return grouped_bar_chart("Calls a second from one Python client to three servers", groups)
 
 
 def results_by_case(report: Report) -> dict[str, Report]:
@@ -106,36 +172,41 @@ def format_calls_table(report: Report) -> str:
     return COMPARISON_HEADER + "".join(
         format_comparison(report, row.name, row.column, system, [peer for ours, peer in row.goals if ours == system])
         for row in calls.ROWS
+        if row.is_summarized
         for system in row.systems
         if system not in calls.PEERS
     )
 
 
+def format_machines_tables(report: Report) -> str:
+    """Format a report of `machines` as a table for each size, with a column for each system."""
+    results = results_by_case(report)
+    systems = [calls.COPYCAT, *(peer.name for peer in machines.PEERS)]
+    tables = []
+    for size in machines.SIZES:
+        table = f"| {size:,} orders | {' | '.join(systems)} |\n|---|{'---:|' * len(systems)}\n"
+        for label, column, unit, is_indexed in MACHINES_ROWS:
+            cases = [machines.case_name(system, size, is_indexed=is_indexed) for system in systems]
+            table += format_row(label, unit, [results.get(case, {}).get(column.key) for case in cases])
+        tables.append(table)
+    return "\n".join(tables)
+
+
 def format_comparison(report: Report, workload: str, column: Column, system: str, peers: Sequence[str]) -> str:
-    """Format the line that compares a variant of Copycat with `peers`, or return "" if it was not measured.
+    """Format the line that compares a variant of Copycat with `peers`, or return "" if it was not measured."""
+    results = results_by_case(report)
+    figures = {name: results.get(f"{name}: {workload}", {}).get(column.key) for name in (system, *peers)}
+    label = workload + system.removeprefix(calls.COPYCAT) + LABEL_SUFFIXES.get(column, "")
+    return format_row(label, UNITS.get(column, "µs"), [figures.get(name) for name in (system, *calls.PEERS)])
+
+
+def format_row(label: str, unit: str, figures: Sequence[float | None]) -> str:
+    """Format Copycat's figure, which is the first, and the others with their ratios. Without it, return "".
 
     The ratios are computed from the rounded figures, so that a reader who divides two cells gets the printed ratio.
     """
-    results = results_by_case(report)
-    figures = {
-        name: round(figure, 1) if figure < 20 else round(figure)
-        for name in (system, *peers)
-        if (figure := results.get(f"{name}: {workload}", {}).get(column.key)) is not None
-    }
-    if system not in figures:
+    ours, *others = (None if each is None else round(each, 1) if each < 20 else round(each) for each in figures)
+    if ours is None:
         return ""
-    unit = UNITS.get(column, "µs")
-    cells = [
-        workload + system.removeprefix(calls.COPYCAT) + LABEL_SUFFIXES.get(column, ""),
-        f"{figures[system]:,} {unit}",
-    ]
-    for peer in calls.PEERS:
-        theirs = figures.get(peer)
-        cells.append(f"{theirs:,} {unit} ({format_ratio(figures[system] / theirs)})" if theirs else "–")
-    return f"| {' | '.join(cells)} |\n"
-
-
-def format_growth_table(report: Report) -> str:
-    """Format the ratios of a report of `cache_growth`."""
-    cells = " | ".join(format_ratio(ratio["median"]) for ratio in report["ratios"])
-    return f"| Mean | 99th percentile | Processor time |\n|---:|---:|---:|\n| {cells} |\n"
+    cells = [f"{theirs:,} {unit} ({format_ratio(ours / theirs)})" if theirs else "–" for theirs in others]
+    return f"| {label} | {ours:,} {unit} | {' | '.join(cells)} |\n"

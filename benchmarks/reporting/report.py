@@ -30,11 +30,10 @@ differ from the quotient of the two results above it, because their medians may 
 """
 
 NO_RESULTS_TEXT = """
-There are no results for this version. To add yours, run these two commands on an otherwise idle machine:
+There are no results for this version. To add yours, run this command on an otherwise idle machine:
 
 ```
-make bench ARGS="commands reads peers --patience 600 --out benchmarks/results"
-make bench ARGS=page
+make bench ARGS="published --out benchmarks/results"
 ```
 """
 
@@ -91,17 +90,20 @@ def format_ratio_table(ratios: Sequence[Report]) -> str:
 
 
 def format_ratio(ratio: float | None) -> str:
-    """Format a ratio with two decimal places, or with three if two would leave only one significant digit."""
+    """Format a ratio with two decimal places: with three below 0.1, and with none from 100 on."""
+    if ratio is not None and ratio >= 100:
+        return format_number(ratio)
     return format_number(ratio, 3 if ratio is not None and 0 < ratio < 0.1 else 2)
 
 
 def describe_run(report: Report) -> str:
-    """Return a sentence with the command, commit, date and number of rounds of a report."""
+    """Return a sentence with the command, release, commit, date and number of rounds of a report."""
     at = f" at {report['commit']}" if report["commit"] else ""
     if report.get("other_commit"):
         at += f" against {report['other_commit']}"
     rounds = f"; medians of {report['rounds']} rounds" if report["rounds"] > 1 else ""
-    return f"`{report['command']}`{at}, {report['date'].split()[0]}{rounds}."
+    release = report["machine"]["copycat"]
+    return f"`{report['command']}` with Copycat {release}{at}, {report['date'].split()[0]}{rounds}."
 
 
 def describe_machine(report: Report) -> str:

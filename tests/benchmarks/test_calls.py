@@ -32,13 +32,14 @@ def test_results_of_workers_are_weighted_by_their_number_of_calls() -> None:
     )
 
 
-def test_performance_page_shows_each_measured_row_next_to_its_peers() -> None:
+def test_performance_page_shows_each_summarized_row_next_to_its_peers() -> None:
     report = {
         "results": [
             {"case": "Copycat: get of a hot key", "mean_us": 3.44},
             {"case": "Redis: get of a hot key", "mean_us": 88.0},
             {"case": "Copycat, durable=False: a rate limit", "median_us": 260.0},
             {"case": "Redis everysec: a rate limit", "median_us": 144.0},
+            {"case": "Copycat, after removals: the first key", "median_us": 9828.0},
             {"case": "Copycat: memory of a million keys", "mib": 1295.0},
         ],
     }

@@ -10,9 +10,9 @@ from xml.etree import ElementTree
 
 from benchmarks.__main__ import BENCHMARKS, PERFORMANCE_PAGE, RESULTS, RESULTS_PAGE, reproducible_arguments
 from benchmarks.harness.benchmark import Benchmark, ChartSpec, Options, Plan
-from benchmarks.reporting.charts import bar_chart, line_chart
+from benchmarks.reporting.charts import bar_chart, grouped_bar_chart, line_chart
 from benchmarks.reporting.figures import CPU_LEADER, MEDIAN_MS, PER_SECOND, Ratio, compute_ratio
-from benchmarks.reporting.performance_page import fill_summary_tables
+from benchmarks.reporting.performance_page import CHART_FILE, draw_peers_chart, fill_summary_tables
 from benchmarks.reporting.report import (
     BUSY_MACHINE_WARNING,
     NO_RESULTS_TEXT,
@@ -67,7 +67,7 @@ How many puts?
 
 A note.
 
-`python -m benchmarks puts` at 0123abc, 2026-01-02; medians of 3 rounds.\
+`python -m benchmarks puts` with Copycat 0.1.0 at 0123abc, 2026-01-02; medians of 3 rounds.\
 """
 MACHINE = "2 CPUs, Linux, Python 3.12.1"
 
@@ -116,6 +116,18 @@ def test_documentation_pages_match_the_stored_benchmark_results() -> None:
 
     assert RESULTS_PAGE.read_text(encoding="utf-8") == format_page(BENCHMARKS, RESULTS)
     assert answers == fill_summary_tables(answers, RESULTS)
+    assert (RESULTS / CHART_FILE).read_text(encoding="utf-8") == draw_peers_chart(RESULTS)
+
+
+def test_summary_table_names_its_release_and_shows_a_dash_for_a_failed_case(tmp_path: Path) -> None:
+    results = [{"case": "this checkout: one put at a time", "seconds": 0.52}]
+    report = {**REPORT, "benchmark": "takeover", "results": results, "busy_before": 0.9}
+    (tmp_path / "takeover.json").write_text(json.dumps(report))
+
+    page = fill_summary_tables("<!-- make bench ARGS=page writes the table takeover -->\n<!-- to here -->", tmp_path)
+
+    assert "| one put at a time | 0.5 s |\n| 1,000 puts at once | – s |\n" in page
+    assert f"README.md#takeover) with Copycat 0.1.0.\n\n{BUSY_MACHINE_WARNING}\n" in page
 
 
 def test_each_ratio_on_the_performance_page_is_the_quotient_of_its_cells() -> None:
@@ -139,6 +151,17 @@ def test_bar_length_is_proportional_to_value() -> None:
     assert '<rect x="300" y="54" width="185.0" height="14" fill="#3465a4"/>' in drawn
     assert 'text-anchor="end" fill="#222">half</text>' in drawn
     assert 'text-anchor="start" fill="#222">50</text>' in drawn
+    ElementTree.fromstring(drawn)
+
+
+def test_grouped_bars_share_one_scale_and_a_name_keeps_its_colour() -> None:
+    drawn = grouped_bar_chart("calls", {"writes": {"ours": 50.0, "theirs": 25.0}, "reads": {"theirs": 100.0}})
+
+    assert re.findall(r'width="([\d.]+)" height="14" fill="(#\w+)"', drawn) == [
+        ("280.0", "#3465a4"),
+        ("140.0", "#c4501b"),
+        ("560.0", "#c4501b"),
+    ]
     ElementTree.fromstring(drawn)
 
 

@@ -80,6 +80,7 @@ class Row:
     Attributes:
         goals: For each pair of a system and its baseline, the highest ratio that we aim for, or None.
         needs_empty_system: Whether to measure the row only once, on systems that are started for it.
+        is_summarized: Whether the performance page shows the row. A row that only detects regressions is not shown.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Row:
     column: Column
     goals: Mapping[tuple[str, str], float | None]
     needs_empty_system: bool = field(default=False, kw_only=True)
+    is_summarized: bool = field(default=True, kw_only=True)
 
     @property
     def systems(self) -> list[str]:
@@ -197,8 +199,10 @@ ROWS = (
     Row("add", repeated("add"), MEDIAN_US, REDIS_ONLY),
     Row("cache.set of Django", repeated("cache.set"), MEDIAN_US, {**UNFLUSHED_GOALS, (NOT_DURABLE, DISKCACHE): None}),
     Row("a rate limit", repeated("limit"), MEDIAN_US, UNFLUSHED_GOALS),
-    Row("a short program", short_program, CALLER_CPU, REDIS_ONLY),
-    Row("the first key", repeated("first key"), MEDIAN_US, {(AFTER_REMOVALS, BEFORE_REMOVALS): 1.0}),
+    Row("a short program", short_program, CALLER_CPU, REDIS_ONLY, is_summarized=False),
+    Row(
+        "the first key", repeated("first key"), MEDIAN_US, {(AFTER_REMOVALS, BEFORE_REMOVALS): 1.0}, is_summarized=False
+    ),
     Row(
         "memory of a million keys",
         memory(MEMORY_KEY_COUNT),
