@@ -9,7 +9,7 @@ from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import ROOT
+from benchmarks import ROOT, published
 from benchmarks.cases.checkouts import regressions, takeover, writes
 from benchmarks.cases.cluster import (
     commands,
@@ -31,7 +31,7 @@ from benchmarks.cases.cluster import (
 from benchmarks.cases.host import cache, cache_growth, calls, frameworks, machines, startup, threads
 from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
 from benchmarks.harness.benchmark import Benchmark, Options, run
-from benchmarks.reporting.performance_page import fill_summary_tables
+from benchmarks.reporting.performance_page import CHART_FILE, draw_peers_chart, fill_summary_tables
 from benchmarks.reporting.report import format_page, format_section, write_report
 from copycat.cli.command import positive_integer, positive_number
 from copycat.errors import CopycatError
@@ -43,6 +43,11 @@ PERFORMANCE_PAGE = ROOT / "docs" / "reference" / "performance.md"
 DEFAULT_OUTPUT_DIR = ROOT / "build" / "benchmarks"
 DEFAULT_BASELINE_PROGRAM = "benchmarks/ceiling.py"
 PAGE_COMMAND = "page"
+PUBLISHED_COMMAND = "published"
+COMMANDS = {
+    PAGE_COMMAND: "Regenerate the result pages from benchmarks/results.",
+    PUBLISHED_COMMAND: "Run every published benchmark. With --out benchmarks/results, also regenerate the pages.",
+}
 DEFAULT_BENCHMARKS = ("commands", "reads")
 ALIASES = {"alone": "latency", "crowds": "contention", "life": "sustained", "secured": "tls", "tenfold": "large_state"}
 """Former names of benchmarks, which the command line still accepts."""
@@ -84,14 +89,14 @@ BENCHMARKS: Sequence[Benchmark] = (
 
 
 def make_parser() -> ArgumentParser:
-    names = "\n".join(f"  {benchmark.name:12} {benchmark.description}" for benchmark in BENCHMARKS)
+    descriptions = {benchmark.name: benchmark.description for benchmark in BENCHMARKS} | COMMANDS
+    names = "\n".join(f"  {name:12} {description}" for name, description in descriptions.items())
     parser = ArgumentParser(
         prog="python -m benchmarks",
         description="Measures Copycat on this machine. Each benchmark writes NAME.json and NAME.svg.",
-        epilog=f"benchmarks:\n{names}\n  {PAGE_COMMAND:12} Regenerate the result pages from benchmarks/results.",
+        epilog=f"benchmarks:\n{names}",
         formatter_class=RawDescriptionHelpFormatter,
     )
-    known = [*(benchmark.name for benchmark in BENCHMARKS), PAGE_COMMAND]
     parser.add_argument(
         "names", nargs="*", metavar="NAME", help=f"benchmarks to run ({' '.join(DEFAULT_BENCHMARKS)}); see below"
     )
@@ -124,7 +129,20 @@ def make_parser() -> ArgumentParser:
         "--against", type=Path, metavar="DIR", help="the other checkout, for regressions, takeover and writes"
     )
     parser.add_argument("--tiny", action="store_true", help="use tiny sizes, only to check that the benchmark runs")
-    parser.set_defaults(known=known)
+    parser.add_argument(
+        "--from",
+        dest="first",
+        choices=[each.name for each in published.RUNS],
+        default=published.RUNS[0].name,
+        metavar="NAME",
+        help=f"for {PUBLISHED_COMMAND}: skip the benchmarks before NAME",
+    )
+    parser.add_argument(
+        "--minutes",
+        type=positive_number,
+        help=f"for {PUBLISHED_COMMAND}: stop before the first benchmark that is not expected to end within this time",
+    )
+    parser.set_defaults(known=list(descriptions))
     return parser
 
 
@@ -144,14 +162,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error(f"--ceiling: there is no file {parsed.ceiling[0]}")
     if parsed.against is not None and not (parsed.against / "src" / "copycat").is_dir():
         parser.error(f"--against: {parsed.against} is not a checkout of Copycat: it has no src/copycat")
+    if PUBLISHED_COMMAND in names and (parsed.rounds or parsed.seconds or parsed.only or parsed.against):
+        parser.error(f"{PUBLISHED_COMMAND} does not accept --rounds, --seconds, --only or --against")
+    is_complete = True
     command_line = reproducible_arguments(sys.argv[1:] if arguments is None else arguments)
     try:
         for name in names or DEFAULT_BENCHMARKS:
             if name == PAGE_COMMAND:
-                RESULTS_PAGE.write_text(format_page(BENCHMARKS, RESULTS), encoding="utf-8")
-                PERFORMANCE_PAGE.write_text(
-                    fill_summary_tables(PERFORMANCE_PAGE.read_text(encoding="utf-8"), RESULTS), encoding="utf-8"
-                )
+                write_pages()
+            elif name == PUBLISHED_COMMAND:
+                is_complete = run_published(parsed)
             else:
                 run_and_report(next(each for each in BENCHMARKS if each.name == name), parsed, command_line)
     except CopycatError as error:
@@ -159,19 +179,46 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 1
     except KeyboardInterrupt:
         return 130
-    return 0
+    return 0 if is_complete else 1
+
+
+def write_pages() -> None:
+    """Regenerate the pages, and the chart of the performance page, from the stored results."""
+    RESULTS_PAGE.write_text(format_page(BENCHMARKS, RESULTS), encoding="utf-8")
+    (RESULTS / CHART_FILE).write_text(draw_peers_chart(RESULTS), encoding="utf-8")
+    page = fill_summary_tables(PERFORMANCE_PAGE.read_text(encoding="utf-8"), RESULTS)
+    PERFORMANCE_PAGE.write_text(page, encoding="utf-8")
+
+
+def run_published(parsed: Namespace) -> bool:
+    """Measure the published benchmarks, and return whether all of them were measured completely."""
+    options = list(published.TINY_ARGUMENTS if parsed.tiny else ())
+    if parsed.patience:
+        options += ["--patience", f"{parsed.patience:g}"]
+    if parsed.data is not None:
+        options += ["--data", str(parsed.data.resolve())]
+    directory = parsed.out.resolve()
+    published.compile_modules()
+    try:
+        return published.measure_published(
+            published.runs_from(parsed.first), directory, options, minutes_max=parsed.minutes
+        )
+    finally:
+        if directory == RESULTS.resolve():  # also after Ctrl-C, so that the pages match the results so far
+            write_pages()
 
 
 def reproducible_arguments(arguments: Sequence[str]) -> str:
     """Return the command line without machine-specific paths, so that others can repeat it.
 
-    `--out` and its value are dropped, and an absolute path after `--ceiling` or `--against` is reduced to its name.
+    `--out` and its value are dropped. An absolute path after `--ceiling`, `--against` or `--data` is reduced to its
+    name.
     """
     kept: list[str] = []
     wanted = True
     for each in arguments:
         if wanted and each != "--out":
-            is_elsewhere = kept[-1:] in (["--ceiling"], ["--against"]) and Path(each).is_absolute()
+            is_elsewhere = kept[-1:] in (["--ceiling"], ["--against"], ["--data"]) and Path(each).is_absolute()
             kept.append(Path(each).name if is_elsewhere else each)
         wanted = each != "--out"
     return shlex.join(kept)
@@ -206,11 +253,12 @@ def run_and_report(benchmark: Benchmark, parsed: Namespace, command_line: str) -
 def current_commit(root: Path = ROOT) -> str | None:
     """Return the hash of the checked-out commit, or None outside a git repository.
 
-    A "+" is appended if tracked files have uncommitted changes. Changes to benchmarks/results do not count.
+    A "+" is appended if tracked files have uncommitted changes. Changes to the results and their pages do not count.
     """
+    generated = [f":!{path.relative_to(ROOT).as_posix()}" for path in (RESULTS, PERFORMANCE_PAGE)]
     try:
         name = run_git(root, "describe", "--always", "--exclude=*")
-        is_changed = run_git(root, "status", "--porcelain", "--untracked-files=no", "--", ".", ":!benchmarks/results")
+        is_changed = run_git(root, "status", "--porcelain", "--untracked-files=no", "--", ".", *generated)
     except (OSError, subprocess.CalledProcessError):
         return None
     return name + "+" if is_changed else name

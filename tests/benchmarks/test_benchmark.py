@@ -176,6 +176,7 @@ def test_former_name_of_a_benchmark_still_runs_it(monkeypatch: pytest.MonkeyPatc
     [
         (["nothing"], "there is no benchmark nothing; there are cache,"),
         (["commands", "--ceiling", "/nowhere/ceiling.py --flush inline"], "there is no file /nowhere/ceiling.py"),
+        (["published", "--rounds", "1"], "published does not accept --rounds"),
         (["commands", "--rounds", "0"], "invalid positive_integer value: '0'"),
     ],
 )
