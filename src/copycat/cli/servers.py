@@ -1,6 +1,7 @@
 """Resolves the target of a command: either server addresses, or the process that serves a shared directory."""
 
 import os
+import sys
 from argparse import Namespace
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
@@ -38,6 +39,12 @@ def resolve_prefix_argument(options: Namespace) -> None:
     """
     if options.members and options.prefix is None:
         options.addresses, options.prefix = None, options.addresses
+        if options.prefix and os.path.isdir(options.prefix):
+            print(
+                f"{options.prefix!r} is read as a prefix of paths, because --members or COPYCAT_MEMBERS names the "
+                "cluster. If you mean the directory, pass it with --members",
+                file=sys.stderr,
+            )
     options.prefix = options.prefix or ""
 
 
