@@ -4,12 +4,14 @@ import asyncio
 import re
 import shutil
 import sys
+from contextlib import AsyncExitStack
 
 import pytest
 
 import copycat
 from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.edit_finder import EditFinder
+from copycat.io.transport.local import LocalTransport
 from copycat.raft.machine.failures import EditedClassError
 from tests import forked
 from tests.machines import edit_grid, edit_histories
@@ -73,6 +75,22 @@ async def test_client_is_refused_while_the_old_worker_goes_on(tmp_path, monkeypa
         await run(tmp_path, program(EDITS["field added"].changes), shared=True)
         monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
         await run(tmp_path, program(HARMFUL), shared=True)
+
+
+@pytest.mark.long
+async def test_worker_of_a_larger_cluster_is_refused_while_another_worker_serves(tmp_path):
+    registry = LocalTransport().registry
+    old = program()
+
+    def worker(name, release):
+        options = {"id": name, "members": "a=127.0.0.1:1,b=127.0.0.1:2", "transport": LocalTransport(registry)}
+        return copycat.open(tmp_path / name, resources=[release.Shop], shared=True, **options)
+
+    async with AsyncExitStack() as stack:
+        cc, _ = await asyncio.gather(*(stack.enter_async_context(worker(name, old)) for name in "ab"))
+        await buy(cc, old)
+        with pytest.raises(EditedClassError, match="PAID = 2"):
+            await worker("a", program(HARMFUL))
 
 
 async def test_takeover_only_warns(tmp_path, caplog):

@@ -142,7 +142,8 @@ class EditCheck(Derived):
         found = []
         for key, (host, *_) in self._edited_types().items():
             findings = self._compare(key, host.recorded_schema, frozenset())
-            found += _describe(host.current_description, [each.text for each in findings if each.effect in _HARMFUL])
+            texts = [each.text for each in findings if each.effect in _HARMFUL and not each.calls]
+            found += _describe(host.current_description, texts)
         return found
 
     def remote_misreadings(self, key: Capability, schema: str, timers: TimerCalls, facts: Iterable[str]) -> list[str]:
