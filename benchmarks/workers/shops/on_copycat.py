@@ -23,6 +23,7 @@ from benchmarks.workers.shops.workload import (
     read_job,
     report_and_exit,
 )
+from copycat.replica import CopycatReplica
 from copycat.resource import EventStream, StateMachine, command, query
 
 TIMEOUT_SECONDS = 600  # on a busy machine, a pause can outlast the default timeouts
@@ -82,6 +83,7 @@ class Shop(StateMachine):
 async def fill(job: Job) -> None:
     """Fill the shop, and measure the longest command during a snapshot."""
     cc = await copycat.open(job.directory, resources=[Shop], session_timeout=TIMEOUT_SECONDS, timeout=TIMEOUT_SECONDS)
+    assert isinstance(cc, CopycatReplica)
     shop = await cc.create("shop", Shop)
     for first in range(0, job.size, FILL_BATCH_SIZE):
         await shop.fill(first, job.size, job.is_indexed)
