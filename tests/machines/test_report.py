@@ -241,6 +241,18 @@ async def test_changed_value_of_the_class_is_unsafe_state_but_stops_no_snapshot(
         assert "Shop.votes has changed" in server.health.check_user_state(server.driver)
 
 
+@pytest.mark.long
+async def test_short_programs_keep_the_log_that_holds_the_changes_to_a_value_of_the_class(shop, tmp_path):
+    counts = []
+    for votes in ["votes = []"] * 3 + ["votes: list = []"]:
+        cls = shop(votes, "command def vote(self): self.votes.append(1); return len(self.votes)").Shop
+        async with copycat.open(tmp_path / "data", shared=True, resources=[cls]) as cc:
+            counts.append(await (await cc.create("shop", cls)).vote())
+        del sys.modules[cls.__module__]  # as if the process had ended
+
+    assert counts == [1, 2, 3, 4]
+
+
 @pytest.mark.parametrize("argument", ["Order()", "{'a': [Order()]}", "Model(name='a', id=UUID(int=1))"])
 def test_record_for_an_unannotated_timer_parameter_is_warned_of_once(shop, caplog, argument):
     cls = shop(
