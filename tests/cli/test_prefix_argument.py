@@ -1,4 +1,4 @@
-"""A single argument of `jobs`, `locks` and `ls` is either the location of the cluster, or a prefix of paths."""
+"""A single argument of `jobs`, `locks` and `resources` is either the location of the cluster, or a prefix of paths."""
 
 from argparse import Namespace
 

@@ -16,9 +16,10 @@ from tests.releases.test_moving_to_tls import MovingCluster
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
-async def run(*arguments: str) -> None:
+async def run(*arguments: str) -> str:
     done = await asyncio.to_thread(copycat, *arguments)
     assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
 
 
 async def test_certificate_of_a_removed_member_stays_refused_when_its_id_is_reused(tmp_path: Path) -> None:
@@ -36,8 +37,10 @@ async def test_certificate_of_a_removed_member_stays_refused_when_its_id_is_reus
         await cc.backup(backup)
     certificates.member("b")
 
-    await run("restore", backup, "--all", "--members", new.addresses, "--data", str(new.directory))
+    said = await run("restore", backup, "--all", "--members", new.addresses, "--data", str(new.directory))
 
+    assert said.count("was removed from the old cluster") == said.count("certificates --members b --renew") == 1
+    assert "add --tls" in said
     async with started(new), client_of(new, tls=admin) as cc:
         assert await (await cc.get("users", Numbers)).get("ann") == 41
         with pytest.raises(AuthenticationError, match="member/b has left the cluster"):

@@ -178,7 +178,8 @@ def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
                 if cap_levels({name: newest}, answer.get("level_max", 0))[name] <= active
             ]
             silent = [f"{each} does not answer" for each in members if each not in present]
-            why = "; ".join([*behind, *capped, *silent]) or "it rises when nothing has changed for ten minutes"
+            waiting = "it rises when no member has changed for level-after, ten minutes by default"
+            why = "; ".join([*behind, *capped, *silent]) or waiting
             lines.append(f"level {active} of {name}, and {newest} is possible: {why}")
     return lines
 
