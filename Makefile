@@ -2,14 +2,16 @@
 
 # An existing .venv keeps its interpreter. To change it, run `make clean` first.
 PYTHON  ?= $(firstword $(wildcard .venv/bin/python) python3)
-# More workers than cores, because many tests wait for other processes. Each worker first collects all tests.
+# More workers than cores, because many tests wait for other processes.
 WORKERS ?= 4
+# The quick tests hardly wait, and each worker first collects all tests.
+QUICK_WORKERS ?= 2
 VENV    := .venv
 BIN     := $(VENV)/bin
 STAMP   := $(VENV)/.set-up
 DEMO    := $(VENV)/.demo
 INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --no-compile
-PYTEST  := $(BIN)/python -m pytest -q --numprocesses $(WORKERS)
+PYTEST  := $(BIN)/python -m pytest -q
 PATHS   := $(wildcard src tests examples benchmarks tools) hatch_build.py
 
 # The tests start about a thousand processes, which should not each compile their modules.
@@ -32,7 +34,7 @@ run: $(DEMO)  ## Start three servers, kill them, and count what was lost
 	@$(BIN)/copycat demo
 
 test: $(STAMP)  ## Run the quick tests
-	@$(PYTEST) --dist loadfile --no-loadscope-reorder -m 'not long' $(ARGS)
+	@$(PYTEST) --numprocesses $(QUICK_WORKERS) --dist loadfile --no-loadscope-reorder -m 'not (slow or long)' $(ARGS)
 
 check: lint types contracts  ## Run the linter, the type checker and the import contracts
 
@@ -46,8 +48,13 @@ docs: $(VENV)/.docs  ## Build the manual in dist/manual/site
 
 ### Before a merge
 
-test-long: $(STAMP)  ## Run the remaining tests: many seeds, real servers, old releases
-	@$(PYTEST) --dist worksteal -m long $(ARGS)
+test-long: $(STAMP)  ## Run CI's other tests: many seeds, real servers, old releases
+	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m '(slow or long) and not nightly' $(ARGS)
+
+nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, each Python, Wine
+	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m nightly $(ARGS)
+	@$(BIN)/python -m tools.versions --quick
+	@$(BIN)/python -m tools.windows --quick
 
 versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
@@ -55,7 +62,7 @@ versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest 
 windows: $(STAMP)  ## Run the tests on Windows Python, under Wine
 	@$(BIN)/python -m tools.windows $(ARGS)
 
-coverage: $(STAMP)  ## Report the branch coverage of the quick tests
+coverage: $(STAMP)  ## Report the branch coverage of the tests that are not long
 	@$(BIN)/coverage run -m pytest -q -m 'not long' $(ARGS) && $(BIN)/coverage report
 
 bench: $(STAMP)  ## Measure latency and throughput
@@ -124,5 +131,5 @@ $(STAMP): INSTALL_STEPS = $(INSTALL) 'pip>=24.2' \
 $(STAMP): requirements-dev.lock pyproject.toml
 	$(set-up)
 
-.PHONY: help run test check fix docs test-long versions windows coverage bench clean
+.PHONY: help run test check fix docs test-long nightly versions windows coverage bench clean
 .PHONY: lint types contracts arm search soak canaries mutants fuzz judges calls release

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
 from msgspec import convert
 from tools.site import commands, interface, settings
 from tools.site.public_names import PUBLIC
@@ -35,6 +36,7 @@ def signatures() -> Iterator[tuple[str, str]]:
             continue
 
 
+@pytest.mark.slow
 def test_python_reference_page_is_up_to_date() -> None:
     assert interface.PAGE.read_text(encoding="utf-8") == interface.render_page(), (
         "docs/reference/python.md is stale: make fix"
@@ -51,6 +53,7 @@ def test_command_line_reference_page_is_up_to_date() -> None:
     assert commands.PAGE.read_text(encoding="utf-8") == commands.render_page(), "command-line.md is stale: make fix"
 
 
+@pytest.mark.slow
 def test_signature_defaults_show_no_memory_addresses() -> None:
     shown = dict(signatures())
 
@@ -83,6 +86,7 @@ def test_every_stable_public_method_is_documented() -> None:
     assert silent == []
 
 
+@pytest.mark.slow
 def test_deprecated_names_work_are_marked_and_do_not_appear_in_guides() -> None:
     names = (
         dict(interface.documented_names("copycat"))

@@ -46,6 +46,7 @@ def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
     assert f"It is an alpha, {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text("utf-8")
 
 
+@pytest.mark.slow
 def test_sdist_includes_files_needed_by_make() -> None:
     files = {Path(file.relative_path).as_posix() for file in SdistBuilder(str(ROOT)).recurse_included_files()}
 

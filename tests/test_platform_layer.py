@@ -46,6 +46,7 @@ def find_system_questions(text: str) -> Iterator[str]:
                 yield f"{node.lineno}: {name}"
 
 
+@pytest.mark.slow
 def test_no_source_outside_the_layer_asks_which_system_it_runs_on() -> None:
     found = [
         f"{path.relative_to(SOURCE)}:{question}"

@@ -354,6 +354,7 @@ CALLERS: dict[str, Place] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)
 def test_exception_in_scope_body_or_user_function_propagates_to_caller(place: str, error: str) -> None:

@@ -102,6 +102,7 @@ async def test_close_aborts_open_that_is_waiting_for_leader() -> None:
         await opening
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2, 1000])
 @pytest.mark.parametrize("thread", [True, False])
 async def test_cancelled_close_still_releases_directory(tmp_path: Path, thread: bool, times: int) -> None:

@@ -225,6 +225,7 @@ async def test_exception_propagates_only_if_transaction_reads_were_current(
     assert await stock.get("apples") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["reads", "raises", "writes"])
 async def test_session_expiry_is_indeterminate_only_for_transactions_that_write(what: str) -> None:
     """The session ends before the response. A read-only transaction is read and validated again."""
@@ -590,6 +591,7 @@ async def test_transactions_are_rejected_until_all_members_support_them() -> Non
     assert await stock.get("apples") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["waiting", "gone on", "twice"])
 @virtual
 async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> None:
@@ -637,6 +639,7 @@ async def _awaited(walk: Walk) -> Any:
     return await walk
 
 
+@pytest.mark.slow
 async def test_concurrent_transfers_conserve_total_without_starvation(replicas: Replicas) -> None:
     clients = [await connect(replicas) for _ in range(3)]
     purses = [await client.create("purses", DistributedMap[int, int]) for client in clients]

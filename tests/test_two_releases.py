@@ -157,6 +157,7 @@ async def releases(*, are_registered: bool = False, **options: Any) -> list[Copy
     return [await connect(replicas, serializer=serializer) for serializer in serializers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("way", WAYS)
 async def test_update_by_older_release_preserves_unknown_fields(way: Way, change: str) -> None:

@@ -141,6 +141,7 @@ def test_command_with_an_address_outside_the_test_cluster_is_not_run(address: st
         Cluster().words(f"copycat status --members a=10.0.0.1:5001,eu={address}")
 
 
+@pytest.mark.slow
 def test_documented_shell_commands_produce_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -46,10 +46,10 @@ PYTHON: Final = r"C:\python\python.exe"
 INSTALL_WINE: Final = ("apt-get", "install", "--yes", "--no-install-recommends", "wine", "wine64")
 
 QUICK_TESTS: Final = ("windows", "io/storage", "io/transport", "test_places.py")
-"""The tests that CI runs, except those marked `long`. None of them may depend on the machine's speed."""
+"""The tests of a quick run, except those marked `long`. None of them may depend on the machine's speed."""
 
 SLOW_TESTS: Final = ("windows/test_kills.py", "io/storage/test_model.py", "io/storage/test_model_snapshots.py")
-"""The files among those that CI skips, because they take long."""
+"""The files among those that a quick run skips, because they take long."""
 
 SILENCE_SECONDS_MAX: Final = 900
 """How long pytest may print nothing. The timeouts of the tests do not cover its start and its exit."""
@@ -217,7 +217,7 @@ def have_passed(*statuses: int) -> bool:
 
 def main() -> int:
     parser = ArgumentParser(description=__doc__, epilog="Other arguments are for pytest.", allow_abbrev=False)
-    parser.add_argument("--quick", action="store_true", help="run only the tests that CI runs")
+    parser.add_argument("--quick", action="store_true", help="run only the tests that `make nightly` runs")
     parser.add_argument("--set-up", action="store_true", help="install Wine and Windows Python, and run no tests")
     options, arguments = parser.parse_known_args()
     for number in (signal.SIGTERM, signal.SIGHUP):

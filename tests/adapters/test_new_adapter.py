@@ -115,6 +115,7 @@ async def test_new_resource_type_works_with_cli_commands_and_console(
         assert await (await other.get("oil", gauge.Gauge)).query(16) == 7
 
 
+@pytest.mark.slow
 def test_every_built_in_resource_type_has_an_adapter() -> None:
     shipped = {each.machine_class().type_name for each in BUILTIN_RESOURCES}
     assert {name: kind.handle.machine_class().type_name for name, kind in ADAPTERS.items()} == {

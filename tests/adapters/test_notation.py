@@ -90,6 +90,7 @@ def test_key_round_trips_through_json_to_identical_bytes(key: Any) -> None:
     assert '{"$raw"' not in msgspec.json.encode(shown).decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", [b"", b"\x00", b"\x91\x01", b"\xff" * 3, b"\x7f" * 12, b"\x80" * 16], ids=bytes.hex)
 def test_unknown_or_malformed_extension_round_trips_through_json(body: bytes) -> None:
     for code in range(256):
@@ -99,6 +100,7 @@ def test_unknown_or_malformed_extension_round_trips_through_json(body: bytes) ->
         assert key_from_json(through_json(key_to_json(data))) == data
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None, derandomize=True)
 @given(st.binary(max_size=40))
 @example(b"\xd4\x00\x00")  # an unknown extension type

@@ -42,6 +42,7 @@ async def counter(counters: list[DistributedCounter]) -> DistributedCounter:
 # -- counting ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_counter_starts_at_zero_and_is_shared_between_clients(counters: list[DistributedCounter]) -> None:
     ann, bob = counters
 
@@ -255,6 +256,7 @@ async def test_wait_for_rejects_async_or_non_callable_condition(counter: Distrib
 # -- on the servers ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_counter_log_replay_is_deterministic() -> None:
     counter = StateMachineHarness(CounterMachine)
     session = counter.session()

@@ -56,6 +56,7 @@ def timers(replicas: Replicas) -> int:
 # -- getting and setting -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_value_is_none_before_first_write(value: DistributedAtomicValue[Any]) -> None:
     assert await value.get() is None
     assert await value.entry() is None

@@ -51,6 +51,7 @@ def test_performance_page_shows_each_summarized_row_next_to_its_peers() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_workers_import_copycat_from_the_other_checkout(tmp_path: Path) -> None:
     (tmp_path / "copycat.py").write_text(f"open({str(tmp_path / 'imported')!r}, 'w').close()\nraise SystemExit")

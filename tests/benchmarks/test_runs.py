@@ -84,6 +84,7 @@ def tiny(directory: Path, **more: Any) -> Options:
     return Options(directory=directory, rounds=1, seconds=0.05, tiny=True, **more)
 
 
+@pytest.mark.nightly_after(4)
 @pytest.mark.parametrize(
     "benchmark",
     [

@@ -47,6 +47,7 @@ def test_generated_module_is_up_to_date(name: str) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.posix  # needs ruff
 def test_generated_package_init_is_up_to_date() -> None:
     assert (BLOCKING / "__init__.py").read_text("utf-8") == generator.generate_package_init(), (

@@ -304,6 +304,7 @@ def test_leadership_passes_to_next_candidate_when_election_callback_raises(
     assert told == ["elected", "lost", "the next"]
 
 
+@pytest.mark.slow
 def test_election_keep_restarts_failed_job_until_copycat_is_closed(
     cc: blocking.Copycat, caplog: pytest.LogCaptureFixture
 ) -> None:

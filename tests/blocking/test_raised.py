@@ -196,6 +196,7 @@ CALLERS: dict[str, Callable[[blocking.Copycat, Trip], object]] = {
 }
 
 
+@pytest.mark.nightly_after(79)
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)

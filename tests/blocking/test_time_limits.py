@@ -85,6 +85,7 @@ def is_interrupted_at(position, call):
     return False
 
 
+@pytest.mark.slow
 def test_time_limit_ends_reads_and_writes_in_any_function(tmp_path):
     with blocking.open(tmp_path, shared=True) as cc:
         orders = cc.create("orders", blocking.DistributedMap[str, Order])

@@ -50,6 +50,7 @@ def test_canary_names_are_unique() -> None:
     assert len({canary.name for canary in CANARIES}) == len(CANARIES)
 
 
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(
@@ -106,6 +107,7 @@ def test_injecting_a_canary_raises_if_copycat_is_already_imported() -> None:
         let_in(ANY)
 
 
+@pytest.mark.slow
 def test_search_for_an_unknown_canary_raises_search_error() -> None:
     with pytest.raises(SearchError, match="there is no canary"):
         search(replace(ANY, name="A canary that is none"), 0, seeds=1)

@@ -289,6 +289,7 @@ async def test_undoing_a_slow_link_fault_restores_latency_and_bandwidth(
     assert (link.delay, link.bytes_per_second) == (0.0, None)
 
 
+@pytest.mark.slow
 async def test_injected_faults_are_recorded_in_the_history_and_counted(
     servers: Watched, clients: WatchedClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,6 +307,7 @@ async def test_injected_faults_are_recorded_in_the_history_and_counted(
     assert last.f == "heal"
 
 
+@pytest.mark.slow
 async def test_fault_refused_by_strace_is_reported_and_not_counted(
     servers: Watched, clients: WatchedClients, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,7 @@ def serial_of(file: Path) -> str:
     return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
 
 
+@pytest.mark.slow
 async def test_grant_and_revoke_commands_control_user_rights_and_certificates(run: Run, tmp_path: Path) -> None:
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
     serial = serial_of(file)
@@ -87,6 +88,7 @@ async def test_grant_and_revoke_commands_control_user_rights_and_certificates(ru
     assert shown.endswith("of user/orders")
 
 
+@pytest.mark.slow
 async def test_commands_report_that_the_server_requires_a_client_certificate(run: Run, tmp_path: Path) -> None:
     file = str(tmp_path / "file")
     (tmp_path / "lines").write_text('{"copycat":"export","format":1}\n{"end":"export","resources":0,"entries":0}\n')
@@ -104,6 +106,7 @@ async def test_commands_report_that_the_server_requires_a_client_certificate(run
         assert (status, said[: len(told)]) == (EXIT_UNAVAILABLE, told)
 
 
+@pytest.mark.slow
 async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
     assert json.loads((await run("grant", "orders", "administer", "--json"))[1]) == {
         "user": "orders",
@@ -135,6 +138,7 @@ async def test_etcd_stays_closed_after_the_last_revoke_until_open_etcd_is_run(ru
     assert await run("access", "show") == (0, "permissions: off")
 
 
+@pytest.mark.slow
 async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -145,6 +149,7 @@ async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
         assert "member/node-1 (no certificate): grant ann users read" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     async with copycat.open(url, tls=tmp_path / "admin.pem") as cc:
@@ -176,6 +181,7 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
     assert "no right" not in (await run("access", "log"))[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("type_", [DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedQueue])
 async def test_release_ends_the_session_of_the_holder_and_names_the_admin_in_the_error(
     run: Run, tmp_path: Path, type_: Any
@@ -230,6 +236,7 @@ async def test_lock_command_reports_the_admin_action_that_ended_its_lock(
     assert (process.returncode, reason in said, "no contact" in said) == (125, True, False), said
 
 
+@pytest.mark.slow
 async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(run: Run) -> None:
     await run("grant", "ann", "read")
     await run("grant", "orders", "administer", by="orders")

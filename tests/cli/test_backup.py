@@ -69,6 +69,7 @@ def test_backup_without_members_is_a_usage_error(capsys: pytest.CaptureFixture[s
     assert "name the members" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_backup_rejects_a_member_list_given_as_the_file_name(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -32,6 +32,7 @@ def make(*arguments: str) -> int:
         return int(exit.code or 0)
 
 
+@pytest.mark.slow
 def test_each_member_and_user_gets_a_certificate_file_with_mode_600(
     directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -86,6 +87,7 @@ def test_existing_certificate_is_overwritten_only_with_renew(
     assert str(Credentials(directory / "late.pem").contexts.principal) == "user 'late'"
 
 
+@pytest.mark.slow
 def test_member_certificate_contains_the_host_and_keeps_the_host_on_renewal(directory: Path) -> None:
     assert make("--members", "a=10.0.0.1:5001,b=[::1]:5001,c=c.example:5001,d") == 0
     assert make("--members", "a,b,c=new.example:5001,d", "--renew") == 0

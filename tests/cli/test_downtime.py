@@ -9,6 +9,7 @@ from copycat.io.transport import TcpTransport
 from tests.downtime import pretend_downtime
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counts", [False, True])
 async def test_commands_keep_the_setting_of_the_last_program(tmp_path, counts):
     for setting in (not counts, counts):

@@ -97,6 +97,7 @@ def test_etcd_port_with_tls_requires_a_client_certificate(tmp_path: Path) -> Non
         finish(server)
 
 
+@pytest.mark.slow
 async def test_member_keeps_running_while_its_etcd_gateway_cannot_start(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -126,6 +127,7 @@ async def test_member_keeps_running_while_its_etcd_gateway_cannot_start(
         await server.close()
 
 
+@pytest.mark.slow
 async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -138,6 +138,7 @@ async def test_certificate_revocation_is_enforced_by_a_lagging_follower(
         assert await port.status("kv/range", key=text("k")) in (403, 503)
 
 
+@pytest.mark.slow
 async def test_open_streams_are_denied_once_permissions_are_enabled() -> None:
     async with serving() as port:
         admin = await port.cluster.user("admin", to="a")
@@ -227,6 +228,7 @@ async def test_request_waits_for_an_election_when_the_leader_is_unreachable(
         assert await writing == 200
 
 
+@pytest.mark.slow
 async def test_member_list_is_served_while_the_leader_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving() as port:
         for module in ("cli.etcd", "etcd.session"):

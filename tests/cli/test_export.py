@@ -115,6 +115,7 @@ def test_backup_file_is_exported_without_contacting_a_server(
     assert sorted(os.listdir(tmp_path)) == ["backup", "file"]
 
 
+@pytest.mark.slow
 def test_export_of_an_unknown_resource_lists_the_existing_resources(
     clusters: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -151,6 +152,7 @@ async def test_export_state_exports_an_embedded_replica(tmp_path: Path) -> None:
     assert lines_of(tmp_path / "state.jsonl")[1] == '{"resource":"users","key":"ann","value":41}'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [

@@ -121,6 +121,7 @@ async def test_inspect_reports_member_id_snapshots_and_segments_without_modifyin
     assert after["first_index"] == before_snapshot["last_index"] + 1
 
 
+@pytest.mark.slow
 async def test_inspect_prints_human_readable_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     await filled(tmp_path)
 
@@ -137,6 +138,7 @@ async def test_inspect_prints_human_readable_output(tmp_path: Path, capsys: pyte
     assert '"value": 7' in capsys.readouterr().out
 
 
+@pytest.mark.slow
 async def test_member_that_has_not_voted_is_shown_with_a_vote_for_nobody(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
     inspection = shown(tmp_path)
@@ -145,6 +147,7 @@ async def test_member_that_has_not_voted_is_shown_with_a_vote_for_nobody(tmp_pat
     assert ", vote for nobody, " in format_inspection(inspection)
 
 
+@pytest.mark.slow
 async def test_inspect_reports_a_diverged_member_and_its_quarantined_snapshot(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
     (snapshot,) = tmp_path.glob("*.snapshot")
@@ -174,6 +177,7 @@ async def test_inspect_works_on_a_directory_in_use(tmp_path: Path, shown: Shown)
         assert await cc.exists("users")
 
 
+@pytest.mark.slow
 async def test_inspect_shows_the_state_at_any_log_index(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
 
@@ -211,6 +215,7 @@ async def test_inspect_shows_the_state_at_any_log_index(tmp_path: Path, shown: S
     assert [each["key"] for each in early["entries"]] == ["ann"]
 
 
+@pytest.mark.slow
 async def test_inspect_shows_sessions_and_their_locks_and_subscriptions(tmp_path: Path, shown: Shown) -> None:
     index = await filled(tmp_path)
 
@@ -236,6 +241,7 @@ async def test_inspect_accepts_a_single_snapshot_file(tmp_path: Path, shown: Sho
     assert shown(path, "--at", index, "--resource", "limit")["state"]["value"] == 7
 
 
+@pytest.mark.slow
 async def test_inspect_describes_log_records_in_readable_text(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
     async with copycat.open(tmp_path, session_timeout=0.3) as cc:
@@ -276,6 +282,7 @@ async def test_inspect_shows_the_active_feature_levels(
     assert "levels: acme.bank 3, copycat 2" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 async def test_inspect_reports_corruption_with_file_and_offset_and_exits_with_1(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -293,6 +300,7 @@ async def test_inspect_reports_corruption_with_file_and_offset_and_exits_with_1(
     assert f"DAMAGE {tmp_path}/{path.name} at byte 4096" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
@@ -311,6 +319,7 @@ async def test_inspect_rejects_an_unknown_index_or_resource_with_a_hint(
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -331,6 +340,7 @@ async def test_usage_error_exits_with_status_2(
     assert words in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_inspect_of_a_non_snapshot_file_points_to_its_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -349,6 +359,7 @@ def test_inspect_rejects_an_empty_or_missing_directory(tmp_path: Path, capsys: p
     assert "neither a data directory nor a file" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_machine_flag_selects_the_class_of_a_custom_state_machine(
     tmp_path: Path, shown: Shown, capsys: pytest.CaptureFixture[str]
 ) -> None:

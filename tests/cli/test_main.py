@@ -61,6 +61,7 @@ def test_server_command_does_not_import_testing_or_chaos_modules() -> None:
     assert not [name for name in modules if name.startswith(("copycat.testing", "copycat.cli.chaos"))]
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 def test_entry_point_does_not_import_asyncio() -> None:
     program = "import sys, copycat.cli.main; sys.exit('asyncio' in sys.modules)"

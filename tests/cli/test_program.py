@@ -62,6 +62,7 @@ async def test_signal_reaches_the_child_processes_of_the_program(tmp_path: Path)
     wait_until(lambda: not any(map(is_there, pids)))
 
 
+@pytest.mark.slow
 async def test_terminating_a_program_gives_its_children_time_to_clean_up(tmp_path: Path) -> None:
     noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
     careful = f'trap "sleep 0.2; touch {cleaned}; exit" TERM; echo $$ >> {noted}; while :; do sleep 0.05; done'

@@ -31,6 +31,7 @@ def rot(directory: Path) -> None:
     path.write_bytes(content)
 
 
+@pytest.mark.slow
 async def test_repair_saves_the_entries_before_the_corruption_as_a_restorable_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

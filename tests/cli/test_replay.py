@@ -81,6 +81,7 @@ OTHER_STATE = ("self.accounts.clear()", 'self.accounts = {"bob": 1}')
 OTHER_WORDS = ('ValueError("no")', 'ValueError("not now")')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "status", "said"),
     [
@@ -98,6 +99,7 @@ def test_replay_reports_the_first_difference_between_two_releases(
     assert said in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "status", "said"),
     [
@@ -116,6 +118,7 @@ def test_replay_without_the_old_release_detects_incompatible_commands(
     assert said in printed.out + printed.err
 
 
+@pytest.mark.slow
 def test_replay_supports_json_output(first: Path, use: Any, capsys: pytest.CaptureFixture[str]) -> None:
     use(first)
 
@@ -136,6 +139,7 @@ def test_replay_with_missing_arguments_is_a_usage_error(
     assert said in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_inspect_records_shows_method_calls_and_their_results(
     first: Path, use: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -124,6 +124,7 @@ async def test_restored_member_starts_even_with_the_join_option_set(tmp_path: Pa
             assert await (await replicas[2].get("users", Users)).get("ann") == 41
 
 
+@pytest.mark.slow
 async def test_permissions_are_restored_unless_disabled_by_flag(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -148,6 +149,7 @@ async def test_permissions_are_restored_unless_disabled_by_flag(
             assert await client.paths() == (["users"] if is_open else [])
 
 
+@pytest.mark.slow
 async def test_restoring_custom_resources_requires_the_resources_flag(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -161,6 +163,7 @@ async def test_restoring_custom_resources_requires_the_resources_flag(
     assert main([*arguments, "--resources", "tests.resource.machines:Counter"]) == 0
 
 
+@pytest.mark.slow
 async def test_refused_restore_writes_no_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     backup = tmp_path / "backup"
     await backed_up(backup)
@@ -227,6 +230,7 @@ async def test_interrupted_restore_can_be_rerun_until_the_cluster_has_formed(
     assert "is not empty" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_restore_does_not_overwrite_a_directory_restored_from_another_backup(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -273,6 +277,7 @@ async def test_restore_check_requires_the_custom_resource_classes(
     assert "resources 4, entries " in capfd.readouterr().out
 
 
+@pytest.mark.slow
 async def test_restore_ignores_and_keeps_the_files_that_a_server_ignores(tmp_path: Path) -> None:
     backup = tmp_path / "copycat-20261220T060000Z.backup"
     await backed_up(backup)
@@ -290,6 +295,7 @@ async def test_restore_ignores_and_keeps_the_files_that_a_server_ignores(tmp_pat
         assert await (await cc.get("users", Users)).get("ann") == 41
 
 
+@pytest.mark.slow
 async def test_marker_of_a_deleted_log_does_not_empty_a_restored_non_durable_map(tmp_path: Path) -> None:
     async with copycat.open(tmp_path / "old") as cc:
         await (await cc.create("users", Users, durable=False)).put("ann", 41)

@@ -197,6 +197,7 @@ class Oven:
     def __init__(self, *, warm_up_ms: int = 500, is_clean: bool = False) -> None: ...
 
 
+@pytest.mark.slow
 def test_flag_takes_its_default_range_and_help_from_the_option_class(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -223,6 +224,7 @@ def options_of(*flags: str) -> Namespace:
     return options
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [

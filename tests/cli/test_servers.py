@@ -52,6 +52,7 @@ async def test_commands_open_a_shared_directory_that_is_not_in_use(
     assert capfd.readouterr().out.endswith("ann\t41\nbob\t42\n")
 
 
+@pytest.mark.slow
 async def test_commands_open_a_directory_whose_lock_file_was_deleted(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -73,6 +74,7 @@ async def test_directory_without_copycat_data_is_rejected_and_left_unchanged(
     assert [each.name for each in tmp_path.iterdir()] == ["mine"]
 
 
+@pytest.mark.slow
 async def test_commands_given_a_shared_directory_reach_the_other_members_by_address(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -120,6 +120,7 @@ async def test_value_of_an_unregistered_type_round_trips_through_get_and_put(cc:
     assert await users.get("bob") == User("ann")
 
 
+@pytest.mark.slow
 async def test_key_argument_is_converted_to_the_type_of_the_existing_keys(cc: Copycat, run: Run) -> None:
     by_text = await cc.create("by text", DistributedMap[str, int])
     by_number = await cc.create("by number", DistributedMap[int, int])
@@ -133,6 +134,7 @@ async def test_key_argument_is_converted_to_the_type_of_the_existing_keys(cc: Co
     assert [await each.contains_key(key) for each, key in ((by_text, "8"), (by_number, 8))] == [True, True]
 
 
+@pytest.mark.slow
 async def test_get_put_and_remove_work_on_sets_values_counters_and_queues(cc: Copycat, run: Run) -> None:
     await (await cc.create("tags", DistributedSet[str])).add("eu")
     await (await cc.create("limit", DistributedAtomicValue[int])).set(5)
@@ -154,6 +156,7 @@ async def test_get_put_and_remove_work_on_sets_values_counters_and_queues(cc: Co
     assert await (await cc.get("mail", DistributedQueue[str])).size() == 2
 
 
+@pytest.mark.slow
 async def test_put_writes_a_key_to_a_cache(cc: Copycat, run: Run) -> None:
     pages = await cc.create("pages", DistributedCache[str, int])
     assert await run("put", "pages", "home", "41") == (0, "home: 41\n", "")
@@ -170,6 +173,7 @@ async def test_commands_on_a_missing_resource_fail_without_creating_the_resource
     assert await cc.paths() == []
 
 
+@pytest.mark.slow
 async def test_unsupported_operation_suggests_the_correct_command(cc: Copycat, run: Run) -> None:
     await cc.create("users", DistributedMap)
     await cc.create("limit", DistributedAtomicValue)
@@ -199,6 +203,7 @@ async def test_unsupported_operation_suggests_the_correct_command(cc: Copycat, r
         assert told in error
 
 
+@pytest.mark.slow
 async def test_guarded_write_applies_only_while_the_lock_is_held(cc: Copycat, run: Run) -> None:
     lock = await cc.create("invoices", DistributedLock)
     async with lock.hold() as held:
@@ -214,6 +219,7 @@ async def test_guarded_write_applies_only_while_the_lock_is_held(cc: Copycat, ru
     assert "which cannot be held" in (await run("put", "users", "ann", "1", "--guard", "users:1"))[2]
 
 
+@pytest.mark.slow
 async def test_put_reads_the_value_from_stdin(cc: Copycat, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO('["from", "a", "file"]\n'))
 
@@ -240,6 +246,7 @@ def test_closed_stdin_is_reported(
     assert "stdin" in capsys.readouterr().err.splitlines()[-1]
 
 
+@pytest.mark.slow
 async def test_resources_command_lists_paths_types_and_sizes(cc: Copycat, run: Run) -> None:
     assert (await run("resources"))[1] == "there are none yet\n"
     assert (await run("locks"))[1] == "there are none\n"
@@ -258,6 +265,7 @@ async def test_resources_command_lists_paths_types_and_sizes(cc: Copycat, run: R
     assert json.loads(out) == {"path": "users", "type": "map", "size": 1}
 
 
+@pytest.mark.slow
 async def test_queue_command_lists_taken_waiting_and_dead_lettered_items(cc: Copycat, run: Run) -> None:
     mail = await cc.create("mail", DistributedQueue[str])
     assert await run("queue", "mail") == (0, "taken: 0\n\nwaiting: 0\n\nset aside: 0\n", "")
@@ -295,6 +303,7 @@ async def test_queue_command_lists_taken_waiting_and_dead_lettered_items(cc: Cop
     assert await run("queue", "users") == (1, "", "copycat queue: 'users' is a map, not a queue: copycat get users\n")
 
 
+@pytest.mark.slow
 async def test_release_refuses_unless_it_identifies_exactly_one_holder(cc: Copycat, run: Run) -> None:
     gpus = await cc.create("gpus", DistributedSemaphore)
     await cc.create("users", DistributedMap)
@@ -314,6 +323,7 @@ async def test_release_refuses_unless_it_identifies_exactly_one_holder(cc: Copyc
         assert not first.lost
 
 
+@pytest.mark.slow
 async def test_locks_command_lists_holders_and_waiters(cc: Copycat, run: Run) -> None:
     lock = await cc.create("invoices", DistributedLock)
     gpus = await cc.create("gpus", DistributedSemaphore)
@@ -335,6 +345,7 @@ async def test_locks_command_lists_holders_and_waiters(cc: Copycat, run: Run) ->
             claim.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", [[], ["ann"], ["--prefix", "an"]])
 async def test_watching_a_map_prints_each_change(
     cc: Copycat, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], key: list[str]
@@ -357,6 +368,7 @@ async def test_watching_a_map_prints_each_change(
     assert "'users' was deleted" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 async def test_watching_a_topic_prints_each_message(
     cc: Copycat, run: Run, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -79,6 +79,7 @@ def test_coverage_report_flags_events_that_occurred_too_rarely(changes: dict[str
     assert what in found
 
 
+@pytest.mark.slow
 def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
     reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     for report in reports:
@@ -87,6 +88,7 @@ def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
     assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["the fault 'wipe' in 0 seeds"]
 
 
+@pytest.mark.slow
 def test_coverage_report_flags_a_mark_that_was_never_reached() -> None:
     reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     for report in reports:
@@ -95,6 +97,7 @@ def test_coverage_report_flags_a_mark_that_was_never_reached() -> None:
     assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["never: a hole was refilled"]
 
 
+@pytest.mark.slow
 def test_undecided_history_is_reported_as_a_shortcoming() -> None:
     reports = [ample(seed) for seed in range(SEEDS_MIN_FOR_COVERAGE_CHECK)]
     reports[7].checked["unknown verdicts"] += 1

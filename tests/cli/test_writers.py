@@ -206,6 +206,7 @@ def test_compare_counts_a_shortfall_as_lost_and_an_excess_as_duplicated() -> Non
     assert verify_counter(5, 2, 3) == ResultRow(5, 3, 2, 0)
 
 
+@pytest.mark.slow
 async def test_concurrent_demo_jobs_lose_and_duplicate_nothing() -> None:
     async with copycat.open() as cc:
         clients = cast(list[CopycatClient], [cc] * 3)

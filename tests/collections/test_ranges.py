@@ -153,6 +153,7 @@ def test_range_index_is_built_only_on_first_range_query() -> None:
     machine.check_replay()
 
 
+@pytest.mark.slow
 def test_range_index_drops_removed_keys() -> None:
     machine = StateMachineHarness(MapMachine)
     for number in range(100):

@@ -50,6 +50,7 @@ async def test_put_if_absent_reports_not_applied_if_existing_value_is_undecodabl
         assert await users.put_if_absent("ann", 42) == 41
 
 
+@pytest.mark.slow
 async def test_iteration_over_many_keys_spans_several_pages() -> None:
     async with open_copycat() as cc:
         users = await cc.create("users", DistributedMap[str, int])

@@ -37,7 +37,7 @@ class PoolModel(ClaimModel):
 
 
 PoolModel.TestCase.settings = settings(max_examples=25, stateful_step_count=30, deadline=None)
-TestPoolModel = PoolModel.TestCase
+TestPoolModel = pytest.mark.slow(PoolModel.TestCase)
 
 
 @pytest.fixture

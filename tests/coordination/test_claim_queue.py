@@ -46,7 +46,7 @@ class LineModel(ClaimModel):
 
 
 LineModel.TestCase.settings = settings(max_examples=25, stateful_step_count=30, deadline=None)
-TestLineModel = LineModel.TestCase
+TestLineModel = pytest.mark.slow(LineModel.TestCase)
 
 
 @pytest.fixture

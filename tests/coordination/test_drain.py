@@ -152,6 +152,7 @@ def test_job_that_closes_its_copycat_waits_only_for_the_other_jobs() -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.slow
 def test_run_that_starts_during_the_drain_takes_no_item() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         worker, other = await start(cluster, [2, 0], shutdown_timeout=60)

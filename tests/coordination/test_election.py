@@ -352,6 +352,7 @@ async def return_epoch(term: Term) -> int:
 # -- for ever ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_keep_restarts_failed_job_with_exponential_backoff(caplog: pytest.LogCaptureFixture) -> None:
     """The delay doubles from one second to one minute. After a successful run, it is one second."""
 

@@ -13,6 +13,7 @@ from copycat.testing import simulate
 from tests.coordination.test_periodic import START, simulated
 
 
+@pytest.mark.slow
 @simulated
 async def test_concurrent_requests_add_one_run_and_keep_the_schedule(workers):
     cc = await workers.cluster.client()
@@ -28,6 +29,7 @@ async def test_concurrent_requests_add_one_run_and_keep_the_schedule(workers):
     assert [int(each) for each in workers.finished] == [3, 10, 20]
 
 
+@pytest.mark.slow
 @simulated
 async def test_immediate_first_run_survives_a_crash_and_is_not_repeated_by_restarts(workers):
     await workers.sleep_until(1.1)
@@ -46,6 +48,7 @@ def test_request_with_a_slow_clock_repeats_no_finished_run():
     assert START < record.with_extra_run(START - timedelta(days=1)).next_run < record.next_run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_runs_match_the_schedule_and_the_requests_under_kills(seed):
     """Each scheduled time and each accepted request gets its run. Runs never overlap, and only faults repeat them."""

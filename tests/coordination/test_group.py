@@ -77,6 +77,7 @@ async def test_member_rejoins_after_session_expiry(groups: list[DistributedGroup
     assert await groups[2].members() == {}
 
 
+@pytest.mark.slow
 async def test_join_succeeds_if_session_expires_at_any_step(groups: list[DistributedGroup[Any]]) -> None:
     for moment in range(25):
         joined = asyncio.ensure_future(groups[0].join("a", moment).__aenter__())
@@ -89,6 +90,7 @@ async def test_join_succeeds_if_session_expires_at_any_step(groups: list[Distrib
         assert await groups[1].members() == {}
 
 
+@pytest.mark.slow
 async def test_member_stays_removed_if_session_expires_while_leaving(groups: list[DistributedGroup[Any]]) -> None:
     """A member restores its entry in each new session, but must stop doing so once it starts to leave."""
     for moment in range(15):

@@ -35,6 +35,7 @@ each_wrong_function = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 @each_kind
 @each_wrong_function
 @pytest.mark.parametrize("thread", [False, True])

@@ -39,6 +39,7 @@ async def wait(event):
     assert await asyncio.to_thread(event.wait, 30)
 
 
+@pytest.mark.slow
 @each_kind
 @pytest.mark.parametrize("stop", ["close", "cancel", "anyio"])
 async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, caplog, kind, stop):
@@ -79,6 +80,7 @@ async def test_next_worker_starts_only_after_the_thread_has_returned(tmp_path, c
     assert signal.getsignal(signal.SIGINT) is handler
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0, 0.01])
 async def test_run_that_returns_after_the_shutdown_timeout_is_recorded(tmp_path, seconds):
     def job(run):
@@ -131,6 +133,7 @@ async def test_items_run_concurrently_and_any_exception_only_fails_its_item():
         assert sorted([each.item async for each in queue.dead()]) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 @each_kind
 async def test_generator_function_is_refused(copycat_async, kind):
     def job(_):
@@ -140,6 +143,7 @@ async def test_generator_function_is_refused(copycat_async, kind):
         await work(copycat_async, kind, job)
 
 
+@pytest.mark.slow
 @each_kind
 @pytest.mark.parametrize("shape", ["function", "decorated", "lambda", "object"])
 async def test_only_the_option_decides_where_a_callable_runs(kind, shape):
@@ -190,6 +194,7 @@ async def test_async_function_is_refused(copycat_async, kind):
         await work(copycat_async, kind, asyncio.sleep)
 
 
+@pytest.mark.slow
 async def test_election_returns_the_result_of_the_thread_unless_it_is_a_coroutine(copycat_async):
     election = await copycat_async.create("job", DistributedLeaderElection)
     assert await election.run(lambda _: 7, thread=True) == 7
@@ -197,6 +202,7 @@ async def test_election_returns_the_result_of_the_thread_unless_it_is_a_coroutin
         await election.run(lambda _: asyncio.sleep(0), thread=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", [DistributedQueue, DistributedLeaderElection])
 async def test_closed_handle_keeps_its_grant_until_the_thread_has_returned(copycat_async, monkeypatch, resource):
     monkeypatch.setattr("copycat.coordination.claims.BODY_EXIT_GRACE_SECONDS", 0.01)
@@ -217,6 +223,7 @@ async def test_closed_handle_keeps_its_grant_until_the_thread_has_returned(copyc
     await asyncio.gather(first, second, return_exceptions=True)
 
 
+@pytest.mark.slow
 async def test_thread_guards_a_write_of_the_blocking_api_with_its_term(tmp_path):
     def job(term):
         with blocking.open(tmp_path, shared=True) as own:

@@ -55,6 +55,7 @@ async def other(replicas: Replicas) -> Copycat:
 # -- one for each of many things ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_each_key_has_an_independent_lock_that_leaves_no_state(
     cc: Copycat, other: Copycat, replicas: Replicas
 ) -> None:

@@ -65,6 +65,7 @@ def simulated(scenario: Callable[[Workers], CoroutineOf[None]]) -> Callable[[], 
     return test
 
 
+@pytest.mark.slow
 @simulated
 async def test_one_worker_runs_each_scheduled_time_and_records_it(workers: Workers) -> None:
     cc = await workers.add("w1")
@@ -76,6 +77,7 @@ async def test_one_worker_runs_each_scheduled_time_and_records_it(workers: Worke
     assert (record.last_run, record.next_run) == (START + timedelta(seconds=20), START + timedelta(seconds=30))
 
 
+@pytest.mark.slow
 @simulated
 async def test_run_of_killed_worker_is_repeated_and_later_runs_follow_in_order(workers: Workers) -> None:
     await workers.add("w1", every=2)
@@ -91,6 +93,7 @@ async def test_run_of_killed_worker_is_repeated_and_later_runs_follow_in_order(w
     assert workers.finished == [2, 4, 6, 8, 10, 12]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("coalesce", "expected"), [(False, [10, 20, 30, 40]), (True, [30, 40])])
 def test_runs_missed_before_the_first_run_happen_after_a_restart(coalesce: bool, expected: list[int]) -> None:
     async def scenario(workers: Workers) -> None:
@@ -118,6 +121,7 @@ def test_overrun_delays_the_next_run_and_is_logged(caplog: pytest.LogCaptureFixt
     assert ["took longer" in each.message for each in caplog.records if each.name == "copycat.periodic"] == [True]
 
 
+@pytest.mark.slow
 @simulated
 async def test_run_that_raises_is_recorded_with_its_error_and_not_repeated(workers: Workers) -> None:
     workers.errors = [ValueError("no paper")]
@@ -138,6 +142,7 @@ async def test_run_that_fails_because_of_the_cluster_is_retried(workers: Workers
     assert workers.finished == [10]
 
 
+@pytest.mark.slow
 @simulated
 async def test_retry_policy_applies_to_each_run(workers: Workers) -> None:
     workers.errors = [ValueError(), ConnectionError(), ValueError(), ValueError()]
@@ -148,6 +153,7 @@ async def test_retry_policy_applies_to_each_run(workers: Workers) -> None:
     assert workers.finished == [20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("restart", "expected"), [(18, [10, 21, 24, 27, 30]), (26, [10, 20, 27, 30])])
 def test_changed_schedule_starts_now_but_keeps_a_due_run(restart: int, expected: list[int]) -> None:
     async def scenario(workers: Workers) -> None:
@@ -162,6 +168,7 @@ def test_changed_schedule_starts_now_but_keeps_a_due_run(restart: int, expected:
     simulated(scenario)()
 
 
+@pytest.mark.slow
 @simulated
 async def test_clock_steps_and_skew_neither_skip_nor_repeat_a_run(workers: Workers) -> None:
     fast = await workers.add("w1")
@@ -223,6 +230,7 @@ def test_shutdown_repeats_only_a_run_that_outlasts_the_timeout(
     simulated(scenario)()
 
 
+@pytest.mark.slow
 @simulated
 async def test_former_leader_that_finishes_late_does_not_overwrite_the_record(workers: Workers) -> None:
     async def ignore_the_loss(run: PeriodicRun) -> None:

@@ -58,6 +58,7 @@ async def fail(queue: DistributedQueue[Any], **options: Any) -> None:
             raise ZeroDivisionError
 
 
+@pytest.mark.slow
 async def test_each_item_is_processed_exactly_once_by_concurrent_workers(mail: list[DistributedQueue[Any]]) -> None:
     done: list[int] = []
 

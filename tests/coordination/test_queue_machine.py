@@ -327,7 +327,7 @@ class QueueModel(RuleBasedStateMachine):
 
 
 QueueModel.TestCase.settings = settings(max_examples=25, stateful_step_count=40, deadline=None)
-TestQueueModel = QueueModel.TestCase
+TestQueueModel = pytest.mark.slow(QueueModel.TestCase)
 
 
 @pytest.fixture

@@ -125,6 +125,7 @@ async def test_ttl_also_expires_retried_items_at_version_3() -> None:
     assert await mail.size() == 0
 
 
+@pytest.mark.slow
 async def test_expired_items_do_not_accumulate_in_unread_queue(mail: DistributedQueue[int], replicas: Replicas) -> None:
     await mail.put(0)
     for number in range(300):

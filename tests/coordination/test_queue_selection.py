@@ -43,6 +43,7 @@ def count_commands(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_backlog", [True, False])
 def test_an_item_behind_empty_queues_costs_one_command_to_take(monkeypatch, has_backlog):
     async def scenario(cluster):
@@ -65,6 +66,7 @@ def test_an_item_behind_empty_queues_costs_one_command_to_take(monkeypatch, has_
     simulate(scenario, members=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level_max", [None, LEVEL_WITHOUT_WATCHES])
 def test_each_item_comes_from_the_first_queue_that_has_one(monkeypatch, level_max):
     async def scenario(cluster):
@@ -185,6 +187,7 @@ def test_watches_last_while_a_worker_waits_and_then_leave_nothing_behind(monkeyp
     simulate(scenario, members=1)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_no_item_is_left_waiting_after_failovers_and_lost_sessions(monkeypatch, seed):

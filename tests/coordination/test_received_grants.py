@@ -167,6 +167,7 @@ async def stays_held(name, receive, moment):
     return await is_held_by_another(rival, events)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", GRANTS)
 async def test_received_grant_stays_held_after_its_future_is_freed(name, caplog):
     cells = [(receive, moment) for receive in WAYS for moment in ("at once", "late")]

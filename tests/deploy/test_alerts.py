@@ -56,6 +56,7 @@ def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
     promtool("test", "rules", *map(str, sorted(Path(__file__).parent.glob("*.test.yaml"))))
 
 
+@pytest.mark.slow
 @needs_promtool
 def test_dashboard_queries_pass_promtool_check(tmp_path: Path) -> None:
     rules = [{"record": f"panel:{number}", "expr": expression} for number, expression in enumerate(questions())]
@@ -81,6 +82,7 @@ def test_rate_functions_are_applied_only_to_counter_metrics() -> None:
     assert [name for name in counted if not name.endswith(("_total", "_bucket", "_count", "_sum"))] == []
 
 
+@pytest.mark.slow
 def test_dashboard_and_alerts_use_only_existing_metrics_and_labels() -> None:
     found = series()
     names = {each.partition("{")[0] for each in found}

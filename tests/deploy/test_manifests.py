@@ -93,6 +93,7 @@ def test_documented_rollout_starts_only_if_every_member_is_ready() -> None:
     assert re.search(r"copycat status --wait \d+ && kubectl rollout restart", command)
 
 
+@pytest.mark.slow
 def test_kubernetes_manifest_configures_parallel_start_peer_discovery_and_disruption_budget() -> None:
     service, budget, file = documents("kubernetes.yaml")
     pod = file["spec"]["template"]
@@ -170,6 +171,7 @@ def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: st
     assert sorted(yaml.safe_load(made)["data"]) == [f"copycat-{at}.pem" for at in range(count)]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="needs systemd-analyze")
 def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
     text = (DEPLOY / "copycat.service").read_text(encoding="utf-8")

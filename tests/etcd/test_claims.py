@@ -72,6 +72,7 @@ def test_cancelled_grpc_lock_request_leaves_the_wait_queue() -> None:
     by_grpc(scenario)
 
 
+@pytest.mark.slow
 def test_http_lock_request_leaves_the_wait_queue_when_client_disconnects() -> None:
     async def scenario(etcd: Caller) -> None:
         await etcd.post("lock/lock", name=text("job"))
@@ -84,6 +85,7 @@ def test_http_lock_request_leaves_the_wait_queue_when_client_disconnects() -> No
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_election_observer_receives_the_current_leader_and_its_value() -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await leases(etcd, 7, 8)

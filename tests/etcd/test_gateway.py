@@ -70,6 +70,7 @@ def test_gateway_supports_put_range_delete_and_compaction() -> None:
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: pytest.MonkeyPatch) -> None:
     answers = iter([NotYetSupportedError("b is missing"), None])
     keep = EtcdStore.set_history_length
@@ -94,6 +95,7 @@ def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: py
         Etcd(copycat.open(), history=-1)
 
 
+@pytest.mark.slow
 def test_lease_expiry_deletes_attached_keys() -> None:
     async def scenario(etcd: Caller) -> None:
         lease = await etcd.post("lease/grant", TTL=10)
@@ -236,6 +238,7 @@ async def test_gateways_on_a_shared_directory_see_the_same_keys(tmp_path: Path) 
         assert (await Caller(second).post("kv/range", key=text("a")))["count"] == "1"
 
 
+@pytest.mark.slow
 def test_put_that_times_out_without_quorum_is_not_applied_later() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         async with gateway(cluster) as etcd:

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import pytest
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
@@ -21,6 +22,7 @@ START = PreEncodedHeaders([(b":status", b"200"), (b"content-type", b"application
 DONE = PreEncodedHeaders([(b"grpc-status", b"0")])
 
 
+@pytest.mark.slow
 def test_caching_header_decoder_matches_the_hpack_decoder() -> None:
     random = Random(1)
     remembers, reads = CachingHeaderDecoder(1 << 16), Decoder()
@@ -78,6 +80,7 @@ def test_responses_stay_valid_after_client_changes_header_table_size() -> None:
             assert isinstance(end, StreamEnded)
 
 
+@pytest.mark.slow
 def test_closed_streams_are_pruned_and_flow_control_window_is_tracked() -> None:
     caller = Caller()
     for _ in range(3 * CLOSED_STREAMS_BEFORE_CLEANUP):

@@ -124,6 +124,7 @@ def test_slow_clients_share_one_copy_of_a_range_and_do_not_block_other_clients(o
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_large_grpc_ranges_arrive_complete_and_unread_responses_share_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(etcd: GrpcCaller) -> None:
         await fill(Caller(etcd.app))

@@ -95,6 +95,7 @@ async def test_short_request_sequence_gives_the_same_responses_as_real_etcd(etcd
     await compare(etcd, 1, 300)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 6))
 async def test_long_request_sequence_gives_the_same_responses_as_real_etcd(etcd: Etcd, seed: int) -> None:

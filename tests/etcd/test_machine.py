@@ -123,6 +123,7 @@ def test_range_at_a_past_revision_returns_the_historical_values(
     store.harness.check_replay()
 
 
+@pytest.mark.slow
 def test_refused_transaction_changes_nothing(store: Store) -> None:
     store.write(PutRequest(b"a", b"1"))
     wrong = PutRequest(b"b", lease=5)

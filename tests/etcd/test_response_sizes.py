@@ -52,6 +52,7 @@ def some_range(random: Random) -> RangeRequest:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_calculated_response_size_equals_the_encoded_size(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     random = Random(seed)
@@ -82,6 +83,7 @@ def test_calculated_response_size_equals_the_encoded_size(seed: int, monkeypatch
     assert len(oversized) == responses.BIN32_HEADER_BYTES + len(whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"keys_only": True}, {"limit": 1500}, {"revision": 1900}, {"min_mod_revision": 5}, {"sort_order": 2}],

@@ -33,6 +33,7 @@ async def revisions(stream: Stream, count: int) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 def test_watch_reports_only_changes_made_after_its_creation() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A)
@@ -128,6 +129,7 @@ def test_watch_cancelled_while_replaying_history_sends_only_one_cancel_response(
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_idle_watch_receives_progress_notifications_when_requested() -> None:
     async def scenario(etcd: Caller) -> None:
         async with etcd.stream(WATCH, create(progress_notify=True), create(B, watch_id=7)) as stream:
@@ -142,6 +144,7 @@ def test_idle_watch_receives_progress_notifications_when_requested() -> None:
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_slow_watch_client_receives_all_events_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "WATCH_BUFFER_BYTES", 1000)
 
@@ -190,6 +193,7 @@ def test_watches_are_removed_when_the_client_disconnects() -> None:
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
 def test_deleting_the_store_ends_watch_streams_with_unavailable_error() -> None:
     """Revisions restart in the new store, so a watch that continued would miss the changes with lower revisions."""
 

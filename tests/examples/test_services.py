@@ -103,6 +103,7 @@ async def under(load: Load) -> AsyncIterator[None]:
     await load.check()
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> None:

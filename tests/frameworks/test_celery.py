@@ -79,6 +79,7 @@ def test_get_returns_results_of_tasks_groups_and_chains(app: Any) -> None:
     assert celery.chain(add.s(1, 2), add.s(3), app=app)().get(timeout=SOON) == 6
 
 
+@pytest.mark.slow
 def test_chord_body_receives_results_of_all_header_tasks(app: Any) -> None:
     add, total, fail = (app.tasks[name] for name in ("add", "total", "fail"))
     adds = [add.s(number, 1) for number in range(3)]
@@ -93,6 +94,7 @@ def test_chord_body_receives_results_of_all_header_tasks(app: Any) -> None:
         app.AsyncResult(failing.id).get(timeout=SOON)
 
 
+@pytest.mark.slow
 def test_countdown_tasks_can_be_revoked_and_purged(app: Any) -> None:
     add = app.tasks["add"]
     app.control.revoke("revoked", reply=True, timeout=SOON, limit=1)
@@ -337,6 +339,7 @@ def test_sending_oversized_task_raises_too_large_error(app: Any, place: Location
         app.tasks["add"].delay("x" * (17 << 20), "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["returned", "raised", "passed on"])
 def test_oversized_result_fails_task_without_redelivery(app: Any, how: str) -> None:
     task = app.tasks["too_much"]

@@ -473,6 +473,7 @@ def urls(redis_server: RedisServer, url: str, monkeypatch: pytest.MonkeyPatch) -
     kombu.pools.reset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_kombu_calls_give_same_results_as_redis(urls: tuple[str, str], seed: int) -> None:
     compare(Messaging(urls[0], seed), Messaging(urls[1], seed), 80)

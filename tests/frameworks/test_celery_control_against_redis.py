@@ -147,6 +147,7 @@ def run(scenario, url, folder, options):
         pytest.importorskip("kombu.pools").reset()
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("scenario", "options"),
     [

@@ -18,6 +18,7 @@ ORDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ORDERS)
 def test_consumer_skips_empty_queues_and_priorities_and_keeps_its_order(monkeypatch, strategy):
     async def scenario(cluster):

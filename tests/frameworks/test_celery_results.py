@@ -60,6 +60,7 @@ def test_result_backend_and_beat_scheduler_are_registered_as_entry_points():
     assert entry_points(group="celery.beat_schedulers")["copycat"].load().__name__ == "Scheduler"
 
 
+@pytest.mark.slow
 def test_an_unpickled_result_keeps_the_options_of_its_backend(url):
     options = {"open": {"namespace": "shop"}}
     app = application(url, options)
@@ -206,6 +207,7 @@ def test_outage_timeout_is_measured_from_start_of_outage_not_start_of_get(url, m
     assert app.AsyncResult("slow").get() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 @pytest.mark.process
 def test_timed_out_forget_still_removes_parts_of_large_result(server):

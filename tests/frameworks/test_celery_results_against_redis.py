@@ -41,6 +41,8 @@ def urls(redis_server, place, url):
     return redis_server.url(), url
 
 
+@pytest.mark.nightly_after(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1, 6))
 def test_random_backend_calls_give_same_outcomes_as_redis(urls, seed):
     random = Random(seed)
@@ -71,6 +73,7 @@ def run_workflow(app, seed):
     return calls.outcome(call, app, None)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3))
 def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, caplog):
@@ -89,6 +92,7 @@ def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, 
     assert not differences, "\n".join(differences)
 
 
+@pytest.mark.slow
 def test_results_expire_as_they_do_on_redis(urls):
     backends = [calls.application(each, {"result_expires": 1}).backend for each in urls]
     for backend in backends:

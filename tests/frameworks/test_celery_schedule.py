@@ -85,6 +85,7 @@ def test_readded_schedule_entry_waits_full_interval_before_running(site):
     assert site.deploy("invoices") == ["invoices"]
 
 
+@pytest.mark.slow
 def test_stored_state_of_removed_entry_eventually_expires(site, place, monkeypatch):
     site.deploy("invoices", "report")
     monkeypatch.setattr(schedule, "REMOVED_ENTRY_TTL_SECONDS", 0.01)
@@ -107,6 +108,7 @@ def test_running_beat_forgets_entry_deleted_from_its_schedule(site):
     assert site.deploy("invoices") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [{"main": "billing"}, {"task_default_queue": "billing"}])
 def test_beat_keeps_entries_of_another_application(site, other):
     site.deploy("invoices", "cleanup", **other)
@@ -127,6 +129,7 @@ def test_standby_beat_with_old_schedule_does_not_resend_removed_entry(site):
     assert site.run(standby) == []
 
 
+@pytest.mark.slow
 def test_beats_with_different_schedule_names_send_independently(site):
     beats = [site.beat("report"), site.beat("report", beat_schedule_name="billing")]
     site.advance(1)

@@ -67,6 +67,7 @@ async def is_silent(layer: Layer, channel: str) -> bool:
     return not is_done
 
 
+@pytest.mark.slow
 async def test_group_send_reaches_member_channels_in_every_process(layer: Layer, other: Layer) -> None:
     ann, bob, cid = await layer.new_channel(), await other.new_channel(), await other.new_channel()
     for channel in (ann, bob, cid):
@@ -111,6 +112,7 @@ async def test_named_worker_channel_can_join_and_leave_groups(layer: Layer, othe
     assert await is_silent(other, "thumbnails")
 
 
+@pytest.mark.slow
 async def test_concurrently_created_channels_all_receive_group_message(tmp_path: Path) -> None:
     layer = Layer(tmp_path)
     channels = await asyncio.gather(*(layer.new_channel() for _ in range(9)))
@@ -468,6 +470,7 @@ async def largest_step(counter: list[Any], total: int) -> int:
     return largest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sockets", "size_bytes", "receivers_max"), [(1500, 1, 64), (40, 100_000, 3)])
 async def test_large_group_send_is_split_across_event_loop_iterations(
     other: Layer, monkeypatch: pytest.MonkeyPatch, sockets: int, size_bytes: int, receivers_max: int
@@ -503,6 +506,7 @@ async def test_large_group_send_is_split_across_event_loop_iterations(
     assert len({id(each["rows"]) for each in received}) == 2 * sockets
 
 
+@pytest.mark.slow
 async def test_send_does_not_overtake_earlier_group_send(other: Layer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("copycat.channels.router.DELIVERIES_PER_ITERATION", 1)
     names = [await other.new_channel() for _ in range(300)]

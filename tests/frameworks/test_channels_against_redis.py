@@ -305,6 +305,7 @@ async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
         await both.check(*call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_channel_capacity_is_enforced_as_on_redis(compare, redis_server, seed):
     """Each worker has one socket, to which only that worker sends. The guide lists the cases that differ."""
@@ -403,6 +404,7 @@ async def test_worker_cannot_receive_on_channel_of_another_worker(compare):
     assert await both.check("receive", 0, Socket(1)) is AssertionError
 
 
+@pytest.mark.slow
 async def test_group_change_by_another_worker_applies_to_next_message(compare):
     both = await compare()
     for number in range(5):
@@ -427,6 +429,7 @@ async def test_flush_empties_the_channels_and_groups_of_every_worker(compare):
         assert await both.check("drain", 0, channel) == describe([])
 
 
+@pytest.mark.slow
 async def test_layer_has_same_attributes_as_redis_and_works_after_close_pools(compare):
     both = await compare(expiry=5, group_expiry=7, capacity=9)
     for name in ("extensions", "expiry", "group_expiry", "capacity"):

@@ -50,6 +50,7 @@ def _settings(place: Location) -> Iterator[None]:
         yield
 
 
+@pytest.mark.slow
 def test_basic_cache_operations_work_in_sync_and_async_form() -> None:
     cache = caches["default"]
     cache.set_many({"a": 1, "b": [2], "c": None}, timeout=None)
@@ -68,6 +69,7 @@ def test_basic_cache_operations_work_in_sync_and_async_form() -> None:
             cache.incr(key)
 
 
+@pytest.mark.slow
 def test_live_copy_sees_own_writes_immediately_and_other_writes_eventually(place: Location) -> None:
     copied, other = caches["copied"], caches["default"]
     wait = place.loop.wait
@@ -140,6 +142,7 @@ def entries(place: Location) -> DistributedCache[str, Any]:
     return place.handle("django/cache", DistributedCache[str, Any])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alias", ["default", "copied"])
 @pytest.mark.parametrize(("write", "end"), list(zip(WRITES, ENDS, strict=True)))
 def test_large_value_is_stored_in_hidden_parts_that_are_deleted_with_it(
@@ -208,6 +211,7 @@ def test_concurrent_writers_of_large_values_leave_no_orphaned_parts(entries: Dis
     assert entries.size() == (10 if caches["default"].get("large") == LARGE else 1)
 
 
+@pytest.mark.slow
 def test_large_value_replaced_during_read_returns_new_value(entries: DistributedCache[str, Any]) -> None:
     cache = caches["default"]
     cache.set("large", LARGE)
@@ -234,6 +238,7 @@ def test_long_and_non_utf8_keys_can_be_stored_listed_and_deleted() -> None:
     assert cache.delete_pattern("token:*b") == cache.delete_pattern("*\udcff") == 1
 
 
+@pytest.mark.slow
 def test_bulk_calls_send_their_commands_in_batches(entries: DistributedCache[str, Any]) -> None:
     """A command's deadline counts from its call, so it must not wait behind all others."""
     cache = caches["default"]
@@ -329,6 +334,7 @@ def test_cache_lock_is_exclusive_and_survives_cache_clear() -> None:
     assert cache.get("counted") == 12
 
 
+@pytest.mark.slow
 def test_cache_lock_is_released_by_timeout_token_or_session_close(place: Location) -> None:
     cache = caches["default"]
     brief, following = cache.lock("job", timeout=1000), cache.lock("job", timeout=1000, sleep=0.01)
@@ -417,6 +423,7 @@ def test_system_checks_name_the_misconfigured_setting(
     assert all('CACHES["default"]["LOCATION"]' in each.msg for each in found)
 
 
+@pytest.mark.slow
 def test_documented_cache_example_counts_visits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shutil.copy(EXAMPLES / "with_django_cache.py", tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

@@ -97,6 +97,7 @@ def finish_removals(cache):
     assert cache._stale_keys._is_empty
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("live_copy", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("name", "how"),
@@ -160,6 +161,7 @@ def test_failed_delete_removes_what_another_process_had_added_before(connect, ho
     assert other.get("price") is None
 
 
+@pytest.mark.slow
 def test_call_that_has_not_returned_removes_an_entry_that_was_just_added(connect):
     mine, other = connect()
     other.add("price", 10)
@@ -213,6 +215,7 @@ def test_clearing_after_too_many_failures_spares_later_locks(connect, monkeypatc
     assert other.keys("*") == ["lock"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["timed out", "session ended"])
 def test_release_of_a_chosen_token_is_not_repeated(connect, how):
     mine, other = (cache.lock(how.replace(" ", ""), timeout=100) for cache in connect())

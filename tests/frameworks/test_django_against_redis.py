@@ -238,6 +238,7 @@ class Tally:
         assert not self.others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("backend", "name"),
     [
@@ -317,6 +318,7 @@ def draw_lock_call(random: Random) -> Call:
     )
 
 
+@pytest.mark.slow
 def test_random_lock_calls_give_same_results_as_redis(place, redis_server, runner):
     caches = DjangoRedisCache(redis_server.url(), {}), Cache(str(place), {})
     tally = Tally()

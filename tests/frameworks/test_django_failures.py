@@ -148,6 +148,7 @@ def test_caches_with_equivalent_locations_share_stale_key_tracking(cache, place,
     assert other.get("price") == 30
 
 
+@pytest.mark.slow
 def test_stale_entry_is_hidden_from_all_cache_methods(cache: Cache) -> None:
     finds: list[Callable[[], object]] = [
         lambda: cache.ttl("price"),
@@ -212,6 +213,7 @@ def test_stale_key_overflow_bounds_memory_and_clears_whole_cache(cache, entries,
     wait_until(lambda: entries.size() == 0)
 
 
+@pytest.mark.slow
 def test_write_that_fails_to_connect_still_invalidates_old_value(tmp_path) -> None:
     cache = Cache(str(tmp_path / "data"), {})
     cache.set("price", 10)
@@ -225,6 +227,7 @@ def test_write_that_fails_to_connect_still_invalidates_old_value(tmp_path) -> No
     cache._location.copycat.close()
 
 
+@pytest.mark.slow
 def test_parts_of_large_value_are_removed_after_indeterminate_write(cache: Cache, entries) -> None:
     submit = DistributedCache.command
 

@@ -37,6 +37,7 @@ def read_until_local(place: Location, read: Callable[[Cache], Any]) -> Any:
         time.sleep(0.001)
 
 
+@pytest.mark.slow
 def test_get_and_get_many_are_local_and_return_fresh_objects(place: Location) -> None:
     make_cache(place).set("list", [1])
     read_until_local(place, lambda cache: cache.get("list")).append(2)

@@ -82,6 +82,7 @@ def test_data_without_an_expiry_survives_sixty_years_of_downtime(place, url, mon
     assert celery.Celery(broker=url, backend=url, set_as_current=False).backend.get("result") == LARGE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resource", [DistributedMap, DistributedCache])
 @pytest.mark.parametrize("step", ["keep", "refer"])
 def test_unfinished_write_in_parts_does_not_count_downtime(place, monkeypatch, resource, step):
@@ -100,6 +101,7 @@ def test_unfinished_write_in_parts_does_not_count_downtime(place, monkeypatch, r
     assert place.loop.wait(Parts(place.loop, place.handle("parts", resource)).read, names[0]) == b"value"
 
 
+@pytest.mark.slow
 def test_broker_counts_downtime_for_expiry_but_not_for_deduplication_or_bodies(place, url):
     with kombu.Connection(url) as connection:
         channel = connection.default_channel

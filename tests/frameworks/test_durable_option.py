@@ -48,6 +48,7 @@ def cache_setting(place: object, **options: Any) -> dict[str, Any]:
     return {"BACKEND": "copycat.django.Cache", "LOCATION": str(place), "OPTIONS": options}
 
 
+@pytest.mark.slow
 def test_django_option_applies_to_the_cache_but_not_to_its_locks_or_sessions(place: Location) -> None:
     from copycat.django import SessionStore as OwnSessionStore
 

@@ -497,6 +497,7 @@ async def test_deleted_resource_is_created_again(cc: copycat.Copycat, path: str)
 # -- several workers, in virtual time ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["returns", "raises", "is cancelled", "is killed"])
 def test_one_of_twenty_calls_computes_and_another_takes_over(end: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -620,6 +621,7 @@ def test_user_who_may_only_read_gets_hits_and_computes_misses(caplog: pytest.Log
     assert "guest" in warning
 
 
+@pytest.mark.slow
 def test_worker_that_lost_its_lock_finishes_but_cannot_store_a_stale_result() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = Gated()

@@ -62,6 +62,7 @@ def test_stored_key_encoding_is_stable_across_releases():
     assert stored_key("a" * 4096).startswith("a" * 4023 + "~sha256~c93eee2d")
 
 
+@pytest.mark.slow
 def test_stored_keys_are_unique_encodable_and_searchable_by_prefix():
     choices = random.Random(1)
     letters = ["a", "é", "😀", "\udcff", "\ud83d", "\ude00", "\ufffd", "dcff", "\n"]

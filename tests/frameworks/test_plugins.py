@@ -170,6 +170,7 @@ def test_namespaces_isolate_applications_that_share_a_directory(tmp_path: Path) 
     assert {first for first, _, _ in paths} == {"shop", "blog"}
 
 
+@pytest.mark.slow
 def test_parts_count_towards_quota_and_are_removed_when_write_is_rejected(place: Location) -> None:
     entries = place.handle("team/parts", collections.DistributedMap[str, bytes])
     place.copycat.access.set_quota(path="team", size_bytes=len(LARGE) * 3 // 2)

@@ -74,6 +74,7 @@ def server(tmp_path):
     server.kill()
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("live_copy", [False, True])
 def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
     cache = Cache(server.url, {"OPTIONS": {"OPEN": OPEN, "LIVE_COPY": live_copy}})

@@ -189,6 +189,7 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         shop.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CALLS)
 def test_web_request_calls_fail_fast_when_cluster_is_down_or_full(shop: Shop, name: str) -> None:
     call, away, full = CALLS[name]

@@ -31,6 +31,7 @@ def with_session(function):
     return wrapper
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 50), marks=pytest.mark.long)], ids=str)
 async def test_generated_calls_return_what_the_undecorated_function_returns(cc, seeds):
     counts = Counter()
@@ -39,6 +40,7 @@ async def test_generated_calls_return_what_the_undecorated_function_returns(cc, 
     assert counts["hit"] > 0
 
 
+@pytest.mark.slow
 async def test_similar_arguments_each_have_a_cached_result(memoize, caplog):
     calls = []
 

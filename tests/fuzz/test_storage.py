@@ -226,6 +226,7 @@ HEADERS = st.builds(
 SNAPSHOTS = st.builds(snapshot_bytes, HEADERS, st.lists(st.binary(min_size=1, max_size=40), max_size=5))
 
 
+@pytest.mark.slow
 @fuzz
 @given(header=HEADERS, chunks=st.lists(st.binary(min_size=1, max_size=40), max_size=5))
 def test_snapshot_header_and_chunks_round_trip(header: SnapshotHeader, chunks: list[bytes]) -> None:

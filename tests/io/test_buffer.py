@@ -161,6 +161,7 @@ def test_arbitrary_longs_strings_and_bytes_round_trip_through_a_buffer(
     assert (buffer.read_string(), buffer.read_bytes()) == (text, data)
 
 
+@pytest.mark.slow
 @given(st.binary())
 def test_read_string_on_garbage_raises_only_underflow_or_decode_error(data: bytes) -> None:
     buffer = Buffer.wrap(data)

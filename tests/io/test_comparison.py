@@ -91,6 +91,7 @@ def distinct_values():
     ]
 
 
+@pytest.mark.slow
 def test_value_equals_its_copy_and_no_other_value():
     assert first_difference(distinct_values(), deepcopy(distinct_values())) is None
     for one, other in permutations(distinct_values(), 2):
@@ -106,6 +107,7 @@ def test_description_has_the_path_and_the_classes_but_no_value():
     ]
 
 
+@pytest.mark.slow
 def test_cycles_and_deep_values_are_compared():
     def ring(last):
         node = first = Node(last)

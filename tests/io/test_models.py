@@ -458,6 +458,7 @@ class Shop(StateMachine):
         return Receipt()
 
 
+@pytest.mark.slow
 def test_state_machine_takes_returns_and_restores_models() -> None:
     shop = StateMachineHarness(Shop)
 

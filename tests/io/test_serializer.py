@@ -254,6 +254,7 @@ def test_key_ranks_sort_in_the_same_order_as_python_keys(keys: st.SearchStrategy
     check()
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40).map(lambda data: b"(" + data))
 def test_rank_accepts_arbitrary_bytes(data: bytes) -> None:
     assert key_sort_order(data).__class__ is bytes
@@ -713,6 +714,7 @@ def test_typed_key_encoder_and_decoder_accept_the_same_keys(kind: Any, key: Any)
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", VALUE_TYPES, ids=str)
 def test_typed_value_encoder_and_decoder_accept_the_same_values(kind: Any) -> None:
     serializer = registered()
@@ -877,6 +879,7 @@ def test_write_object_allocates_a_buffer_ready_to_read() -> None:
     assert Serializer().read_object(buffer, dict[str, int]) == {"a": 1}
 
 
+@pytest.mark.slow
 @given(st.binary())
 def test_read_object_on_garbage_raises_decode_error_and_keeps_the_position(data: bytes) -> None:
     buffer = Buffer.wrap(data)

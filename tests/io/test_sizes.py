@@ -89,6 +89,7 @@ def draw(random: Random, depth: int, *, is_plain: bool) -> Any:
     return random.choice(containers)
 
 
+@pytest.mark.slow
 def test_plain_size_matches_the_length_and_depth_of_the_encoding() -> None:
     for seed in range(500):
         value = draw(Random(seed), 4, is_plain=True)
@@ -117,6 +118,7 @@ def test_encode_within_works_with_any_initial_buffer_size(monkeypatch: pytest.Mo
             assert encode_if_fits(value, len(data)) == data
 
 
+@pytest.mark.slow
 def test_oversized_result_error_reports_the_exact_encoded_size() -> None:
     unlimited, limited = serializer(1 << 30), serializer(0)
     for seed in range(500):
@@ -127,6 +129,7 @@ def test_oversized_result_error_reports_the_exact_encoded_size() -> None:
         assert raised.value.size_bytes == len(unlimited.encode_value(value)), seed
 
 
+@pytest.mark.slow
 def test_result_exactly_at_the_size_limit_is_encoded() -> None:
     for seed in range(200):
         value = [draw(Random(seed), 3, is_plain=False)]

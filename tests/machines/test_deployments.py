@@ -67,6 +67,7 @@ class Seat:
 # -- state checks ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adds_field", [False, True])
 def test_defaults_that_depend_on_the_process_cause_no_alarm(adds_field):
     ids = count()
@@ -211,6 +212,7 @@ def literal(limit):
     return Literal["a"] if limit == 1 else str
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_in_transaction", [False, True])
 @pytest.mark.parametrize("make", [model, attrs_class, checked_dataclass, with_a_deque, literal])
 def test_replay_repeats_the_first_verdict_on_arguments(make, is_in_transaction):
@@ -299,6 +301,7 @@ def test_client_cannot_supply_a_verdict():
     assert refusal.value.kind == "TypeError"  # as on a member of an earlier release
 
 
+@pytest.mark.slow
 def test_servers_keep_accepted_commands_when_killed_and_given_a_stricter_model():
     lax, strict = hall(model(9)), hall(model(1))
 
@@ -316,6 +319,7 @@ def test_servers_keep_accepted_commands_when_killed_and_given_a_stricter_model()
     simulate(scenario, resources=[lax])
 
 
+@pytest.mark.slow
 async def test_orderly_stop_takes_a_snapshot_only_after_commands_of_a_users_machine(tmp_path):
     cls = hall(Seat)
     snapshots = []

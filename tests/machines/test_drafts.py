@@ -93,6 +93,7 @@ class Poll(StateMachine):
         return self.calls
 
 
+@pytest.mark.slow
 def test_each_resource_keeps_its_own_state_through_restarts(tmp_path, caplog):
     for run in (1, 2):
         with blocking.open(tmp_path, resources=[Poll]) as cc:
@@ -134,6 +135,7 @@ async def test_handle_can_be_closed_beside_an_operation_called_close():
         assert await (await cc.get("poll", Poll)).snapshot() == []
 
 
+@pytest.mark.slow
 def test_draft_runs_in_the_simulator():
     async def scenario(cluster):
         poll = await (await cluster.client()).create("poll", Poll)
@@ -383,6 +385,7 @@ def test_sum_of_no_decimals_is_a_decimal():
     assert repr(StateMachineHarness(Patches).query(Patches.total())) == "Decimal('0')"
 
 
+@pytest.mark.slow
 def test_long_list_of_one_enum_member_is_compared():
     cluster = Members(Patches)
     cluster.machines[0].colors += [Color.RED] * 450_000

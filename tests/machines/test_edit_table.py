@@ -103,6 +103,7 @@ def test_every_row_is_run():
     assert sorted(TABLE) == sorted(ROWS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROWS)
 def test_edit_has_the_outcome_in_its_row(name, caplog):
     edit, snapshots, before, after, draft = ROWS[name]

@@ -45,6 +45,7 @@ async def cli(*arguments):
     assert await asyncio.to_thread(main, [*map(str, arguments)]) == 0
 
 
+@pytest.mark.slow
 def test_status_names_a_joining_member_that_misreads_until_it_is_replaced():
     runbook = Runbook(EDITED)
 
@@ -79,6 +80,7 @@ def test_status_keeps_a_misreading_after_the_schema_is_replaced(monkeypatch):
     simulate(scenario, 1, resources=[(old := program()).Shop], options={"observer": None})
 
 
+@pytest.mark.slow
 def test_status_names_classes_that_keep_differing(monkeypatch):
     monkeypatch.setitem(PROBLEMS, DIFFERING, replace(PROBLEMS[DIFFERING], report_after_seconds=8.0))
     runbook = Runbook(DIFFERING)
@@ -119,6 +121,7 @@ def test_divergence_names_the_resource_before_the_timers(members):
     simulate(scenario, members, resources=[(release := program(uneven)).Shop], options={"check_interval": 1.0})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("opening", ["create", "get"])
 @pytest.mark.parametrize(
     ("changes", "warning"),

@@ -38,6 +38,7 @@ def assert_intact(cluster, count):
         assert type(shop).show.function(shop) == EXPECTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spelling", ["typed", "member"])
 @pytest.mark.parametrize("snapshots", [False, True])
 @pytest.mark.parametrize(
@@ -67,6 +68,7 @@ def test_harmful_edit_stops_the_first_member_and_its_remedy_rolls_out_and_back(n
     assert_intact(cluster, 26)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["field added", "field removed", "attribute added in init", "attribute removed"])
 @pytest.mark.parametrize("spelling", ["typed", "body", "bare"])
 def test_addition_or_removal_causes_no_alarm(name, spelling):
@@ -82,6 +84,7 @@ def test_addition_or_removal_causes_no_alarm(name, spelling):
     assert_intact(cluster, 6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshots", [False, True])
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -142,6 +145,7 @@ def test_any_in_a_union_causes_no_refusal():
     Members(program(union).Shop).restart(0, program(union, EDITS["field added"].changes).Shop)
 
 
+@pytest.mark.slow
 def test_annotated_declaration_is_not_state(caplog):
     renames = {"paid": "income", "#machine": '__renamed__: dict[str, str] = {"paid": "income"}'}
     cluster = Members(program().Shop, program(renames).Shop)
@@ -176,6 +180,7 @@ def test_harmful_edit_of_a_first_draft_is_refused(before, change, advice):
         cluster.restart(0, program(before, change).Shop)
 
 
+@pytest.mark.slow
 def test_new_attribute_that_an_old_command_changes_is_found_on_the_first_member():
     old = program()
     new = program(EDITS["attribute added in init"].changes, {"self.finish()": "self.tags.append('a'); self.finish()"})
@@ -216,6 +221,7 @@ def test_type_without_resources_can_change_freely():
     assert cluster.submit([0, 0, 1, "shop", "Shop", 1, 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshots", [False, True])
 def test_data_without_a_schema_opens_with_a_warning(snapshots, caplog):
     old = program()
@@ -239,6 +245,7 @@ def test_first_schema_protects_an_earlier_snapshot(name):
         cluster.restart(0, program(EDITS[name].changes).Shop)
 
 
+@pytest.mark.slow
 def test_schema_may_be_larger_than_a_capability():
     names = [f"MEMBER_{number}" for number in range(5000)]
     cluster = Members(hall(enum.Enum("Code", names)))
@@ -247,6 +254,7 @@ def test_schema_may_be_larger_than_a_capability():
         cluster.restart(0, hall(enum.Enum("Code", [*names[:-1], "NEW", names[-1]])), snapshots=True)
 
 
+@pytest.mark.slow
 def test_union_must_not_gain_a_class_that_takes_the_stored_objects():
     refund = {"#classes": "DECORATOR\nclass Refund(Order):\n    pass"}
     old = program()
@@ -267,6 +275,7 @@ def test_field_of_a_subclass_is_protected():
         cluster.restart(0, program(gift, {"note": "text"}).Shop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_registered", [False, True])
 @pytest.mark.parametrize("kind", [*KINDS][:4])
 @pytest.mark.parametrize("place", ["alone", "list", "dict", "typed dict", "record", "model"])
@@ -302,6 +311,7 @@ def test_mistaken_declaration_is_refused(renamed):
         Members(hall(Order))
 
 
+@pytest.mark.slow
 def test_new_part_that_needs_arguments_is_reported_before_the_upgrade(caplog):
     class Ring(StatePart):
         def __init__(self, size):

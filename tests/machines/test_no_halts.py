@@ -136,6 +136,7 @@ def test_leader_orders_a_set_also_in_a_full_batch_and_during_an_upgrade(kind, op
     assert isinstance(cluster.serializer.decode_value(data)[0], list | tuple)
 
 
+@pytest.mark.slow
 def test_full_batch_refuses_only_the_conversions_that_do_not_fit():
     cls = store(Note)
 
@@ -246,6 +247,7 @@ class Plan(StateMachine, errors=[BlockedError]):
     def untyped(self, task): ...
 
 
+@pytest.mark.slow
 def test_graph_with_very_many_paths_fails_the_call_or_the_snapshot(monkeypatch):
     monkeypatch.setattr(writer, "_UNCHECKED_COPIES", 100)
     cluster = Members(Plan)
@@ -262,6 +264,7 @@ def test_graph_with_very_many_paths_fails_the_call_or_the_snapshot(monkeypatch):
         cluster.members[0].snapshot()
 
 
+@pytest.mark.slow
 def test_constant_that_many_deep_entries_share_is_stored(monkeypatch):
     monkeypatch.setattr(writer, "_UNCHECKED_COPIES", 5000)
     cluster = Members(store(list))
@@ -294,6 +297,7 @@ class Shop(StateMachine):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_ctypes", [True, False])
 @pytest.mark.parametrize(
     "options",
@@ -328,6 +332,7 @@ def test_struct_with_a_reserved_key_fails_the_snapshot_instead_of_the_restore(op
             cluster.members[0].snapshot()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "unrelated",
     [
@@ -385,6 +390,7 @@ def test_exit_in_a_timer_names_the_method():
         cluster.advance(1)
 
 
+@pytest.mark.slow
 def test_exit_in_a_query_fails_only_that_query():
     async def scenario(cluster):
         handle = await (await cluster.client()).create("exits", Exits)

@@ -125,6 +125,7 @@ CORRECT = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("member", "advice"), MISTAKES.items(), ids=range(len(MISTAKES)))
 def test_mistake_is_named_with_the_line_to_write(shop, caplog, member, advice):
     Members(shop(member).Shop)
@@ -221,6 +222,7 @@ def test_harness_notices_a_change_to_a_value_of_the_class(shop, value, change):
         StateMachineHarness(cls).apply(cls.change())
 
 
+@pytest.mark.slow
 async def test_changed_value_of_the_class_is_unsafe_state_but_stops_no_snapshot(shop, tmp_path):
     cls = shop(
         "votes = {}\nprices = defaultdict(int, tea=float('nan'), pot=Plain())",

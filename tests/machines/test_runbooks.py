@@ -48,6 +48,7 @@ def folders(first_line="", decorator="@dataclass"):
     return loaded(FOLDERS.format(first_line=first_line, decorator=decorator))
 
 
+@pytest.mark.slow
 def test_operator_recovers_from_a_halting_command_with_every_acknowledged_write():
     runbook = Runbook(HALTING)
 
@@ -85,6 +86,7 @@ def test_operator_recovers_from_a_halting_command_with_every_acknowledged_write(
     assert runbook.steps == []
 
 
+@pytest.mark.slow
 def test_status_names_unsafe_state_until_the_class_is_corrected():
     runbook = Runbook(UNSAFE)
 

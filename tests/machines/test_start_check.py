@@ -32,6 +32,7 @@ async def run(directory, release, **options):
         await buy(cc, release)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["stopped", "killed"])
 async def test_override_is_needed_once(tmp_path, monkeypatch, caplog, name):
     old, new = program(), program(HARMFUL)
@@ -50,6 +51,7 @@ async def test_override_is_needed_once(tmp_path, monkeypatch, caplog, name):
     await run(tmp_path / name, new)
 
 
+@pytest.mark.slow
 async def test_deleted_resource_causes_no_refusal(tmp_path):
     await run(tmp_path, old := program())
     async with copycat.open(tmp_path, resources=[old.Shop]) as cc:
@@ -58,6 +60,7 @@ async def test_deleted_resource_causes_no_refusal(tmp_path):
     await run(tmp_path, program(HARMFUL))
 
 
+@pytest.mark.slow
 async def test_workers_that_start_together_are_all_refused(tmp_path):
     await run(tmp_path, program(), shared=True)
     new = program(HARMFUL)
@@ -67,6 +70,7 @@ async def test_workers_that_start_together_are_all_refused(tmp_path):
     assert [type(each) for each in errors] == [EditedClassError] * 3
 
 
+@pytest.mark.slow
 async def test_client_is_refused_while_the_old_worker_goes_on(tmp_path, monkeypatch):
     async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
         await buy(cc, old)
@@ -93,6 +97,7 @@ async def test_worker_of_a_larger_cluster_is_refused_while_another_worker_serves
             await worker("a", program(HARMFUL))
 
 
+@pytest.mark.slow
 async def test_takeover_only_warns(tmp_path, caplog):
     old, new = program(), program(HARMFUL)
     async with (
@@ -124,6 +129,7 @@ def test_new_version_cannot_lose_a_stored_attribute():
         cluster.restart(0, new.Shop, snapshots=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["attribute renamed", "attribute removed"])
 async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, monkeypatch, caplog, name):
     await run(tmp_path, program())
@@ -135,6 +141,7 @@ async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, mon
     assert "drops its stored attribute 'paid'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "spelling"),
     [
@@ -156,6 +163,7 @@ async def test_open_is_refused_for_data_that_another_process_serves(tmp_path, na
             await run(tmp_path, new, shared=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["timer renamed", "member removed, unused"])
 async def test_open_accepts_an_edit_of_what_the_serving_process_lacks(tmp_path, name):
     async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
@@ -193,6 +201,7 @@ async def test_refused_start_does_not_claim_to_have_dropped_data(tmp_path, caplo
     assert "dropped" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_process_with_more_classes_is_checked_before_it_takes_over(tmp_path):
     async with copycat.open(tmp_path, resources=[(old := program()).Shop], shared=True) as cc:
         await buy(cc, old)
@@ -225,6 +234,7 @@ def test_class_that_only_a_replayed_call_holds_is_protected():
         cluster.restart(0, program(copying, {"cents": "amount"}, spelling="bare").Shop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
 async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
     tmp_path, in_transaction, monkeypatch, caplog
@@ -248,6 +258,7 @@ async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
     assert "keep the order" in caplog.text
 
 
+@pytest.mark.slow
 async def test_harmless_edit_replays_the_log_once(tmp_path):
     counting = {"#classes": "calls = []", "self.finish()": "calls.append(1)"}
     async with copycat.open(tmp_path / "stopped", resources=[(old := program(counting)).Shop]) as cc:

@@ -74,6 +74,7 @@ async def test_level_of_a_release_gives_exactly_the_levels_of_that_release(commi
         assert await levels_of(cc) == theirs
 
 
+@pytest.mark.slow
 async def test_levels_rise_without_the_cap_and_never_fall(tmp_path):
     found = []
     for level_max in (19, None, 19):
@@ -83,6 +84,7 @@ async def test_levels_rise_without_the_cap_and_never_fall(tmp_path):
     assert cap_levels({"acme.bank": 7}, 19) == {"acme.bank": 7}
 
 
+@pytest.mark.slow
 async def test_command_on_a_directory_keeps_the_cap_of_its_programs(tmp_path):
     async with copycat.open(tmp_path, level_max=19) as cc:
         before = await levels_of(cc)
@@ -103,6 +105,7 @@ async def test_import_reads_any_line_end_and_whole_floats(end, caplog, monkeypat
     assert "are durable: 'm'" in caplog.text
 
 
+@pytest.mark.slow
 async def test_quota_counts_data_but_no_history():
     async with copycat.open(resources=[Journal]) as cc:
         await cc.access.set_quota(path="team", size_bytes=10_000)
@@ -154,6 +157,7 @@ def test_open_shows_the_call_that_takes_an_option(module, name):
         module.open(**{name: 1})
 
 
+@pytest.mark.slow
 async def test_gitignore_of_an_earlier_release_comes_to_cover_every_file(tmp_path):
     async with copycat.open(tmp_path):
         pass

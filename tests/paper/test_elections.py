@@ -65,6 +65,7 @@ def test_server_starts_as_follower() -> None:
     assert type(Member().raft.role) is Follower
 
 
+@pytest.mark.slow
 @pytest.mark.paper("3.4")
 def test_leader_heartbeats_prevent_new_elections() -> None:
     cluster = CoreCluster(5, seed=1)

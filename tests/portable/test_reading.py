@@ -83,6 +83,7 @@ STRANGE = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(STRANGE, st.data())
 def test_arbitrary_field_values_are_accepted_or_raise_decode_error_with_line_number(
     strange: bytes, data: st.DataObject

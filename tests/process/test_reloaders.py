@@ -130,6 +130,7 @@ def test_leader_in_reloader_parent_resigns_when_another_candidate_waits(
     assert not is_parent()
 
 
+@pytest.mark.slow
 def test_two_reloader_parents_back_off_from_trading_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "TICK_SECONDS", 0.001)
     monkeypatch.setattr(election, "may_have_reloader", lambda: True)

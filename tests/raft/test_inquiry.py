@@ -230,6 +230,7 @@ async def test_admin_command_is_not_sent_if_no_server_has_its_feature_level(
         assert now() - began <= min(timeout or 1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
 @virtual
 async def test_admin_command_waits_for_leaderless_servers_instead_of_reporting_unsupported(act: AdminCommand) -> None:

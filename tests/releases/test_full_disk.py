@@ -10,6 +10,7 @@ from tests.releases.released import Release
 from tests.releases.simulated import MixedCluster
 
 
+@pytest.mark.mixed_cluster
 @pytest.mark.long
 def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(old: Release) -> None:
     async def main() -> None:

@@ -37,6 +37,7 @@ class MovingCluster(MixedCluster):
         await self.wait_for_leader()
 
 
+@pytest.mark.mixed_cluster
 async def test_rolling_migration_to_tls_loses_no_writes(old: Release, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     files = {name: str(certificates.member(name)) for name in "abc"}

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 VALUE_BYTES, VALUES = 1 << 16, 16
 
 
+@pytest.mark.mixed_cluster
 @pytest.mark.parametrize("old_members", [1, 2])
 async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int, old: Release, tmp_path: Path) -> None:
     releases = [old] * old_members + [HERE] * (3 - old_members)
@@ -45,6 +46,7 @@ async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int
         await cluster.wait_for_equal_states()
 
 
+@pytest.mark.mixed_cluster
 async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_path: Path) -> None:
     async with started(MixedCluster(tmp_path, [old] * 3)) as cluster, writing(cluster, (old, HERE)) as load:
         for name, release in [*zip("abc", cycle([HERE])), ("b", old)]:
@@ -56,6 +58,7 @@ async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_pat
             await cluster.wait_for_equal_states()
 
 
+@pytest.mark.mixed_cluster
 @pytest.mark.parametrize("old_leads", [True, False])
 async def test_lagging_and_joining_members_install_snapshot_of_other_release(
     old_leads: bool, old: Release, tmp_path: Path

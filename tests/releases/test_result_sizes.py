@@ -131,6 +131,7 @@ def test_results_and_errors_of_every_shape_are_the_same(level: int, is_single: b
     pair.check_states()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
 def test_batches_of_a_map_are_the_same(level: int) -> None:
     pair = Pair(level)
@@ -195,6 +196,7 @@ def test_oversized_key_list_of_a_lease_fails_in_both_releases() -> None:
     assert pair.ask([member.etcd, 0, etcd.TIME_TO_LIVE, 1]) == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("may_miss", [True, False])
 def test_large_events_leave_the_same_state_and_snapshot(level: int, may_miss: bool) -> None:

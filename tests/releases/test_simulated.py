@@ -30,6 +30,7 @@ def settings_of(seed: int) -> Settings:
     return replace(drawn, work=work, bandwidth=0.0, forming=0.0, former=0, mixed=0, last=())
 
 
+@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 4), 103, 104))]

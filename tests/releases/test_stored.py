@@ -84,6 +84,7 @@ def assert_state(
     assert (to / state).read_bytes() == (kept.directory / state).read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("state", "members"), [("alone.state", ["alone"]), ("cluster.state", ["a", "b", "c"])])
 def test_sessions_timers_and_pending_events_are_byte_identical(
     state: str, members: list[str], kept: ReleaseArchive, tmp_path: Path
@@ -158,6 +159,7 @@ async def test_old_backup_and_snapshot_restore_into_new_cluster(
         assert found[name] == kept.expected["alone"][name]
 
 
+@pytest.mark.slow
 def test_inspect_keeps_all_released_fields(
     kept: ReleaseArchive, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -146,6 +146,7 @@ async def test_session_end_after_restore_calls_only_machines_holding_its_state(k
     assert called == [handles[3]._target]
 
 
+@pytest.mark.slow
 async def test_session_prunes_deleted_resources_from_its_used_set() -> None:
     replicas = Replicas(OwnResource)
     cc = await connect(replicas)

@@ -45,6 +45,7 @@ def told(herald: StateMachineHarness, session: Session) -> list[Any]:
     return [(event.instance, event.id, *event.arguments) for event in herald.events(session)]
 
 
+@pytest.mark.slow
 def test_publish_reaches_topic_subscribers_in_subscription_order(herald: StateMachineHarness) -> None:
     first, second = herald.session(), herald.session()
     herald.apply(LISTEN, "a", session=second, instance=1)

@@ -82,6 +82,7 @@ def check_seed(seed: int) -> Counter[str]:
     return counts
 
 
+@pytest.mark.slow
 def test_every_changed_answer_is_reported_in_random_logs() -> None:
     counts = sum(map(check_seed, range(5)), Counter[str]())
 

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+import pytest
+
 from copycat.resource import StateMachine, command, query
 from copycat.testing import StateMachineHarness
 
@@ -65,6 +67,7 @@ class UserPairs(Pairs[User]):
     pass
 
 
+@pytest.mark.slow
 def test_generic_machine_decodes_values_as_type_argument_of_subclass() -> None:
     ann = User("ann")
     for kind in (Users, LaterUsers):

@@ -88,6 +88,7 @@ COMMANDS: dict[str, Request] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COMMANDS)
 def test_oversized_command_result_is_refused_without_being_allocated(name: str, member: Member) -> None:
     batch = member.batch(*COMMANDS[name](member))

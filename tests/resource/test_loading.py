@@ -27,6 +27,7 @@ class NewerBank(StateMachine, name="test.bank", version=2):
     pass
 
 
+@pytest.mark.slow
 def test_machines_of_accepts_resources_and_machines_and_removes_duplicates() -> None:
     resources = [DistributedMap, DistributedMap[str, int], MapMachine, Bank, Counter, BankAccount, NewerBank]
 

@@ -12,6 +12,7 @@ from tests.resource.test_snapshot_equivalence import Log
 COUNT = 1300  # just below the size at which a dict grows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("resource", "lifetime", "bytes_max"),
     [(DistributedMap, [0, 0], 240), (DistributedMap, [60_000, 0], 440), (DistributedCache, [60_000], 480)],

@@ -54,6 +54,7 @@ def outcome(function: Any, *arguments: Any) -> Any:
     return found, [*map(type, found)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=str)
 def test_fast_argument_decoder_matches_general_decoder(method: Any) -> None:
     serializer = Serializer()

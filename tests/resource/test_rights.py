@@ -290,6 +290,7 @@ def test_watch_mode_records_unauthorized_listeners() -> None:
     assert refused(users) == [("user/ann", Right.READ, "news")]
 
 
+@pytest.mark.slow
 def test_one_user_cannot_evict_other_users_from_denial_log(users: Users) -> None:
     eve, ann = users.session("eve"), users.session("ann")
     users.commands(eve, [CATALOG, 0, CREATE, "secret", *MAP])
@@ -411,6 +412,7 @@ def test_invalid_admin_commands_are_refused_and_change_nothing(
     assert not users.executor.access.is_used
 
 
+@pytest.mark.slow
 def test_audit_log_keeps_latest_1000_admin_commands() -> None:
     users = Users()
     users.allow("ann", "bank", Right.READ)

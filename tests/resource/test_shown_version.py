@@ -33,6 +33,7 @@ async def create_first_version(directory):
         await (await cc.create("main", FirstBank)).audit()
 
 
+@pytest.mark.slow
 async def test_operators_see_the_active_version_while_stored_results_keep_the_first(tmp_path, caplog, capsys):
     await create_first_version(tmp_path)
     async with copycat.open(tmp_path, resources=[Bank], level_after=0) as cc:
@@ -47,6 +48,7 @@ async def test_operators_see_the_active_version_while_stored_results_keep_the_fi
     assert [each["version"] for each in json.loads(capsys.readouterr().out)["resources"]] == [3]
 
 
+@pytest.mark.slow
 async def test_new_command_mentions_level_after_while_only_that_wait_remains(tmp_path):
     await create_first_version(tmp_path)
     async with copycat.open(tmp_path, resources=[Bank]) as cc:

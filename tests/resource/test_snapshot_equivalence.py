@@ -74,6 +74,7 @@ def built_in_operations() -> Iterator[tuple[str, int]]:
             yield from ((host.machine.type_name, each) for each in (*table.commands, *table.queries, *table.checks))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(ROUND))
 def test_snapshot_restore_and_queries_do_not_make_replicas_diverge(seed: int) -> None:
     check_seed(seed)

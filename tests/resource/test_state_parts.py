@@ -200,6 +200,7 @@ class Museum(OldMuseum, name="test.museum", version=2, upgrades=1):
         return self.visitors.departures
 
 
+@pytest.mark.slow
 async def test_state_part_of_a_later_version_logs_no_error_before_the_upgrade(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -204,6 +204,7 @@ async def test_member_joining_during_mass_expiry_stays_consistent() -> None:
     assert list(capture(joined.executor)) == list(capture(replicas.replicas[0].executor))
 
 
+@pytest.mark.nightly_after(5)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ttl", [None, 10])
@@ -308,6 +309,7 @@ async def test_ephemeral_entries_are_restored_with_bounded_work_per_command(kind
     assert await most(4 * RESTORE_BATCH_SIZE) < 1.1 * await most(2 * RESTORE_BATCH_SIZE)
 
 
+@pytest.mark.slow
 @each_with_sessions
 @pytest.mark.parametrize("level", [Level.SESSION_LEVEL_UPGRADES, Level.TIMERS_IN_PARTS])
 async def test_all_ephemeral_entries_are_restored_for_clients_of_any_release(kind: Any, level: Level) -> None:

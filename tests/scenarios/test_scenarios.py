@@ -26,6 +26,7 @@ def performed(script: str) -> str:
     return COMMAND.sub(act, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_scenario_script_matches_its_recorded_output(path: Path, rewrite: bool) -> None:
     script = path.read_text(encoding="utf-8")

@@ -62,6 +62,7 @@ def test_keeper_takes_over_without_data_loss_when_a_second_process_opens() -> No
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.slow
 def test_keeper_preloads_the_state_before_taking_over(monkeypatch: pytest.MonkeyPatch) -> None:
     holders: list[str | None] = []
 
@@ -157,6 +158,7 @@ def test_worker_serves_until_a_new_keeper_starts_after_an_early_keeper_exit(how:
     simulate_machine(scenario, keepers=True)
 
 
+@pytest.mark.slow
 def test_keeper_that_passed_its_trial_period_is_replaced_immediately() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await kept(*"ab", machine=machine)

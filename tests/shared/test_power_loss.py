@@ -112,6 +112,7 @@ async def test_write_is_synced_while_events_could_end_the_session_of_an_old_clie
     assert process.is_synced
 
 
+@pytest.mark.slow
 def test_concurrent_writers_return_to_skipping_after_a_sync_on_a_slow_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tools.host_simulator.machine.DEFAULT_DISK_LATENCY_RANGE", (0.005, 0.005))
 
@@ -150,6 +151,7 @@ def test_number_of_unsynced_entries_is_limited(monkeypatch: pytest.MonkeyPatch) 
     on_one_host(test)()
 
 
+@pytest.mark.slow
 @on_one_host
 async def test_unsynced_write_survives_a_killed_process(process: Process) -> None:
     await process.call(process.pages.put, "a", 1)
@@ -166,6 +168,7 @@ async def test_clean_shutdown_keeps_the_entries_across_a_reboot(process: Process
     assert await (await Process(process.machine).open()).sizes() == [0, 0, 1]
 
 
+@pytest.mark.slow
 @on_one_host
 async def test_power_loss_empties_non_durable_resources_once_and_reuses_no_index(process: Process) -> None:
     await process.lose_a_deletion()
@@ -237,6 +240,7 @@ def test_empty_boot_id_counts_as_no_boot_id(monkeypatch: pytest.MonkeyPatch) -> 
     simulate_machine(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closes", [False, True])
 def test_failed_sync_of_acknowledged_writes_counts_as_a_power_loss(closes: bool) -> None:
     async def test(process: Process) -> None:
@@ -266,6 +270,7 @@ def test_servers_sync_every_write(count: int) -> None:
     simulate(scenario, count)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_through_repeated_power_cuts(seed: int) -> None:
@@ -289,6 +294,7 @@ def test_power_cuts_reveal_a_planted_mistake(mistake: str, monkeypatch: pytest.M
     assert any(run_power_cuts(seed, cuts=4).problems for seed in range(20))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_other_busy", [False, True])
 def test_resource_that_was_idle_for_ten_seconds_survives_a_power_loss(is_other_busy: bool) -> None:
     async def test(process: Process) -> None:
@@ -306,6 +312,7 @@ def test_resource_that_was_idle_for_ten_seconds_survives_a_power_loss(is_other_b
     on_one_host(test)()
 
 
+@pytest.mark.slow
 def test_write_after_an_idle_time_marks_the_resource_again() -> None:
     async def test(process: Process) -> None:
         await process.call(process.pages.put, "a", 1)
@@ -329,6 +336,7 @@ def test_marker_stays_until_the_log_is_synced(monkeypatch: pytest.MonkeyPatch) -
     on_one_host(test)()
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_invariants_hold_while_markers_come_and_go(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

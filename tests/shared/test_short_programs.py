@@ -40,6 +40,7 @@ def _small_log(monkeypatch):
     monkeypatch.setattr(server, "FINAL_SNAPSHOT_SECONDS", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_log")
 @pytest.mark.parametrize("shared", [False, True])
 async def test_close_finishes_all_due_snapshots_without_a_time_limit(tmp_path, monkeypatch, shared):
@@ -63,6 +64,7 @@ async def test_close_of_the_server_itself_keeps_its_time_limit(tmp_path, monkeyp
     assert "stops without a new snapshot" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_log")
 async def test_close_and_open_do_not_wait_for_a_snapshot_that_keeps_failing(tmp_path, monkeypatch, caplog):
     def fail(_):
@@ -75,6 +77,7 @@ async def test_close_and_open_do_not_wait_for_a_snapshot_that_keeps_failing(tmp_
     assert caplog.text.count("beyond its limit") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_log")
 @pytest.mark.parametrize("size", [150_000, 300_000])
 async def test_process_that_takes_over_a_log_beyond_its_limit_warns(tmp_path, monkeypatch, caplog, size):
@@ -88,6 +91,7 @@ async def test_process_that_takes_over_a_log_beyond_its_limit_warns(tmp_path, mo
     assert (f"the log in {tmp_path} has grown to" in caplog.text) == (size > 200_000)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_small_log")
 @pytest.mark.parametrize("shared", [False, True])
 async def test_open_finishes_the_snapshot_that_the_previous_program_left_undone(tmp_path, monkeypatch, shared):
@@ -101,6 +105,7 @@ async def test_open_finishes_the_snapshot_that_the_previous_program_left_undone(
         assert snapshots(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sells", [False, True])
 async def test_close_rewrites_a_large_state_exactly_if_a_users_command_would_be_replayed(tmp_path, sells):
     async with copycat.open(tmp_path, resources=[Tickets]) as cc:

@@ -47,6 +47,7 @@ async def hold(machine: SharedMachine, name: str) -> HeldLock:
     return await taken
 
 
+@pytest.mark.slow
 def test_lock_survives_a_long_pause_of_the_serving_process() -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
@@ -113,6 +114,7 @@ def test_paused_process_sees_its_lock_as_lost_before_it_resumes_work(holder_ends
     simulate_machine(scenario)
 
 
+@pytest.mark.slow
 def test_session_is_not_expired_until_its_client_can_detect_the_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
@@ -250,6 +252,7 @@ class Told:
         return True
 
 
+@pytest.mark.slow
 async def test_server_stops_vouching_for_sessions_when_a_second_member_joins() -> None:
     registry = LocalRegistry()
 

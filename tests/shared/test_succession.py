@@ -111,6 +111,7 @@ def test_new_process_preloads_the_state_before_taking_over(monkeypatch: pytest.M
     simulate_machine(scenario)
 
 
+@pytest.mark.slow
 def test_state_is_not_preloaded_without_memory_for_two_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("old", resources=[Old])

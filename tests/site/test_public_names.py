@@ -26,6 +26,7 @@ def member_differences():
     return found
 
 
+@pytest.mark.slow
 def test_listed_classes_have_exactly_the_listed_public_members():
     found = member_differences()
 

@@ -45,6 +45,7 @@ def test_history_read_from_a_file_gets_the_same_verdict(tmp_path: Path) -> None:
     simulate(scenario, members=1, resources=MACHINES)
 
 
+@pytest.mark.slow
 def test_open_guest_retries_until_the_cluster_is_available() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("ann")

@@ -34,6 +34,7 @@ class Watcher:
         return (await self.ask("/livez")).status, (await self.ask("/readyz")).status
 
 
+@pytest.mark.slow
 def test_leader_and_followers_report_ready() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -101,6 +102,7 @@ def test_member_without_quorum_is_live_but_not_ready() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_member_is_live_but_not_ready_before_the_cluster_forms() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.start("a")
@@ -175,6 +177,7 @@ async def test_unknown_paths_are_passed_to_the_wrapped_application() -> None:
     assert (await ask(MemberApplication(server), "/livez", method="POST")).status == 405
 
 
+@pytest.mark.slow
 async def test_health_endpoints_work_in_every_process_sharing_a_directory(tmp_path: Path) -> None:
     first, second = copycat.open(tmp_path, shared=True), copycat.open(tmp_path, shared=True)
     here, there = MemberApplication(first), MemberApplication(second)  # type: ignore[arg-type]  # both are SharedCopycats

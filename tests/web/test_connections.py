@@ -141,6 +141,7 @@ def shorten(monkeypatch: pytest.MonkeyPatch) -> Shorten:
     return lambda name: monkeypatch.setattr(connections, name, 0.05)
 
 
+@pytest.mark.slow
 async def test_headers_are_accepted_up_to_the_limit_and_refused_beyond_it(port: Port) -> None:
     port.start()
     start = GET.removesuffix(b"\r\n") + b"X: "
@@ -161,6 +162,7 @@ async def test_headers_are_accepted_up_to_the_limit_and_refused_beyond_it(port: 
         assert b"have more than 64 KiB" in read_to_end(port.connect(request)), request[:100]
 
 
+@pytest.mark.slow
 async def test_large_body_does_not_count_toward_the_header_limit(port: Port) -> None:
     port.start()
     size = 1 << 20
@@ -171,6 +173,7 @@ async def test_large_body_does_not_count_toward_the_header_limit(port: Port) -> 
     read_until(client, b"done.", 2)
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_finish_its_request_is_disconnected(port: Port, shorten: Shorten) -> None:
     port.start(http2=lambda _, others: GrpcRefusal(others))
     silent = [port.connect(shakes_hands=False), port.connect(), port.connect(b"PRI * "), port.connect(HTTP2_PREFACE)]
@@ -244,6 +247,7 @@ async def test_client_that_never_reads_uses_bounded_memory_and_is_disconnected(p
     await wait_until(lambda: not port.connections)
 
 
+@pytest.mark.slow
 async def test_slow_watch_client_is_exempt_from_the_unread_response_timeout(
     port: Port, shorten: Shorten, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +270,7 @@ async def test_watch_ends_on_disconnect_despite_pipelined_requests(port: Port) -
     await wait_until(lambda: port.watches == 0)
 
 
+@pytest.mark.slow
 async def test_connection_limit_evicts_the_longest_idle_connection_but_never_a_watch(port: Port) -> None:
     port.start(connections_max=3)
     watches = [port.connect(WATCH)]

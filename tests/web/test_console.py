@@ -209,6 +209,7 @@ async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
 # -- the page ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_console_works_in_every_process_sharing_a_directory(tmp_path: Path) -> None:
     async with (
         copycat.open(tmp_path, shared=True, name="worker-1") as one,

@@ -14,6 +14,7 @@ from tests.etcd.cluster import health, post
 ANY_PORT = "127.0.0.1:0"
 
 
+@pytest.mark.slow
 async def test_etcd_server_serves_clients_only_inside_its_async_with_block() -> None:
     async with copycat.open() as cc:
         async with EtcdServer(cc, ANY_PORT) as server:

@@ -90,6 +90,7 @@ def test_metrics_reflect_cluster_activity_and_member_failure() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_queues_beyond_the_series_limit_are_aggregated_into_one_series(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("copycat.web.metrics.LABELLED_QUEUES_MAX", 2)
 
@@ -173,6 +174,7 @@ class TestWithPrometheusClient:
     def _needs_it(self) -> None:
         pytest.importorskip("prometheus_client", reason="prometheus-client is not installed")
 
+    @pytest.mark.slow
     async def test_collector_exposes_the_same_series_as_the_http_endpoint(self) -> None:
         from prometheus_client import CollectorRegistry, generate_latest
         from prometheus_client.parser import text_string_to_metric_families as parse

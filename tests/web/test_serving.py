@@ -128,6 +128,7 @@ async def test_server_accepts_tls_credentials_as_file_directory_or_context(tmp_p
         await server.stop()
 
 
+@pytest.mark.slow
 async def test_renewed_certificate_is_loaded_while_serving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -114,6 +114,7 @@ def test_in_flight_flush_does_not_mark_rewritten_blocks_as_durable(log: BaseLog)
     assert flush(log) == (8, 7)
 
 
+@pytest.mark.slow
 def test_old_blocks_are_read_from_disk_across_segments_and_generations() -> None:
     log = open_log(make_disk(), segment=20_000, cache=5_000)
     blocks = []

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -99,7 +100,7 @@ class LogOnFaultyDisk(RuleBasedStateMachine):
         assert self.log.durable_index <= self.log.last_index
 
 
-TestLogOnFaultyDisk = LogOnFaultyDisk.TestCase
+TestLogOnFaultyDisk = pytest.mark.slow(LogOnFaultyDisk.TestCase)
 TestLogOnFaultyDisk.settings = settings(
     max_examples=60, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
 )

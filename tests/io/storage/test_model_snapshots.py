@@ -3,6 +3,7 @@
 import random
 from dataclasses import dataclass, replace
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -262,7 +263,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         assert self.log.term_at(block.first_index) == block.term
 
 
-TestLogOnSnapshots = LogOnSnapshots.TestCase
+TestLogOnSnapshots = pytest.mark.slow(LogOnSnapshots.TestCase)
 TestLogOnSnapshots.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
 )

@@ -21,6 +21,7 @@ from tests.io.storage.helpers import (
 )
 
 
+@pytest.mark.slow
 def test_write_torn_at_any_byte_preserves_all_earlier_blocks() -> None:
     """The test zeroes the file from each offset to its end. Recovery must neither lose nor invent a block."""
     disk = make_disk()
@@ -66,6 +67,7 @@ def test_lost_page_in_a_batch_drops_the_later_records_of_that_batch() -> None:
     assert not recovered.is_faulty
 
 
+@pytest.mark.slow
 def test_truncated_blocks_do_not_reappear_after_a_crash() -> None:
     for seed in range(200):
         disk = make_disk()

@@ -244,6 +244,7 @@ def test_eio_becomes_corruption_error_and_other_os_errors_propagate(monkeypatch:
             file.verify()
 
 
+@pytest.mark.slow
 def test_file_shrinking_during_a_read_raises_corruption_error() -> None:
     """Only another process can truncate a snapshot file."""
 

@@ -215,6 +215,7 @@ def test_snapshot_at_the_same_index_replaces_the_existing_file() -> None:
         take(snapshots, snapshot_header(5, term=2))
 
 
+@pytest.mark.slow
 def test_large_snapshot_is_synced_every_8_mib() -> None:
     disk = make_disk()
     snapshots = open_snapshots(disk)
@@ -519,6 +520,7 @@ def test_open_snapshots_uses_the_storage_directory_name_and_cluster_id() -> None
     assert Storage(DIRECTORY, disk=disk).open_snapshots().last_indices == ()
 
 
+@pytest.mark.slow
 def test_snapshots_can_be_written_and_received_concurrently_on_a_real_disk(tmp_path: Path) -> None:
     snapshots = Snapshots.open(OsDisk(), str(tmp_path))
     writer = snapshots.start_writing(snapshot_header(8))

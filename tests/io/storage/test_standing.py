@@ -196,6 +196,7 @@ def test_discard_frees_cache_and_index_memory() -> None:
     assert [block.first_index for block in all_blocks(log)] == list(range(log.first_index, 201))
 
 
+@pytest.mark.slow
 def test_crash_during_discard_leaves_no_gap_in_the_log() -> None:
     for stop in range(12):
         for seed in range(6):
@@ -323,6 +324,7 @@ def test_pending_segment_removals_survive_a_reset() -> None:
         assert firsts(disk) == [101]
 
 
+@pytest.mark.slow
 def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
     """With the snapshot, both logs open to the same state. Without the snapshot, the old log is unchanged."""
     stop, done = 0, False

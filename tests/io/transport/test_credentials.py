@@ -130,6 +130,7 @@ def test_member_certificate_also_matches_ids_with_a_numeric_suffix() -> None:
     assert principal_uri(Role.MEMBER, "10.0.0.1:5001") == "copycat:member/10.0.0.1%3A5001"
 
 
+@pytest.mark.slow
 def test_changed_file_is_reloaded_and_invalid_file_is_logged_once(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -167,6 +168,7 @@ def test_changed_file_is_reloaded_and_invalid_file_is_logged_once(
     assert credentials.contexts is not second
 
 
+@pytest.mark.slow
 def test_member_with_suffixed_id_reloads_a_certificate_for_its_base_name(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -177,6 +179,7 @@ def test_member_with_suffixed_id_reloads_a_certificate_for_its_base_name(
     assert (str(credentials.contexts.principal), caplog.records) == ("member 'a'", [])
 
 
+@pytest.mark.slow
 def test_credential_files_are_polled_periodically_until_close(certificates: Certificates) -> None:
     credentials = Credentials(certificates.member("a"))
 
@@ -199,6 +202,7 @@ def test_credential_files_are_polled_periodically_until_close(certificates: Cert
         runner.run(test())
 
 
+@pytest.mark.slow
 def test_certificate_expiry_is_logged_daily_during_the_last_30_days(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -224,6 +228,7 @@ def test_certificate_expiry_is_logged_daily_during_the_last_30_days(
     assert caplog.records == []
 
 
+@pytest.mark.slow
 def test_user_supplied_ssl_context_is_used_unchanged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     context = ssl.create_default_context()
@@ -259,6 +264,7 @@ def test_foreign_credentials_report_the_certificate_expiry_time(
     assert credentials.expires_at == pytest.approx(time.time() + 700 * DAY_SECONDS, abs=600)
 
 
+@pytest.mark.slow
 def test_foreign_credentials_reload_a_changed_certificate_file(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -151,6 +151,7 @@ def test_frame_wire_format_is_stable() -> None:
     assert encode_frames([b"abc", b""]) == encode_frame(b"abc") + bytes(8)
 
 
+@pytest.mark.slow
 @given(
     sizes=st.lists(st.integers(1, 300), min_size=1, max_size=8), cuts=st.lists(st.integers(0, 3000)), limit=st.just(100)
 )

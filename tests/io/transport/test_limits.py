@@ -55,6 +55,7 @@ class Caller(asyncio.Transport):
     abort = close
 
 
+@pytest.mark.slow
 def test_slow_frame_is_allowed_while_progressing_but_times_out_if_trickled() -> None:
     async def main(_cluster: SimulatedCluster) -> None:
         caller = Caller()
@@ -97,6 +98,7 @@ def test_last_file_descriptors_are_reserved_for_ports_with_few_connections(
     assert is_short_of_descriptors(descriptor, connections) is is_short
 
 
+@pytest.mark.slow
 @pytest.mark.posix
 @pytest.mark.parametrize("kind", ["tcp", "unix", "tls"])
 async def test_listener_refuses_clients_when_file_descriptors_run_short(

@@ -496,6 +496,7 @@ async def test_server_close_does_not_wait_for_a_client_that_never_starts_tls(mon
     writer.close()
 
 
+@pytest.mark.slow
 async def test_failed_tls_connections_report_a_reason() -> None:
     client, server_context = contexts()
     transport = TcpTransport(ssl_context=client, server_ssl_context=server_context)

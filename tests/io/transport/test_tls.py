@@ -65,6 +65,7 @@ async def refusal(server: Server, **options: Any) -> CopycatError:
         await transport.close()
 
 
+@pytest.mark.slow
 def test_both_sides_learn_the_principal_from_the_peer_certificate(run: Run, certificates: Certificates) -> None:
     async def test() -> None:
         here, there = Peer(), Peer()
@@ -126,6 +127,7 @@ def test_plaintext_client_gets_authentication_error_from_a_tls_server(run: Run, 
     run(test())
 
 
+@pytest.mark.slow
 def test_client_sends_no_frames_to_a_server_without_a_member_certificate(
     run: Run, certificates: Certificates, tmp_path: Path
 ) -> None:
@@ -182,6 +184,7 @@ def test_tls_client_does_not_fall_back_to_a_plaintext_server(run: Run, certifica
     run(test())
 
 
+@pytest.mark.slow
 def test_cancelled_tls_connect_leaves_no_unhandled_exceptions(run: Run, certificates: Certificates) -> None:
     file = certificates.member("a")
 
@@ -205,6 +208,7 @@ def test_cancelled_tls_connect_leaves_no_unhandled_exceptions(run: Run, certific
     run(test())
 
 
+@pytest.mark.slow
 def test_optional_tls_accepts_plaintext_connections_and_counts_them(run: Run, certificates: Certificates) -> None:
     a, b = certificates.member("a"), certificates.member("b")
 
@@ -324,6 +328,7 @@ def test_tls_handshake_succeeds_when_sent_byte_by_byte(run: Run, certificates: C
     run(test())
 
 
+@pytest.mark.slow
 def test_silent_clients_cannot_lock_out_a_member(run: Run, certificates: Certificates) -> None:
     member, user = certificates.member("b"), certificates.user("orders")
 

@@ -286,6 +286,7 @@ async def test_client_closing_with_queued_frames_unregisters_without_blocking_ot
         assert [HEADER_UNREGISTER.unpack_from(frame)[1] for frame in ends] == [session]
 
 
+@pytest.mark.slow
 @virtual
 async def test_queued_commands_are_executed_once_after_a_leader_notice() -> None:
     async with Cluster() as cluster:

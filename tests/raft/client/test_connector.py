@@ -64,6 +64,7 @@ async def running(line: Line) -> AsyncIterator[Connector]:
 # -- which server ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @virtual
 async def test_clients_spread_over_the_servers() -> None:
     async with Cluster("abc") as cluster:

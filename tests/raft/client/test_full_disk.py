@@ -185,6 +185,7 @@ async def resent_writes_wait_for_space(cluster: SimulatedCluster) -> None:
     assert all(seen is not None and seen >= number for number, seen in enumerate(results[1::2]))
 
 
+@pytest.mark.slow
 def test_resent_writes_are_applied_once_and_in_order_when_space_returns() -> None:
     simulate(resent_writes_wait_for_space, storage={"free_space_min": FREE_SPACE_MIN})
 

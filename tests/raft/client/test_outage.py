@@ -151,6 +151,7 @@ async def test_refused_fail_fast_write_does_not_block_later_calls() -> None:
         assert now() - began < AT_ONCE
 
 
+@pytest.mark.slow
 @virtual
 async def test_many_refused_fail_fast_writes_end_within_the_fail_fast_timeout() -> None:
     async with Cluster() as cluster:

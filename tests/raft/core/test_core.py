@@ -257,6 +257,7 @@ def test_leader_that_refuses_connections_is_replaced_before_the_election_timeout
     assert cluster.now - killed < cluster.config.election_timeout_ms
 
 
+@pytest.mark.slow
 def test_repeated_connection_refusals_rarely_cause_split_votes() -> None:
     terms_needed = []
     for seed in range(40):

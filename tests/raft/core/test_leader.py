@@ -95,6 +95,7 @@ def test_new_leader_adds_the_idle_period_to_log_time() -> None:
     assert third.time == 9_005
 
 
+@pytest.mark.slow
 def test_log_time_keeps_advancing_while_nothing_is_written() -> None:
     member = Member(HISTORY, term=2)
     member.follow()

@@ -8,6 +8,8 @@ from copycat.raft.core.events import LeadershipTransferRequested
 from tests.seeds import seeds
 
 
+@pytest.mark.nightly_after(37)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(60, quick=15))
 @pytest.mark.parametrize("more", ["nothing", "snapshots", "members"])
 def test_random_faults_never_break_an_invariant_and_the_cluster_recovers(seed: int, more: str) -> None:
@@ -91,6 +93,8 @@ def change_members(cluster: CoreCluster) -> None:
         cluster.propose_configuration(node.name, sorted(active), sorted(passive))
 
 
+@pytest.mark.nightly_after(15)
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(80, quick=20))
 def test_damaged_logs_are_repaired_without_stale_reads_under_random_faults(seed: int) -> None:
     """Disks lose durable data, members pause, and leadership is transferred just as a repair ends."""

@@ -341,6 +341,7 @@ def test_silent_transfer_stops_blocking_compaction_after_a_timeout() -> None:
     assert not transfer.retains_log_entries(member.now + PROGRESS_TIMEOUT_MS + 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip_ms", [0, 60, 180, 300])
 @pytest.mark.parametrize("drops", [False, True], ids=["in order", "one at a time"])
 def test_snapshot_transfer_completes_whether_followers_buffer_or_drop_chunks(

@@ -39,6 +39,7 @@ def test_leader_stays_unless_the_working_disks_form_a_quorum(size, lags):
     assert member.raft.is_leader
 
 
+@pytest.mark.slow
 def test_each_attempt_doubles_the_wait_until_a_long_calm(monkeypatch):
     member = ready()
     times = [at for at, _ in attempts(member, 37, {"b": 0, "c": 0})]

@@ -419,6 +419,7 @@ def test_event_overflow_ends_a_session_of_an_older_feature_level(client: int, in
     assert SessionTerminated(log.listener.id, SessionEndReason.OVERFLOWED) in log.tell("one more")
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_each_handle_receives_all_events_in_order_except_for_reported_gaps(seed: int) -> None:

@@ -94,6 +94,7 @@ def found_to_differ(directory: Path, name: str, *, by_file_only: bool = False) -
         keeper.save(structs.replace(metadata, diverged_at=7))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_file_only", [False, True])
 async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_warning(
     tmp_path: Path, by_file_only: bool
@@ -113,6 +114,7 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
     assert "restore from the .diverged file of the leader" in judged(tmp_path, *"abc").possible_losses[0]
 
 
+@pytest.mark.slow
 async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         client = await cluster.client()
@@ -168,6 +170,7 @@ async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(
     assert 0 <= saved(salvage, tmp_path / "backup").total < 40
 
 
+@pytest.mark.slow
 async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: Path) -> None:
     await written(tmp_path, 3, 40)
     rot(tmp_path, "a", 0.4)
@@ -221,6 +224,7 @@ async def test_repair_raises_log_error_when_nothing_can_be_saved(tmp_path: Path)
         judged(tmp_path, "a")
 
 
+@pytest.mark.slow
 async def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     (tmp_path / "other").mkdir()

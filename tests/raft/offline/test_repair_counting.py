@@ -65,6 +65,7 @@ def lose_metadata(directory: Path) -> None:
         path.write_bytes(b"damaged")
 
 
+@pytest.mark.slow
 def test_learner_does_not_count_toward_the_quorum_even_without_metadata(tmp_path: Path) -> None:
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
 
@@ -144,6 +145,7 @@ def test_stale_copy_does_not_count_if_a_peer_recorded_a_later_start(tmp_path: Pa
     assert "found" in losses(tmp_path, "b", "original")
 
 
+@pytest.mark.slow
 def test_stale_copy_does_not_count_if_it_lacks_acknowledged_entries(tmp_path: Path) -> None:
     names: list[str] = []
 
@@ -161,6 +163,7 @@ def test_stale_copy_does_not_count_if_it_lacks_acknowledged_entries(tmp_path: Pa
     assert "has acknowledged index" in losses(tmp_path, *names)
 
 
+@pytest.mark.slow
 def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_path: Path) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for name in "bc":
@@ -179,6 +182,7 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
     assert "has continued alone" in salvage.possible_losses[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "why"),
     [({"outdated": True}, "has not caught up"), ({"incarnation": bytes(16)}, "a different directory")],
@@ -197,6 +201,7 @@ async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unrelia
     assert ("older copy" in "".join(found_in(tmp_path, "b")[0].notes)) is ("outdated" in changes)
 
 
+@pytest.mark.slow
 async def test_log_that_contradicts_its_snapshot_is_reported_as_damaged(tmp_path: Path) -> None:
     for name in ("one", "other"):
         async with Cluster(1, tmp_path / name) as cluster:
@@ -208,6 +213,7 @@ async def test_log_that_contradicts_its_snapshot_is_reported_as_damaged(tmp_path
     assert "damaged or missing" in losses(tmp_path / "one", "a")
 
 
+@pytest.mark.slow
 async def test_restored_directory_cannot_be_combined_with_directories_of_the_old_cluster(tmp_path: Path) -> None:
     await written(tmp_path)
     saved(judged(tmp_path, "a", "b"), tmp_path / "backup")
@@ -233,6 +239,7 @@ def test_learner_reveals_that_a_copy_predates_its_joining(tmp_path: Path) -> Non
     assert "it is an older copy, from before b joined" in losses(tmp_path, "alone/a", "b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [1, 30], ids=["shorter", "longer"])
 def test_repair_reports_lost_writes_if_a_copy_of_the_only_voter_has_a_higher_term(tmp_path: Path, writes: int) -> None:
     async def write(cluster: SimulatedCluster) -> None:

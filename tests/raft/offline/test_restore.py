@@ -183,6 +183,7 @@ async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
     assert cluster.status(name).cluster_id == cluster.status("a").cluster_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_member_joining_after_a_restore_receives_the_restored_snapshot(size: int, tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
@@ -319,6 +320,7 @@ async def test_members_with_different_restored_states_do_not_form_a_cluster(tmp_
     assert f"c begins with the restored state {other.digest.hex()[:8]}, but a with" in reasons
 
 
+@pytest.mark.slow
 async def test_restored_member_must_start_with_the_same_member_list(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     cluster = restored_cluster(read(tmp_path / "backup"))
@@ -328,6 +330,7 @@ async def test_restored_member_must_start_with_the_same_member_list(tmp_path: Pa
     await cluster.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.3, 0.9, 1.0])
 async def test_truncated_or_corrupt_backup_is_rejected(tmp_path: Path, share: float) -> None:
     path = tmp_path / "backup"
@@ -358,6 +361,7 @@ async def test_backup_of_another_state_machine_is_rejected(tmp_path: Path) -> No
         read(tmp_path / "backup", Other)
 
 
+@pytest.mark.slow
 async def test_restore_writes_only_to_an_unused_directory(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
@@ -383,6 +387,7 @@ async def test_restore_writes_only_to_an_unused_directory(tmp_path: Path) -> Non
         write_restored_directory(Storage(directory), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
+@pytest.mark.slow
 async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
@@ -395,6 +400,7 @@ async def test_restore_on_a_full_disk_leaves_the_directory_empty(tmp_path: Path)
     write_restored_directory(Storage("a", disk=disk), restored, MEMBERS[0], MEMBERS, CHANCE)
 
 
+@pytest.mark.slow
 async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_path: Path) -> None:
     """After a power failure at any operation, the directory is empty, refused or complete."""
     await backed_up(tmp_path / "backup")
@@ -427,6 +433,7 @@ async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_
     pytest.fail("it never came to its end")
 
 
+@pytest.mark.slow
 async def test_corrupt_restored_state_is_detected_at_the_first_start(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")

@@ -21,6 +21,7 @@ def replaced(configuration: Configuration, *names: str) -> Configuration:
     return configuration
 
 
+@pytest.mark.slow
 def test_configuration_remembers_a_bounded_list_of_recently_removed_members() -> None:
     names = [
         f"{REMOVED_IDS_MAX + 5 - number:04}".ljust(MEMBER_ID_BYTES_MAX, "x") for number in range(REMOVED_IDS_MAX + 5)

@@ -72,6 +72,7 @@ def test_malformed_chunks_raise_protocol_error(records: Any) -> None:
         list(decode_chunks([encode_msgpack(records)]))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=50))
 def test_arbitrary_bytes_decode_to_records_or_raise_protocol_error(data: bytes) -> None:
     try:

@@ -54,6 +54,7 @@ def access_of(cluster: ClusterOfUsers, name: str) -> AccessMachine:
     return driver.executor.access
 
 
+@pytest.mark.slow
 async def test_access_control_is_inactive_before_first_admin_command(cluster: ClusterOfUsers, tmp_path: Path) -> None:
     for cc in (await cluster.user("ann"), await cluster.user("plain", is_plain=True)):
         users = await cc.create("users", DistributedMap[str, int])
@@ -112,6 +113,7 @@ async def test_non_admin_cannot_grant_rights_and_error_names_allowed_users(clust
     assert not access_of(cluster, "a").is_used
 
 
+@pytest.mark.slow
 async def test_revoking_certificate_closes_its_connections_and_refuses_new_handshakes(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     callers = []
@@ -136,6 +138,7 @@ async def call_as(cluster: ClusterOfUsers, user: str, member: str) -> caller.Cal
     return await caller.call(cluster, member)
 
 
+@pytest.mark.slow
 async def test_certificate_of_removed_member_is_refused_for_client_connections(
     cluster: ClusterOfUsers,
 ) -> None:
@@ -205,6 +208,7 @@ async def test_call_after_right_is_revoked_raises_permission_denied_error(cluste
     assert await cluster.elected() == leader
 
 
+@pytest.mark.slow
 async def test_new_leader_reports_why_session_ended_after_right_was_revoked(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_mode("on")
@@ -224,6 +228,7 @@ async def test_new_leader_reports_why_session_ended_after_right_was_revoked(clus
     assert await ann.answer(Tag.ENDED) == HEADER_SESSION_ENDED.pack(Tag.ENDED, session, SessionEndReason.UNKNOWN) + why
 
 
+@pytest.mark.slow
 async def test_metrics_right_grants_no_access_to_resources_or_administration(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.create("users", DistributedMap)
@@ -302,6 +307,7 @@ async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
             await admin.access.open_etcd()
 
 
+@pytest.mark.slow
 async def test_backup_requires_administer_right_and_is_audited(
     cluster: ClusterOfUsers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -382,6 +388,7 @@ async def test_leader_logs_its_last_denials_when_it_stops_leading(size: int, cap
         assert caplog.text.count("user/ann has no right to create at 'bank'") == 1
 
 
+@pytest.mark.slow
 async def test_watch_mode_records_denied_follower_read_on_the_leader() -> None:
     clock = StoppableClock()
     async with ClusterOfUsers(clock=clock) as cluster:
@@ -402,6 +409,7 @@ async def test_watch_mode_records_denied_follower_read_on_the_leader() -> None:
         assert (refusal.caller, refusal.rights, refusal.path) == ("user/ann", Right.READ, "bank")
 
 
+@pytest.mark.slow
 async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the_log(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_mode("watch")
@@ -445,12 +453,14 @@ async def test_embedded_or_shared_directory_client_acts_as_the_member(tmp_path: 
             assert (await cc.access.show()).mode == "on"
 
 
+@pytest.mark.slow
 async def test_set_mode_rejects_unknown_mode(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     with pytest.raises(ConfigurationError, match="the mode is one of off, watch, on, not 'perhaps'"):
         await admin.access.set_mode("perhaps")
 
 
+@pytest.mark.slow
 async def test_overlong_user_name_or_admin_command_is_refused(cluster: ClusterOfUsers) -> None:
     cluster.new_user("x" * 260)
     with pytest.raises(HandshakeError, match="not allowed: the name in the certificate is too long"):
@@ -462,6 +472,7 @@ async def test_overlong_user_name_or_admin_command_is_refused(cluster: ClusterOf
     assert cluster.status(await cluster.elected()).last_index < before + 10
 
 
+@pytest.mark.slow
 async def test_newline_in_path_cannot_forge_audit_log_line(
     cluster: ClusterOfUsers, caplog: pytest.LogCaptureFixture
 ) -> None:

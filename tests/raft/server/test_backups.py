@@ -113,6 +113,7 @@ class Published(NamedTransport):
         return await super().connect(Address(address.host, address.port - 1000), hello, handler, timeout=timeout)
 
 
+@pytest.mark.slow
 async def test_fetch_backup_finds_leader_when_advertised_addresses_are_unreachable(
     tmp_path: Path,
 ) -> None:
@@ -220,6 +221,7 @@ async def test_backup_restarts_from_new_leader_after_leader_failure(tmp_path: Pa
         assert left_in(tmp_path) == ["backup"]
 
 
+@pytest.mark.slow
 async def test_partitioned_leader_serves_no_backup(tmp_path: Path) -> None:
     async with make_cluster() as cluster:
         await cluster.client()

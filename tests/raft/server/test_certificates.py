@@ -69,6 +69,7 @@ async def test_member_presenting_another_identitys_certificate_is_refused(
     await impostor.close()
 
 
+@pytest.mark.slow
 async def test_connection_is_closed_if_member_later_claims_another_id(certificates: Certificates) -> None:
     members = three_members()
     a, there = RaftServer("a", members, Notebook, tls=certificates.member("a"), config=QUICK), Peer()

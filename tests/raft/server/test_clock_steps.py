@@ -36,6 +36,7 @@ def test_steady_clock_never_goes_back(source, expected, steps):
     assert reported == steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 def test_steps_cost_no_member_no_election_and_no_lock(members, lost_ms):
     async def scenario(cluster):
@@ -55,6 +56,7 @@ def test_steps_cost_no_member_no_election_and_no_lock(members, lost_ms):
     simulate(scenario, members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 40, 5000])
 def test_step_voids_the_leader_lease_until_a_later_round_renews_it(step, lost_ms):
     async def scenario(cluster):

@@ -114,6 +114,7 @@ def test_deposed_partitioned_leader_sends_no_stale_responses(question: str) -> N
     simulate(scenario)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 def test_client_keeps_session_and_lock_when_it_contacts_deposed_leader(seed: int) -> None:

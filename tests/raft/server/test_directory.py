@@ -53,6 +53,7 @@ async def test_event_loop_keeps_running_while_large_state_is_loaded(data: Path, 
     assert threading.current_thread() not in reader.threads
 
 
+@pytest.mark.slow
 async def test_cancelled_open_releases_the_data_directory(data: Path, reader: Reader) -> None:
     opening = asyncio.create_task(copycat.open(data).__aenter__())
     await asyncio.to_thread(reader.began.wait)

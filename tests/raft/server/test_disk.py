@@ -419,6 +419,7 @@ def test_with_equal_disks_leader_refuses_writes_before_any_follower_is_full() ->
     simulate(scenario, storage=STORAGE, seed=10)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 def test_cluster_survives_filling_its_disks_and_recovers_when_space_is_freed(seed: int) -> None:

@@ -65,6 +65,7 @@ async def total_downtime(cluster):
     return cluster.nodes[cluster.leader()].server.driver.executor.context.downtime_ms / 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("power", [False, True])
 def test_each_stop_counts_once_and_is_logged(members, power, caplog):
@@ -84,6 +85,7 @@ def test_each_stop_counts_once_and_is_logged(members, power, caplog):
     assert logged == pytest.approx([HOUR, HOUR, 1], abs=0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("power", "jumps", "expected"),
     [
@@ -136,6 +138,7 @@ def test_member_that_kept_running_reports_no_downtime():
         simulate(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_rolling_restart_of_an_idle_cluster_loses_no_time():
     async def scenario(cluster):
         await write(cluster, a=HOUR, b=HOUR + 2)
@@ -164,6 +167,7 @@ def test_restarted_leader_continues_from_the_time_of_a_member_that_kept_running(
     assert True in [simulate(scenario, seed=seed) for seed in range(4)]
 
 
+@pytest.mark.slow
 def test_member_that_caught_up_with_old_blocks_reports_the_whole_stop():
     async def scenario(cluster):
         await cluster.elected()
@@ -179,6 +183,7 @@ def test_member_that_caught_up_with_old_blocks_reports_the_whole_stop():
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_member_that_returns_late_does_not_add_the_stop_again():
     async def scenario(cluster):
         await write(cluster, a=HOUR, b=HOUR + 30)
@@ -205,6 +210,7 @@ def test_stop_counts_once_whenever_the_next_start_is_interrupted():
     simulate(scenario, members=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"count_downtime": False}, {"level_max": Level.DOWNTIME - 1}])
 def test_stop_that_was_not_counted_never_shortens_later_entries(options):
     async def scenario(cluster):
@@ -289,6 +295,7 @@ def test_session_keeps_its_lock_and_reads_no_expired_entry_after_a_stop():
     simulate(scenario, members=1)
 
 
+@pytest.mark.slow
 async def test_restore_keeps_the_remaining_time(tmp_path):
     async with copycat.open(tmp_path / "old") as cc:
         await (await cc.create("c", DistributedCache)).put("k", 1, ttl=3 * HOUR)
@@ -318,6 +325,7 @@ def test_etcd_read_waits_until_all_overdue_leases_have_ended(monkeypatch):
     simulate(scenario, members=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 @pytest.mark.parametrize("counts", [False, True])
 async def test_directory_counts_downtime_unless_told_not_to(tmp_path, shared, counts):

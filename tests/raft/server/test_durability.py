@@ -199,6 +199,7 @@ async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without
         assert not cluster.fatal[leader]
 
 
+@pytest.mark.slow
 async def test_leader_catches_up_follower_after_transient_log_read_error() -> None:
     async with Cluster(3, faulty=True) as cluster:
         await cluster.stop()
@@ -279,6 +280,7 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
         assert cluster.machines[hurt].values == {"k": 19}
 
 
+@pytest.mark.slow
 async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:  # whose votes would find no room either
         client = await cluster.client(session_timeout=60.0)
@@ -339,6 +341,7 @@ async def test_member_grants_no_vote_if_it_cannot_persist_the_vote() -> None:
 PUTS = 300
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
@@ -370,6 +373,7 @@ async def test_cluster_wide_power_loss_neither_loses_nor_repeats_acknowledged_wr
         assert {repr(machine.values) for machine in cluster.machines.values()} == {repr({"k": PUTS - 1})}
 
 
+@pytest.mark.slow
 async def test_follower_catches_up_after_losing_unsynced_entries_in_power_loss() -> None:
     chooser = random.Random(1)
     async with Cluster(3, faulty=True) as cluster:

@@ -554,6 +554,7 @@ async def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
             gate.keep_alives.buffer_delayable_keep_alives(gate.clients[0], nonsense)
 
 
+@pytest.mark.slow
 async def test_keep_alives_and_their_responses_are_batched_between_follower_and_leader() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
@@ -576,6 +577,7 @@ async def test_keep_alives_and_their_responses_are_batched_between_follower_and_
         assert 1 <= sent(Tag.RELAY_MANY, source=leader, target=follower) < len(callers)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", seeds(2, quick=1))

@@ -153,6 +153,7 @@ def test_quota_skips_resource_whose_size_cannot_be_measured(error: str) -> None:
     simulate(scenario, resources=[Fragile], options={"observer": None})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("member", "incarnation_bytes"),
     [

@@ -376,6 +376,7 @@ def test_quorum_loss_reports_only_the_no_leader_problem() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         server = server_of(cluster, await cluster.elected())
@@ -430,6 +431,7 @@ def test_only_member_started_with_skewed_clock_reports_wrong_clock(hours: int) -
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_both_members_of_a_pair_report_clock_skew_until_it_is_corrected() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -442,6 +444,7 @@ def test_both_members_of_a_pair_report_clock_skew_until_it_is_corrected() -> Non
     simulate(scenario, 2)
 
 
+@pytest.mark.slow
 def test_high_latency_problem_recommends_longer_election_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:
         server = server_of(cluster, cluster.leader())

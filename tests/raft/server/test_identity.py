@@ -350,6 +350,7 @@ async def recorded(cluster: Cluster, **ports: int) -> None:
     await wait_until(is_so)
 
 
+@pytest.mark.slow
 async def test_member_restarted_at_new_address_is_found_by_peers_and_clients(
     tmp_path: Path,
 ) -> None:
@@ -421,6 +422,7 @@ def test_address_change_waits_for_pending_configuration_to_commit() -> None:
     assert len(posted) == 1
 
 
+@pytest.mark.slow
 async def test_hello_with_wrong_incarnation_or_older_start_does_not_change_address(tmp_path: Path) -> None:
     async with Cluster(3, tmp_path) as cluster:
         await cluster.elected()

@@ -83,6 +83,7 @@ async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluste
     await other.register()  # unaffected
 
 
+@pytest.mark.slow
 async def test_follower_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
     follower = cluster.others(await cluster.elected())[0]
     other = await call(cluster, follower)
@@ -180,6 +181,7 @@ MEMBER_NONSENSE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at_leader", [True, False], ids=["leader", "follower"])
 async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster: Cluster, at_leader: bool) -> None:
     leader = await cluster.elected()
@@ -192,6 +194,7 @@ async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster
         assert errors(cluster, callee) == count, what
 
 
+@pytest.mark.slow
 async def test_member_that_forwards_invalid_client_frames_keeps_its_link(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -54,6 +54,7 @@ def test_timer_fires_on_time_on_idle_member(lives: float) -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.slow
 def test_sessions_survive_when_server_and_clients_pause_together() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("client", session_timeout=5)

@@ -118,6 +118,7 @@ class WallClock(SystemClock):
         return self.minutes * 60_000
 
 
+@pytest.mark.slow
 async def test_single_member_can_downgrade_for_ten_minutes_across_restarts() -> None:
     clock = WallClock()
     async with Cluster(1, faulty=True, clock=clock, **knowing(1)) as cluster:
@@ -136,6 +137,7 @@ async def test_single_member_can_downgrade_for_ten_minutes_across_restarts() -> 
             await cluster.new_server("a", **knowing(1)).open()
 
 
+@pytest.mark.slow
 async def test_backward_clock_jump_resets_feature_level_delay() -> None:
     clock = WallClock()
     async with Cluster(1, faulty=True, clock=clock, **knowing(1)) as cluster:

@@ -41,6 +41,7 @@ class Shop(StateMachine):
         self.orders |= {len(self.orders) + number: [number] for number in range(count)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["snapshot", "state check", "quota"])
 def test_copy_of_a_large_state_costs_no_lock_and_is_logged_with_its_resource(cause, monkeypatch, caplog):
     capture = MachineHost.capture
@@ -91,6 +92,7 @@ def test_each_pause_of_over_a_second_is_logged(caplog):
     assert re.findall(r"no command was applied for (...)", caplog.text) == ["1,2", "1,2"]
 
 
+@pytest.mark.slow
 def test_holder_keeps_its_lock_while_the_leader_applies_the_backlog_of_a_scan():
     async def scenario(cluster):
         slow = await (await cluster.client(timeout=60)).create("slow", SlowCommands)
@@ -105,6 +107,7 @@ def test_holder_keeps_its_lock_while_the_leader_applies_the_backlog_of_a_scan():
     simulate(scenario, members=1, resources=[SlowMachine])
 
 
+@pytest.mark.slow
 def test_user_with_permissions_keeps_its_lock_through_a_scanning_follower():
     async def scenario(cluster):
         cluster.partition(["admin"], [await cluster.elected()], refusing=True)
@@ -119,6 +122,7 @@ def test_user_with_permissions_keeps_its_lock_through_a_scanning_follower():
     simulate(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("members", "is_relayed"), [(1, False), (3, False), (3, True)])
 def test_holder_keeps_its_lock_and_the_order_of_its_commands(members, is_relayed):
     async def scenario(cluster):
@@ -137,6 +141,7 @@ def test_holder_keeps_its_lock_and_the_order_of_its_commands(members, is_relayed
     simulate(scenario, members=members)
 
 
+@pytest.mark.slow
 def test_client_is_not_told_that_its_session_lives_while_the_expiry_waits_behind_a_scan():
     async def scenario(cluster):
         leader = await cluster.elected()
@@ -159,6 +164,7 @@ def test_client_is_not_told_that_its_session_lives_while_the_expiry_waits_behind
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_sessions():
     async def scenario(cluster):
         lock = await (await cluster.client()).create("lock", DistributedLock)
@@ -170,6 +176,7 @@ def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_session
         simulate(scenario, options={"level_max": Level.EARLY_KEEP_ALIVES - 1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "trouble"),
     [
@@ -228,6 +235,7 @@ def test_client_of_a_follower_gets_a_grant_only_after_the_client_of_the_leader_h
     assert steps == ["first", "first", "second", "second"]
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_through_scans_partitions_and_overflows(seed):

@@ -32,6 +32,7 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
     return {**files, newest: bytes(log)}
 
 
+@pytest.mark.nightly_after(17)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("all_stop", [False, True], ids=["one runs on", "all stop"])
@@ -96,6 +97,7 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
     return name
 
 
+@pytest.mark.nightly_after(12)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("machine", ["refuses", "is off for a moment", "is off for long"])
@@ -156,6 +158,7 @@ def test_peer_unknown_to_rolled_back_member_contacts_it_before_it_can_vote(
     assert simulate(scenario, seed=seed) == 2
 
 
+@pytest.mark.slow
 def test_redial_does_nothing_after_peer_links_are_closed() -> None:
     """A member closes its links before its listeners, so a hello may still arrive."""
 

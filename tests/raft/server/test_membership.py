@@ -122,6 +122,7 @@ async def test_join_error_names_unreachable_advertised_address() -> None:
             await lost.open(timeout=2)
 
 
+@pytest.mark.slow
 async def test_clients_discover_newly_joined_members() -> None:
     async with Growing(1) as cluster:
         client = await cluster.client()
@@ -205,6 +206,7 @@ async def test_learner_is_not_promoted_before_it_has_caught_up() -> None:
             await cluster.ask(Change.PROMOTE, "d", timeout=MOMENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("problem", ["another incarnation", "an address that is taken"])
 async def test_join_with_id_or_address_in_use_is_refused_with_explanation(problem: str) -> None:
     async with Growing() as cluster:
@@ -279,6 +281,7 @@ async def test_removed_member_with_forgotten_id_cannot_rejoin_or_disturb_cluster
         assert terms(cluster) == before
 
 
+@pytest.mark.slow
 async def test_member_with_directory_of_another_cluster_cannot_join() -> None:
     async with Growing() as cluster:
         await cluster.new_server("d", members=[cluster.members["d"]]).open()
@@ -303,6 +306,7 @@ async def test_member_restarts_even_if_its_arguments_list_only_departed_peers() 
 # -- leaving -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_removed_member_halts_and_is_refused_on_restart() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -323,6 +327,7 @@ async def test_removed_member_halts_and_is_refused_on_restart() -> None:
         await wait_until(lambda: cluster.fatal[gone] or gone not in cluster.servers)
 
 
+@pytest.mark.slow
 async def test_removed_leader_is_replaced_by_another_member() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -335,6 +340,7 @@ async def test_removed_leader_is_replaced_by_another_member() -> None:
         assert await cluster.elected() != leader
 
 
+@pytest.mark.slow
 async def test_leave_removes_own_member_unless_it_is_the_last_voter() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -352,6 +358,7 @@ async def test_leave_removes_own_member_unless_it_is_the_last_voter() -> None:
         assert await put(client, "k", 2) == 1
 
 
+@pytest.mark.slow
 async def test_repeated_membership_change_is_idempotent() -> None:
     async with Growing() as cluster:
         await cluster.join("d", vote=False)
@@ -458,6 +465,7 @@ async def test_stored_configuration_overrides_member_arguments_on_restart() -> N
 # -- handing over ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_transfer_leadership_elects_the_named_member() -> None:
     async with Growing() as cluster:
         client = await cluster.client()
@@ -500,6 +508,7 @@ async def test_closing_leader_is_replaced_within_one_term() -> None:
         assert await put(client, "k", 1) == 0
 
 
+@pytest.mark.slow
 async def test_transfer_leadership_times_out_if_no_follower_is_reachable() -> None:
     async with Growing() as cluster:
         client = await cluster.client()

@@ -64,6 +64,7 @@ def test_observer_sees_command_proposed_stored_and_applied_in_order() -> None:
     assert [proposed, applied, answered] == ["proposed", f"applied {index}", "answered by LINEARIZABLE_LEASE"]
 
 
+@pytest.mark.slow
 def test_observer_sees_state_at_startup_and_at_each_snapshot() -> None:
     notes = Notes()
 

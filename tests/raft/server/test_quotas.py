@@ -87,6 +87,7 @@ async def test_path_at_entry_quota_accepts_only_removals(cluster: ClusterOfUsers
     assert found.refusals > 20
 
 
+@pytest.mark.slow
 async def test_byte_quota_counts_existing_data_and_removal_frees_it(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
     notes = await ann.create("notes", Notes)
@@ -120,6 +121,7 @@ async def test_command_rate_quota_refuses_only_the_limited_user(cluster: Cluster
     await asyncio.gather(*(theirs.add(1) for _ in range(100)))
 
 
+@pytest.mark.slow
 async def test_callers_without_certificate_share_one_session_quota(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.access.set_quota(user="", sessions=2)
@@ -196,6 +198,7 @@ async def test_set_quota_requires_administer_right_once_permissions_are_on(clust
         await ann.access.set_quota(path="carts")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
 async def test_user_sees_only_quotas_that_apply_to_own_calls(cluster: ClusterOfUsers, mode: str) -> None:
     admin = await cluster.user("admin")
@@ -274,6 +277,7 @@ def test_quotas_are_restored_from_snapshot_and_empty_in_older_snapshots() -> Non
         assert restored.quotas == quotas
 
 
+@pytest.mark.slow
 def test_client_over_rate_quota_causes_only_a_few_refusals_per_second() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client("greedy")

@@ -377,6 +377,7 @@ async def test_reads_are_monotonic_when_client_switches_servers(level: Consisten
         assert len(set(seen)) > 10
 
 
+@pytest.mark.slow
 @LEVELS
 async def test_query_sees_earlier_commands_even_if_leader_crashes(level: ConsistencyLevel) -> None:
     chooser = random.Random(int(level))
@@ -461,6 +462,7 @@ async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -
         lost.cancel()
 
 
+@pytest.mark.slow
 async def test_stale_read_from_member_restarted_alone_returns_snapshot_state(tmp_path: Path) -> None:
     async with Cluster(2, tmp_path) as cluster:
         client = await cluster.client()

@@ -73,6 +73,7 @@ async def test_no_leader_error_names_member_that_cannot_vote_due_to_corrupt_log(
             await cluster.new_server(hurt).open(MOMENT)
 
 
+@pytest.mark.slow
 async def test_member_stays_non_voting_after_power_loss_during_catch_up() -> None:
     chooser = random.Random(1)
     async with Cluster(3, faulty=True) as cluster:

@@ -131,6 +131,7 @@ class Cluster(ClusterOfUsers):
             assert {name, *server.links.peers.connected_ids} == {*self.members}
 
 
+@pytest.mark.slow
 @virtual
 async def test_only_certificates_from_after_the_removal_work_even_after_a_restart():
     async with Cluster() as cluster:
@@ -152,6 +153,7 @@ async def test_only_certificates_from_after_the_removal_work_even_after_a_restar
         assert await cluster.admitting(issue("b")) == {*cluster.members}
 
 
+@pytest.mark.slow
 @virtual
 async def test_old_certificates_work_for_as_long_as_the_replacements_use_them():
     async with Cluster() as cluster:
@@ -253,6 +255,7 @@ def test_time_of_issue_is_corrected_only_for_copycats_own_backdating(tmp_path):
     assert principal_from_certificate(from_elsewhere).issued_at == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 @virtual
 async def test_certificate_stays_refused_through_restores_and_a_join_under_the_same_id(is_replaced):
@@ -276,6 +279,7 @@ async def test_certificate_stays_refused_through_restores_and_a_join_under_the_s
         assert await second.admitting(issue("b")) == {*"abc"}
 
 
+@pytest.mark.slow
 @virtual
 async def test_restored_members_may_use_the_old_certificates_of_reused_ids():
     async with Cluster() as cluster:
@@ -291,6 +295,7 @@ async def test_restored_members_may_use_the_old_certificates_of_reused_ids():
         await restored.start("b", "c")  # neither has seen the other's certificate in this run
 
 
+@pytest.mark.slow
 @virtual
 async def test_certificate_is_refused_before_the_restored_cluster_has_formed():
     async with Cluster() as cluster:
@@ -310,6 +315,7 @@ async def test_certificate_is_refused_before_the_restored_cluster_has_formed():
         await restored.stop()
 
 
+@pytest.mark.slow
 @virtual
 async def test_join_with_a_certificate_from_before_the_restore_asks_for_a_new_certificate():
     async with Cluster() as cluster:

@@ -203,6 +203,7 @@ def test_frame_table_covers_every_client_frame_type() -> None:
     assert FRAMES.keys() == {tag for tag in Tag if Tag.REGISTER <= tag < Tag.REGISTERED}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 async def test_each_frame_type_from_unprivileged_user_gets_expected_response(shop: Shop, place: str) -> None:
     for tag, (frame, expect) in FRAMES.items():

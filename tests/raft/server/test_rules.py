@@ -90,6 +90,7 @@ async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_chan
     assert await judge.wait_for_current_rules(60, 60)
 
 
+@pytest.mark.slow
 async def test_response_from_earlier_release_confirms_rules_only_if_member_is_caught_up(
     cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +126,7 @@ async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monk
         assert not await cluster.server("b").authorizer.wait_for_current_rules(0.1, 60)
 
 
+@pytest.mark.slow
 async def test_partitioned_leader_does_not_confirm_its_own_access_rules(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     assert await cluster.server(leader).authorizer.wait_for_current_rules(60, 60)
@@ -182,6 +184,7 @@ async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
         assert await scrape(cluster.server("a"), "prometheus") == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("has_snapshot", "statuses"), [(False, [503, 503]), (True, [200, 403])])
 async def test_restarted_member_authorizes_locally_unless_its_log_has_unapplied_restriction(
     has_snapshot: bool, statuses: list[int]
@@ -198,6 +201,7 @@ async def test_restarted_member_authorizes_locally_unless_its_log_has_unapplied_
         assert ("members" in await status_at(cluster, "a", "ann")) == has_snapshot
 
 
+@pytest.mark.slow
 async def test_restarted_member_is_unavailable_while_its_log_has_unapplied_member_removal() -> None:
     async with ClusterOfUsers(4, faulty=True) as cluster:
         admin = await cluster.user("admin")
@@ -212,6 +216,7 @@ async def test_restarted_member_is_unavailable_while_its_log_has_unapplied_membe
         assert await scrape(await restart_alone(cluster), "ann") == 503
 
 
+@pytest.mark.slow
 async def test_restarted_member_is_unavailable_once_known_to_have_lost_data() -> None:
     async with ClusterOfUsers(faulty=True) as cluster:
         await cluster.level()
@@ -242,6 +247,7 @@ async def test_restarted_learner_is_unavailable_unless_it_caught_up_after_joinin
         assert await scrape(await restart_alone(cluster, "b", join=True, vote=False), "ann") == status
 
 
+@pytest.mark.slow
 async def test_restarted_follower_is_unavailable_until_new_leader_commits_an_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -266,6 +272,7 @@ async def test_restarted_follower_is_unavailable_until_new_leader_commits_an_ent
 # -- the member's own port ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_lagging_member_shows_full_status_only_while_its_access_rules_are_current(
     cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -284,6 +291,7 @@ async def test_lagging_member_shows_full_status_only_while_its_access_rules_are_
     assert "members" in await status_at(cluster, name, "admin")
 
 
+@pytest.mark.slow
 async def test_revoked_certificate_gets_no_session_through_lagging_member(cluster: ClusterOfUsers) -> None:
     leader = await cluster.elected()
     name = cluster.others(leader)[0]
@@ -297,6 +305,7 @@ async def test_revoked_certificate_gets_no_session_through_lagging_member(cluste
     registering.cancel()
 
 
+@pytest.mark.slow
 async def test_removed_member_has_no_rights_through_lagging_member() -> None:
     async with ClusterOfUsers(5) as cluster:
         leader = await cluster.elected()
@@ -323,6 +332,7 @@ async def test_removed_member_has_no_rights_through_lagging_member() -> None:
 # -- one serial number, two users --------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_certificate_serial_stays_revoked_for_each_user_after_restart_from_snapshot(tmp_path: Path) -> None:
     async with ClusterOfUsers(1, directory=tmp_path) as cluster:
         admin = await cluster.user("admin")
@@ -352,6 +362,7 @@ def test_second_revocation_of_certificate_serial_replaces_first_at_older_feature
     assert len(next(access.snapshot())) == 4
 
 
+@pytest.mark.slow
 async def test_revoking_certificate_serial_for_second_user_is_refused_at_older_feature_level() -> None:
     async with ClusterOfUsers(level_max=Level.REVOCATIONS_KEPT - 1) as cluster:
         leader = await cluster.elected()

@@ -37,6 +37,7 @@ async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
         assert await get(client, "k") == 1
 
 
+@pytest.mark.slow
 async def test_open_timeout_error_lists_reached_and_unreachable_members() -> None:
     cluster = Cluster(3)
     a, b = cluster.new_server("a"), cluster.new_server("b")
@@ -98,6 +99,7 @@ async def test_clients_that_connect_before_cluster_forms_are_served_afterwards()
     await cluster.close()
 
 
+@pytest.mark.slow
 async def test_members_with_different_member_lists_refuse_each_other_and_name_both_lists() -> None:
     cluster = Cluster(3)
     a = cluster.new_server("a")
@@ -116,6 +118,7 @@ async def test_members_with_different_member_lists_refuse_each_other_and_name_bo
     await cluster.close()
 
 
+@pytest.mark.slow
 async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_member() -> None:
     cluster = Cluster(3)
     a, b, c = cluster.members.values()

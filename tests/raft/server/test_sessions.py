@@ -112,6 +112,7 @@ async def test_reconnecting_client_keeps_its_session_unless_it_has_expired() -> 
 # -- orderly ends and beginnings ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_closing_client_ends_its_session_without_expiry() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()

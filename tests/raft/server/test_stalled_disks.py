@@ -24,6 +24,7 @@ async def make_leader(cluster, name):
     await cluster.until(lambda: cluster.leader() == name, 5, "the transfer")
 
 
+@pytest.mark.slow
 def test_leader_commits_at_the_pace_of_its_followers_and_then_transfers_leadership():
     async def scenario(cluster):
         values = await (await cluster.client()).create("values", DistributedMap[int, int])
@@ -66,6 +67,7 @@ def test_client_that_can_use_only_an_embedded_member_keeps_its_lock(leader, call
     simulate(scenario, releases={"a": embedded}, config=config, storage={"snapshot_log_size": 16_000})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1, 2])
 def test_leader_stays_if_no_quorum_exists_without_it(members):
     async def scenario(cluster):

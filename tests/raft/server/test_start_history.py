@@ -86,6 +86,7 @@ def test_rolled_back_member_is_detected_despite_many_failed_starts(
     assert simulate(scenario) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 def test_peer_detects_rollback_even_after_learning_later_starts_from_others(
     seed: int, caplog: pytest.LogCaptureFixture
@@ -110,6 +111,7 @@ def test_peer_detects_rollback_even_after_learning_later_starts_from_others(
     simulate(scenario, members=5, seed=seed)
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(8, quick=1))
 def test_power_loss_never_makes_healthy_directory_appear_rolled_back(

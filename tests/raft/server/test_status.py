@@ -59,6 +59,7 @@ def history(clock: Clock) -> WriteHistory:
     return WriteHistory(clock)  # type: ignore[arg-type]  # the part that it reads
 
 
+@pytest.mark.slow
 def test_history_sample_covers_preceding_ten_seconds(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     driver.commit_times.durations.record(9_000_000_000)  # before anybody looked
@@ -230,6 +231,7 @@ def test_flapping_problem_logs_only_a_few_lines_per_day() -> None:
     assert leader.told[-1] == "no_leader_over"
 
 
+@pytest.mark.slow
 def test_problem_recurring_after_an_hour_clears_without_backoff() -> None:
     leader = Watched("no_leader")
     for _ in range(5):

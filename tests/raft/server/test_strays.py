@@ -108,6 +108,7 @@ def test_new_cluster_halts_when_quorum_of_former_voters_connects() -> None:
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
+@pytest.mark.slow
 def test_stray_members_connecting_at_different_times_do_not_count_as_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await grow(cluster, "cde")
@@ -172,6 +173,7 @@ def test_member_that_joined_a_cloned_cluster_is_refused_by_original(event: str, 
     simulate(scenario, options=UNOBSERVED)
 
 
+@pytest.mark.slow
 def test_rolled_back_leader_stops_leading_when_quorum_of_newer_members_connects() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await fork(cluster, "cde")
@@ -188,6 +190,7 @@ def test_rolled_back_leader_stops_leading_when_quorum_of_newer_members_connects(
     simulate(scenario, members=2, options=UNOBSERVED)
 
 
+@pytest.mark.slow
 def test_stray_member_claiming_others_were_removed_does_not_halt_working_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.crash("a", "b", "c")
@@ -211,6 +214,7 @@ def test_stray_member_claiming_others_were_removed_does_not_halt_working_cluster
     simulate(scenario, options=UNOBSERVED)
 
 
+@pytest.mark.slow
 async def test_member_restarts_even_if_its_join_address_now_belongs_to_another_cluster() -> None:
     async with Growing() as cluster:
         founder, joiner = cluster.members["a"], cluster.members["d"]
@@ -226,6 +230,7 @@ async def test_member_restarts_even_if_its_join_address_now_belongs_to_another_c
         assert server.status().cluster_id == cluster.status("b").cluster_id
 
 
+@pytest.mark.slow
 def test_member_removed_before_it_finishes_joining_halts() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

@@ -89,6 +89,7 @@ def test_overwrites_within_quota_are_never_refused(members: int, limits: ServerL
     run(scenario, members=members, options={"limits": limits})
 
 
+@pytest.mark.slow
 def test_overwrites_in_flight_do_not_count_as_new_entries() -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         await used_bytes(client)  # `run` expects a long scan, and a count of entries takes only one step
@@ -250,6 +251,7 @@ def test_commands_continue_while_backups_state_checks_and_usage_counts_overlap(s
     run(scenario, seed=seed, options={"check_interval": 0.1})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count_seconds", [0, 1.5], ids=["answered", "not answered"])
 def test_closing_client_ends_session_only_after_its_deferred_writes(
     count_seconds: float, monkeypatch: pytest.MonkeyPatch
@@ -271,6 +273,7 @@ def test_closing_client_ends_session_only_after_its_deferred_writes(
     run(scenario, members=1)
 
 
+@pytest.mark.slow
 def test_deferred_write_keeps_its_queue_position_when_client_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster, client: CopycatClient, maps: Maps) -> None:
         others = await (await cluster.client()).get("shop/0", DistributedMap[int, bytes])

@@ -18,6 +18,7 @@ FEW = FaultFilter(every=25)
 PLANS = sorted((Path(__file__).parent / "plans").glob("*.txt"))
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("ground", "workload"), CORE)
@@ -29,6 +30,7 @@ def test_raft_core_survives_every_fault_at_every_step(ground: str, workload: str
     assert not left
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("kind", members.FAULT_DURATIONS_SECONDS)

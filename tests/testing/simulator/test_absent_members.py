@@ -46,6 +46,7 @@ def form(steps: list[str], *, seed: int) -> None:
         runner.run(main())
 
 
+@pytest.mark.nightly_after(12)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("end", ["-", "!"])
 @pytest.mark.parametrize(

@@ -60,6 +60,7 @@ def test_log_with_many_segments_survives_a_power_loss() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_cluster_level_waits_for_a_restarted_member_to_catch_up() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
@@ -168,6 +169,7 @@ def test_wiped_member_cannot_rejoin_and_the_cluster_stays_available() -> None:
     simulate(scenario, seed=5)
 
 
+@pytest.mark.slow
 def test_member_still_waiting_for_a_leader_does_not_fail_the_simulation() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.crash("a", "b", "c")
@@ -178,6 +180,7 @@ def test_member_still_waiting_for_a_leader_does_not_fail_the_simulation() -> Non
     simulate(scenario, seed=5)
 
 
+@pytest.mark.slow
 def test_unhandled_callback_error_fails_the_simulation_with_its_seed() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.loop.call_soon(lambda: 1 // 0)

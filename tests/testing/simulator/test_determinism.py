@@ -44,6 +44,7 @@ def test_directed_schedule_produces_the_same_trace_for_the_same_seed() -> None:
     assert run_schedule("delays", 3).trace == run_schedule("delays", 3).trace
 
 
+@pytest.mark.slow
 def test_clients_that_connect_before_the_cluster_forms_give_the_same_trace() -> None:
     """A set of connections would be ordered by their addresses in memory, which differ even within one process."""
 

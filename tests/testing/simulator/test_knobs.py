@@ -55,6 +55,7 @@ def test_knob_defaults_are_restored_after_a_failing_run() -> None:
     assert [knob.default for knob in KNOBS.values()] == defaults
 
 
+@pytest.mark.slow
 def test_seeds_draw_default_minimal_and_intermediate_values_for_every_knob() -> None:
     drawn = [parse_knobs(Settings.of_seed(seed).knobs) for seed in range(200)]
 

@@ -15,6 +15,7 @@ def test_coverage_marks_are_unique() -> None:
     assert len(set(MARKS)) == len(MARKS) >= 20
 
 
+@pytest.mark.slow
 def test_fault_free_cluster_reaches_no_failure_related_coverage_marks() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         await cluster.elected()
@@ -25,6 +26,7 @@ def test_fault_free_cluster_reaches_no_failure_related_coverage_marks() -> None:
     assert simulate(scenario, seed=1) <= {"a session ended in order", "a client was suspended"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "marks"),
     [
@@ -56,6 +58,7 @@ def test_corrupt_disk_is_repaired_from_the_other_members(kind: str, marks: set[s
     assert marks or "a member began with a hole in its log" not in reached
 
 
+@pytest.mark.slow
 def test_gracefully_stopped_member_rejoins_the_cluster() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

@@ -118,6 +118,7 @@ def test_uncommitted_removal_does_not_stop_the_member() -> None:
     simulate(scenario, 5, seed=5)
 
 
+@pytest.mark.slow
 def test_member_with_only_corrupt_snapshots_recovers_from_the_leader_snapshot() -> None:
     async def scenario(cluster: SimulatedCluster) -> set[str]:
         leader = await cluster.elected()

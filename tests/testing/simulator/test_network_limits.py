@@ -19,6 +19,7 @@ def ignore(_connection: Connection, _frames: list[bytes]) -> None:
     """Frames are of no interest here."""
 
 
+@pytest.mark.slow
 def test_simulated_transport_enforces_the_real_handshake_and_frame_size_limits() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.client("one")

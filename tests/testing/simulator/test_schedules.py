@@ -12,6 +12,7 @@ from tests.seeds import seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 
+@pytest.mark.nightly_after(12)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 @pytest.mark.parametrize("name", SCHEDULES)
@@ -31,6 +32,7 @@ FOUND = {
 """The seed that found a mistake last, where that was a late one: the search begins there."""
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("canary", RETURNING, ids=lambda canary: canary.name)
 def test_injected_bug_is_found_within_thirty_seeds(canary: Canary) -> None:

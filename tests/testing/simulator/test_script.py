@@ -69,6 +69,7 @@ def test_random_settings_round_trip_through_a_script(seed: int) -> None:
     )
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.slow

@@ -12,6 +12,7 @@ SECONDS = 20.0
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_cluster_recovers_from_random_faults_without_losing_acknowledged_writes(seed: int) -> None:
     report = run_seed(seed, seconds=SECONDS)
@@ -25,6 +26,7 @@ def test_cluster_recovers_from_random_faults_without_losing_acknowledged_writes(
     assert report.messages["Append"] > 0 or report.settings.members == 1
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_different_seeds_produce_different_traces_and_settings() -> None:
     reports = [run_seed(seed, seconds=5) for seed in (33, 34, 35)]

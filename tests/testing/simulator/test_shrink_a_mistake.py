@@ -23,6 +23,7 @@ def write_without_sync(store: MetadataStore, path: str, record: bytes) -> None:
     file.close()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.long
 def test_missing_metadata_sync_bug_shrinks_to_a_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ from copycat_trials.seeds.run import Settings, run_seed
 KEYS = range(5)
 
 
+@pytest.mark.slow
 @pytest.mark.simulation
 @pytest.mark.parametrize("size", [100_000, pytest.param(1_000_000, marks=(pytest.mark.slow, pytest.mark.long))])
 def test_slow_listener_keeps_its_lock_and_gets_a_single_gap_notification(
@@ -119,6 +120,7 @@ def test_listener_that_rereads_after_a_gap_converges_to_the_current_state(
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.slow

@@ -33,6 +33,7 @@ def test_permanent_faults_never_affect_more_than_a_minority() -> None:
     assert (report.faults["dead for good"], report.faults["cut for good"]) == (0, 1)
 
 
+@pytest.mark.slow
 def test_losing_a_directory_before_the_cluster_forms_is_harmless() -> None:
     report = run_script(f"{START}seconds 2\nforming 5\n\n1 renew member=b until 3\n2 kill members=a until 5.5")
 
