@@ -308,8 +308,11 @@ class SharedConnection:
             queue.send(channel, frames)
             if channel in queue.sender_queues:
                 self._blocked_channels[channel] = None
+        elif is_alone:  # the common case; `send` would schedule a flush, which costs an event-loop iteration
+            connection.send_now(frames)
+            return
         else:
-            connection.send(first)  # the common case
+            connection.send(first)
         if is_alone or connection.buffered_bytes > COALESCE_BYTES_MAX:
             connection.flush()
 
