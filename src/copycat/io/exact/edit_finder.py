@@ -108,7 +108,7 @@ class EditFinder:
         gained = [renames.get(name) or name for name in declared.attributes if name not in known]
         annotated = {name for base in declared.cls.__mro__ for name in getattr(base, "__annotations__", ())}
         for name in lost:
-            self._add(Effect.INTENDED, f"{self._owner} no longer stores the attribute {name!r}")
+            self._add(Effect.INTENDED, f"{self._owner} no longer stores the attribute {name!r}, if a resource has it")
             is_value = hasattr(declared.cls, name) and not hasattr(getattr(declared.cls, name), "__get__")
             if is_value and name not in annotated:
                 self._add(
@@ -151,7 +151,7 @@ class EditFinder:
             self._add(
                 Effect.INTENDED,
                 f"{where} starts as {now} instead of {old.text or f'the former {old.kind}'}, also in resources that "
-                "have not stored it",
+                "have it in no snapshot yet: after a kill, their commands are replayed from the new value",
             )
 
     def _compare_commands(self) -> None:
