@@ -132,6 +132,7 @@ CALLBACKS: dict[str, Place] = {
 }
 
 
+@pytest.mark.nightly_after(49)
 @pytest.mark.long
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLBACKS)

@@ -196,6 +196,7 @@ async def test_verification_detects_changes_made_outside_the_workload(cluster: S
         await load.close()
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.process
 async def test_small_soak_run_passes_and_exercises_every_activity(tmp_path: Path) -> None:

@@ -215,6 +215,7 @@ def test_write_flag_saves_the_faults_of_a_seed_as_a_script(tmp_path: Path) -> No
     assert file.read_text() == str(Script.of(report))
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_shrink_flag_minimizes_a_failing_seed_and_writes_the_script(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -137,6 +137,7 @@ SURROUNDINGS = {
 }
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("surroundings", SURROUNDINGS)
 async def test_keeper_starts_regardless_of_inherited_process_environment(surroundings: str, tmp_path: Path) -> None:
@@ -220,6 +221,7 @@ except ChildProcessError:
 """
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.skipif(not os.path.exists(f"/proc/self/task/{os.getpid()}/children"), reason="containers are Linux")
 @pytest.mark.parametrize(("starter", "ending"), [("itself", "last"), ("a child", "last"), ("a child", "killed")])

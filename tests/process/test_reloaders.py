@@ -31,6 +31,7 @@ SERVERS = {
 }
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.process

@@ -54,6 +54,7 @@ SINCE_0_2 = [
 """Workloads that these releases' clients support. The etcd workload's requests are objects of a single release."""
 
 
+@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)

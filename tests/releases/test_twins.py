@@ -105,7 +105,7 @@ def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
 
     The combined log finds the same bugs, except those of grants at the same index.
     """
-    alone = [pytest.param([kind], marks=[pytest.mark.long] * (kind != "permits"), id=kind) for kind in kinds]
+    alone = [pytest.param([kind], marks=pytest.mark.mixed_cluster, id=kind) for kind in kinds]
     return pytest.mark.parametrize("kinds", [pytest.param(kinds, id="all"), *alone])
 
 

@@ -90,6 +90,7 @@ def test_workload_covers_every_built_in_machine_and_operation() -> None:
     assert {each for each in set(built_in_operations()) - listed if each[0] != "copycat.catalog"} == set()
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> None:
     timers = {(name, method) for name, methods in test_names.MACHINES.items() for method in methods.split()}
@@ -104,6 +105,7 @@ def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> 
     assert missing == set()
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_equivalence_check_detects_injected_queue_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all items in one heap, the queue behaves as it did before version 5."""

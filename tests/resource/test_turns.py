@@ -73,6 +73,7 @@ async def read_all(handle: Any) -> list[Any]:
     return [each async for each in handle.items()]
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 async def test_mass_expiry_does_bounded_work_per_block(kind: Any) -> None:
@@ -364,6 +365,7 @@ async def what_users_see(kind: Any, seed: int) -> list[Any]:
     return seen
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seed", [1, 2])

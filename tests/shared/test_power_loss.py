@@ -77,7 +77,10 @@ def on_one_host(test: Callable[[Process], Coroutine[Any, Any, None]]) -> Callabl
     async def scenario(machine: SharedMachine) -> None:
         await test(await Process(machine).open())
 
-    return lambda: simulate_machine(scenario)
+    def run() -> None:  # pytest takes a lambda for the argument of a marker
+        simulate_machine(scenario)
+
+    return run
 
 
 @on_one_host

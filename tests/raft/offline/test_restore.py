@@ -248,6 +248,7 @@ async def used(restored: dict[str, RestoredState], path: Path | None = None) -> 
         return first, cluster.status(await cluster.elected()).last_index
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("days", [0, 1, 400])
 async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path, days: int) -> None:

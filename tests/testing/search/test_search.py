@@ -67,6 +67,7 @@ def test_each_injected_bug_matches_existing_source_lines(mistake: Canary) -> Non
     assert mistake.function
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
@@ -87,6 +88,7 @@ def test_search_finds_a_bug_injected_into_the_raft_core(name: str, mishaps: int)
     assert not run(Plan.parse(finding.plan))  # without the mistake
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_search_finds_a_bug_that_needs_two_faults() -> None:
     canary = by_name("A candidate with a shorter log is elected")
@@ -139,6 +141,7 @@ def test_member_search_tries_a_second_fault_only_once_per_state() -> None:
     assert len(merged.next_faults) + merged.equivalent_count == len(whole.next_faults)
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_forked_runs_survive_the_same_faults_as_full_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     judge = members._check_final_state

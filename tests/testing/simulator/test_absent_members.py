@@ -103,6 +103,7 @@ def test_member_needed_for_quorum_cannot_be_removed_while_another_member_is_down
     simulate(scenario, seed=1)
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(
     ("megabits", "latency", "size", "pause", "keeps_up"),
     [

@@ -45,6 +45,7 @@ def is_led(cluster: SimulatedCluster) -> bool:
     )
 
 
+@pytest.mark.nightly_after(6)
 @pytest.mark.parametrize("seconds", [0.7, 1.3, 2.1, 7, 20, 60])
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_leader_is_elected_quickly_after_a_total_partition_heals(size: int, seconds: float) -> None:
@@ -125,6 +126,7 @@ def test_large_writes_over_slow_links_cause_no_election(megabits: int, members: 
         assert seconds < 3.5 * 64 / megabits + 1
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("megabits", [20, 10, 5])
 def test_entry_transfer_longer_than_the_election_timeout_causes_no_election(megabits: int) -> None:
     for seed in range(3):

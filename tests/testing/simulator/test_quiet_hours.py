@@ -30,6 +30,7 @@ def timers(cluster: SimulatedCluster) -> int:
     return sum(driver is not None and driver.executor.context.timers.next_due_time() is not None for driver in drivers)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(("who_stops", "late"), [(nobody, 1), (the_leader, 5), (all_members, 8)])

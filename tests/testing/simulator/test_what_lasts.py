@@ -15,6 +15,7 @@ work map
 """
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("hindrance", Hindrance)
 def test_cluster_passes_its_checks_with_a_permanently_failed_minority(hindrance: Hindrance) -> None:
