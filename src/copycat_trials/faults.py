@@ -389,6 +389,7 @@ def _draw_clock_jump(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
 
 
 RECONNECT_POLL_SECONDS = 0.1
+HANDSHAKE_TRIPS = 4  # two to connect, and one for each hello
 LEADER_DOWNTIME_SECONDS = 2.0  # for a leader that is crashed after another member lost data
 
 
@@ -421,8 +422,8 @@ def _lose_acknowledged_data(
         age: The delay before the data is lost, in seconds.
         down: The minimum delay before the restart, in seconds. The restart also waits until the other members are
             reachable, so that they can detect the loss.
-        strike: If not 0, the leader crashes this many seconds after the restart. In that case, one other follower is
-            partitioned from now until the crash.
+        strike: If not 0, the leader crashes this many seconds after the restart, but not before a handshake can
+            complete. In that case, one other follower is partitioned from now until the crash.
     """
     leader = cluster.leader()
     nodes = cluster.nodes
@@ -457,7 +458,8 @@ def _lose_acknowledged_data(
             return
         cluster.start(*members)
         if late:
-            cluster.later(strike, crash_leader)
+            # Only the leader may know of the loss, and no member can detect it before the leader's hello has arrived.
+            cluster.later(max(strike, HANDSHAKE_TRIPS * cluster.network.rule.latency[1]), crash_leader)
 
     def crash_leader() -> None:
         cluster.crash(leader, power=True)
