@@ -5,6 +5,7 @@ import sys
 from collections import deque
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from decimal import Decimal
 from fractions import Fraction
 from uuid import UUID, uuid4
@@ -70,6 +71,17 @@ class Hidden:
         self.id = uuid4()
 
 
+@dataclass
+class Underscored:
+    _id: UUID = field(default_factory=uuid4)
+
+
+@dataclass
+class Dated:
+    tags: list[str]
+    at: datetime
+
+
 @attrs.define
 class Uninitialized:
     id: UUID = attrs.field(init=False, factory=uuid4)
@@ -92,7 +104,7 @@ class Omitting(msgspec.Struct, omit_defaults=True, rename="upper"):
     [
         *(
             (each, given)
-            for each in (Stamped, Hidden, Uninitialized, Private, Excluded, Omitting)
+            for each in (Stamped, Hidden, Underscored, Uninitialized, Private, Excluded, Omitting)
             for given in ({}, each())
         ),
         (dict[str, list[Note | None]], {"a": [{"tags": []}]}),
@@ -134,6 +146,20 @@ def test_leader_orders_a_set_also_in_a_full_batch_and_during_an_upgrade(kind, op
     ((*_, data, verdict),) = decode_operations(blob)
     assert verdict == ACCEPTED
     assert isinstance(cluster.serializer.decode_value(data)[0], list | tuple)
+
+
+@pytest.mark.parametrize("tags", [["a"], {"a"}, {*"abc"}, ("a", "b"), set()])
+def test_leader_logs_a_record_with_a_time_as_it_has_built_it(tags):
+    cls = store(Dated)
+    cluster = Members(cls)
+    at = datetime(2026, 1, 1, tzinfo=UTC)
+    blob = add_verdicts(cluster.members[0].executor, batch(cluster, cls.add(Dated(tags, at))))
+
+    ((*_, data, verdict),) = decode_operations(blob)
+    (logged,) = cluster.serializer.decode_value(data)
+    assert verdict == ACCEPTED
+    assert type(logged["tags"]) is list
+    assert (sorted(logged["tags"]), logged["at"]) == (sorted(tags), at)
 
 
 @pytest.mark.slow

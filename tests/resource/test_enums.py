@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from enum import Enum, Flag, IntEnum
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import SerializationError
 from copycat.io.serializer import Serializer
 from copycat.raft.protocol.entries import ItemKind, pack_types
+from copycat.raft.protocol.operations import TypedOperations
 from copycat.resource import StateMachine, command, query
 from copycat.testing import Replicas, StateMachineHarness, connect
 
@@ -134,3 +136,37 @@ async def test_enum_as_map_type_argument_needs_no_registration() -> None:
 def test_enum_with_non_primitive_values_must_be_registered(value: Any) -> None:
     with pytest.raises(SerializationError, match="register Place"):
         Serializer().encode_by_type(value, Any)
+
+
+@dataclass(frozen=True)
+class Special(Setting):
+    note: str = ""
+
+
+def test_encoding_of_a_call_does_not_depend_on_earlier_calls():
+    def encode_in_order(*calls):
+        class Fresh(StateMachine):
+            @command
+            def put(self, settings: list[Setting], kind: Kind | None, access: Access | None = None) -> None: ...
+
+        typed = TypedOperations(Serializer(), "fresh")
+        for arguments in calls:
+            try:
+                outcome = typed.encode(Fresh.put(*arguments))
+            except SerializationError as error:
+                outcome = str(error)
+        return outcome
+
+    calls = [
+        ([Setting(Kind.BOOL)], Kind.ROLLOUT),
+        ([], None),
+        ([], "bool"),
+        ([], "no such kind"),
+        ([{"kind": "bool"}], None),
+        ((Setting(Kind.BOOL),), None),
+        ([Special(Kind.BOOL, note="kept")], None),
+        ([], None, Access.READ | Access.WRITE),
+        ([object()], None),
+    ]
+    for earlier, later in product(calls, repeat=2):
+        assert encode_in_order(earlier, later) == encode_in_order(later)
