@@ -13,7 +13,7 @@ HAS_PEERS: Final = "peers"
 """The fact that other members or processes may still log calls with the earlier class."""
 
 CALL: Final = "call "
-"""The start of the fact that the log calls a command."""
+"""The prefix of a fact that names a command which the log calls, such as "call deposit"."""
 
 
 class Effect(Enum):
