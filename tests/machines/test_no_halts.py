@@ -91,6 +91,15 @@ class Private(pydantic.BaseModel):
     _id: UUID = pydantic.PrivateAttr(default_factory=uuid4)
 
 
+class DatedModel(pydantic.BaseModel):
+    tags: list[str]
+    at: datetime
+
+
+class Defaulted(pydantic.BaseModel):
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
 class Excluded(pydantic.BaseModel):
     id: UUID = pydantic.Field(default_factory=uuid4, exclude=True, alias="ID")
 
@@ -104,7 +113,7 @@ class Omitting(msgspec.Struct, omit_defaults=True, rename="upper"):
     [
         *(
             (each, given)
-            for each in (Stamped, Hidden, Underscored, Uninitialized, Private, Excluded, Omitting)
+            for each in (Stamped, Hidden, Underscored, Uninitialized, Private, Defaulted, Excluded, Omitting)
             for given in ({}, each())
         ),
         (dict[str, list[Note | None]], {"a": [{"tags": []}]}),
@@ -149,11 +158,12 @@ def test_leader_orders_a_set_also_in_a_full_batch_and_during_an_upgrade(kind, op
 
 
 @pytest.mark.parametrize("tags", [["a"], {"a"}, {*"abc"}, ("a", "b"), set()])
-def test_leader_logs_a_record_with_a_time_as_it_has_built_it(tags):
-    cls = store(Dated)
+@pytest.mark.parametrize("kind", [Dated, DatedModel])
+def test_leader_logs_a_record_with_a_time_as_it_has_built_it(kind, tags):
+    cls = store(kind)
     cluster = Members(cls)
     at = datetime(2026, 1, 1, tzinfo=UTC)
-    blob = add_verdicts(cluster.members[0].executor, batch(cluster, cls.add(Dated(tags, at))))
+    blob = add_verdicts(cluster.members[0].executor, batch(cluster, cls.add({"tags": tags, "at": at})))
 
     ((*_, data, verdict),) = decode_operations(blob)
     (logged,) = cluster.serializer.decode_value(data)
