@@ -29,8 +29,9 @@ def start(command: list[str]) -> "subprocess.Popen[str]":
 
 
 def first_line(process: "subprocess.Popen[str]") -> str:
+    """Return the first line of output, apart from the warnings about stalls that a busy host causes."""
     assert process.stdout is not None
-    return process.stdout.readline().strip()
+    return next((line.strip() for line in process.stdout if not line.startswith("slow ")), "")
 
 
 def names(directory: Path) -> dict[Path, int]:

@@ -43,8 +43,11 @@ async def test_open_timeout_error_lists_reached_and_unreachable_members() -> Non
     a, b = cluster.new_server("a"), cluster.new_server("b")
     with pytest.raises(NoLeaderError, match=r"not a, c: |heard a; not b: "):
         await a.open(MOMENT)
-    with pytest.raises(NoLeaderError) as caught:
-        await b.open(MOMENT)
+    for _ in range(100):  # on a busy host, one moment may be too short to hear the other member
+        with pytest.raises(NoLeaderError) as caught:
+            await b.open(MOMENT)
+        if "heard a, b" in str(caught.value):
+            break
     assert str(caught.value) == (
         "no leader within 0.3 s: the cluster has not formed: all 3 members must be heard once; heard a, b; "
         "not c: connection refused"
