@@ -435,3 +435,18 @@ def test_exit_in_a_query_fails_only_that_query():
         assert failure.value.kind == "SystemExit"
 
     simulate(scenario, resources=[Exits])
+
+
+@pytest.mark.parametrize("method", ["by_position", "by_name"])
+def test_mistyped_record_in_variadic_arguments_is_warned_of(method, caplog):
+    class Loose(StateMachine):
+        @command
+        def by_position(self, *items): ...
+
+        @command
+        def by_name(self, **items): ...
+
+    mistyped = Note([None])
+    Members(Loose).call(Loose.by_name(item=mistyped) if method == "by_name" else Loose.by_position(mistyped))
+
+    assert "objects of Note are stored" in caplog.text
