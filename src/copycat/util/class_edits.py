@@ -13,7 +13,7 @@ HAS_PEERS: Final = "peers"
 """The fact that other members or processes may still log calls with the earlier class."""
 
 CALL: Final = "call "
-"""The prefix of a fact that names a command which the log calls, such as "call deposit"."""
+"""The prefix of the evidence that the log holds calls of a command, as in "call deposit"."""
 
 
 class Effect(Enum):
