@@ -106,11 +106,17 @@ def test_result_of_the_wrong_type_raises_decode_error() -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "operation"), [("apply", Balance()), ("query", Deposit(5)), ("apply", "deposit"), ("apply", True)]
+    ("method", "operation", "message"),
+    [
+        ("apply", Balance(), r"is a query: pass it to the harness's query\(\)"),
+        ("query", Deposit(5), r"is a command: pass it to the harness's apply\(\)"),
+        ("apply", "deposit", "an operation is a"),
+        ("apply", True, "an operation is a"),
+    ],
 )
-def test_harness_rejects_an_operation_of_the_wrong_kind(method: str, operation: Any) -> None:
+def test_harness_rejects_an_operation_of_the_wrong_kind(method: str, operation: Any, message: str) -> None:
     bank = StateMachineHarness(Bank)
-    with pytest.raises(ConfigurationError, match="an operation is a"):
+    with pytest.raises(ConfigurationError, match=message):
         getattr(bank, method)(operation)
 
 
