@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from collections.abc import Callable
 from random import Random
 from typing import Any, Self
 
@@ -220,6 +221,61 @@ async def test_client_leaves_a_silent_server_before_its_session_expires(
             mute.is_mute = False
             assert cluster.host_of(client) is not mute
             assert now() - silent_since < session_timeout
+
+
+def delay_responses(cluster: Cluster, seconds: Callable[[], float]) -> None:
+    """Delay all responses, as a follower does that is far from its leader."""
+    for host in cluster.hosts.values():
+
+        def drop(frame: bytes, host: Any = host) -> bool:
+            for connection in host.connections:
+                asyncio.get_running_loop().call_later(seconds(), send_if_open, connection, frame)
+            return True
+
+        host.drop = drop
+
+
+def send_if_open(connection: Any, frame: bytes) -> None:
+    if not connection.is_closed:
+        connection.send(frame)
+
+
+@pytest.mark.parametrize("latency", [1.1, 1.5])
+@pytest.mark.parametrize(
+    "call",
+    [lambda _: asyncio.sleep(1), lambda client: say(client, f"at {now()}"), ask],
+    ids=["idle", "commands", "queries"],
+)
+@virtual
+async def test_client_stays_with_a_server_whose_responses_always_take_over_a_second(latency: float, call: Any) -> None:
+    async with Cluster("ab") as cluster:
+        cluster.model.timeout_ms = 5000
+        client = await cluster.client(session_timeout=5)
+        delay_responses(cluster, lambda: latency)
+
+        async def use_for(seconds: float) -> None:
+            end = now() + seconds
+            while now() < end:
+                await call(client)
+
+        await use_for(15)
+        states = states_of(client)
+        await use_for(30)
+        assert states == []
+
+
+@pytest.mark.parametrize(("latencies", "is_longer"), [([0.9], False), ([0.9, 0.9], True), ([0.9, 0.9, 0], False)])
+@virtual
+async def test_response_timeout_is_longer_only_after_two_slow_keep_alives_in_a_row(
+    latencies: list[float], is_longer: bool
+) -> None:
+    async with Cluster() as cluster:
+        cluster.model.timeout_ms = 6000
+        client = await cluster.client(session_timeout=6)
+        pending = iter(latencies)
+        delay_responses(cluster, lambda: next(pending, 0))
+        await asyncio.sleep(2 * len(latencies) + 1.5)
+        assert (client._engine._response_timeout.seconds > RESPONSE_TIMEOUT_SECONDS_MIN) is is_longer
 
 
 @virtual
@@ -649,6 +705,9 @@ def test_response_timeout_starts_at_one_second_and_doubles_up_to_a_cap() -> None
 
 def test_response_timeout_is_at_most_half_the_session_timeout() -> None:
     assert waits(ResponseTimeout(0.5, 0), [TrafficCounters()] * 9) == 0.25
+    adapted = ResponseTimeout(5, 0)
+    adapted.adapt_to(4.0)
+    assert waits(adapted, [TrafficCounters()] * 9) == 2.5
 
 
 def test_response_timeout_does_not_expire_while_a_frame_is_in_transit() -> None:

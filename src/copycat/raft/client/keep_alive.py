@@ -27,6 +27,7 @@ class KeepAlive:
 
     Attributes:
         confirmed_at: The send time of the newest frame that is known to have reached the cluster.
+        latency: The shorter of the times that the last two keep-alives took. One slow response does not raise it.
         oldest_unacked_event_at: When the oldest unacknowledged event arrived, or infinity if there is none.
         next_send_at: When the next keep-alive is due.
         session_lost_at: When the session must be considered lost, unless another frame is confirmed first.
@@ -34,9 +35,12 @@ class KeepAlive:
 
     __slots__ = (
         "_interval",
+        "_last_latency",
+        "_last_measured_sent_at",
         "_lost_after_seconds",
         "confirmed_at",
         "is_awaiting_response",
+        "latency",
         "next_send_at",
         "oldest_unacked_event_at",
         "sent_at",
@@ -50,6 +54,7 @@ class KeepAlive:
         self.oldest_unacked_event_at = inf
         self.next_send_at = self.session_lost_at = -inf
         self.is_awaiting_response = False
+        self.latency = self._last_latency = self._last_measured_sent_at = 0.0
 
     def record_events_received(self, now: float) -> None:
         """Record that events have arrived, which the next keep-alive must acknowledge."""
@@ -69,6 +74,14 @@ class KeepAlive:
         self.is_awaiting_response = True
         self._update_deadlines()
         return max(0, int(now * 1e6))
+
+    def measure_latency(self, stamp: int, now: float) -> None:
+        """Update `latency` with a response that has just arrived, unless its timestamp is zero or was seen before."""
+        sent_at = min(stamp / 1e6, self.sent_at)
+        if sent_at > self._last_measured_sent_at:
+            self._last_measured_sent_at = sent_at
+            seconds = now - sent_at
+            self.latency, self._last_latency = min(seconds, self._last_latency), seconds
 
     def record_response(self, stamp: int) -> None:
         """Record the response to a keep-alive.
