@@ -2,6 +2,7 @@
 
 import pytest
 
+from copycat.raft.core import snapshot_transfer
 from copycat.testing.simulator.hindrance import Hindrance
 from copycat_trials.seeds.script import run_script
 
@@ -24,6 +25,18 @@ def test_cluster_passes_its_checks_with_a_permanently_failed_minority(hindrance:
     assert not report.problems, report
     assert report.faults[f"{hindrance} for good"] == 1
     assert report.marks["the others got along without a minority"] == 1
+
+
+@pytest.mark.long
+def test_leader_that_keeps_its_log_for_a_dead_member_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    compact = snapshot_transfer.on_snapshot_taken
+    monkeypatch.setattr(
+        snapshot_transfer, "on_snapshot_taken", lambda raft, role, event: role or compact(raft, role, event)
+    )
+
+    report = run_script(f"{START}seconds 4\nsnapshot-log-size 4096\n\n2 dead-for-good members=b")
+
+    assert "bytes of its log" in "".join(report.problems)
 
 
 @pytest.mark.long
