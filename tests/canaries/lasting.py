@@ -42,9 +42,7 @@ LASTING = (
     Canary(
         name="A member that stood still blames the others for their silence",
         module="copycat.raft.core.raft",
-        before=(
-            "self.stall_grace_until_ms = self.now + timeout + min(late_ms, STALL_GRACE_ELECTION_TIMEOUTS_MAX * timeout)"
-        ),
+        before="self.stall_grace_until_ms = max(self.stall_grace_until_ms, until_ms)",
         after="pass",
         danger="a command that takes longer than an election timeout costs elections",
         judges=("34",),
