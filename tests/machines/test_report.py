@@ -223,7 +223,7 @@ def test_harness_notices_a_change_to_a_value_of_the_class(shop, value, change):
 
 
 @pytest.mark.slow
-async def test_changed_value_of_the_class_is_unsafe_state_but_stops_no_snapshot(shop, tmp_path):
+async def test_changed_value_of_the_class_is_unsafe_state_and_stops_snapshots(shop, tmp_path):
     cls = shop(
         "votes = {}\nprices = defaultdict(int, tea=float('nan'), pot=Plain())",
         "command def read(self): return self.prices['soup']",
@@ -239,7 +239,8 @@ async def test_changed_value_of_the_class_is_unsafe_state_but_stops_no_snapshot(
 
         await handle.vote()
         assert "write `votes: dict = ...`" in server.health.check_user_state(server.driver)
-        await server.take_snapshot()
+        with pytest.raises(copycat.CopycatError, match="write `votes: dict"):
+            await server.take_snapshot()
         assert "Shop.votes has changed" in server.health.check_user_state(server.driver)
 
 

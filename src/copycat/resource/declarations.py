@@ -57,6 +57,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
         defaults=defaults,
         methods={name: parameters for name, parameters, _ in methods},
         required={name: count for name, _, count in methods},
+        pickles=cls._pickles,
     )
 
 

@@ -1,7 +1,7 @@
 """Searches the source of a user's state machine for lines that break the rules of replication.
 
 The search starts at the commands and hooks, and follows the user's own methods, functions and record classes. It runs
-none of them. It can miss a cause, or suspect a harmless line, so its findings are only ever warnings.
+none of them. It can miss a cause, or suspect a harmless line, so its findings never refuse a class.
 """
 
 import ast
@@ -26,6 +26,7 @@ from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
+from copycat.util.class_edits import is_cache_name
 
 SORT_ADVICE: Final = "write sorted(...)"
 _IGNORE_COMMENT: Final = "# copycat: ignore"
@@ -61,11 +62,13 @@ class Suspect(NamedTuple):
     Attributes:
         finding: A text such as "shop.py:12 calls uuid4()".
         stored_class: A class whose object the line puts into the state. That is harmless if it can be stored.
+        class_attribute: The attribute of the class, instead of the resource, that the line changes.
     """
 
     finding: str
     advice: str
     stored_class: type | None = None
+    class_attribute: str = ""
 
     def __str__(self) -> str:
         return f"{self.finding}: {self.advice}"
@@ -75,6 +78,12 @@ def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     """Return the lines of a new state machine's class that may not do the same on every member and in every replay."""
     cls: Any = type(machine)
     return _search(cls, tuple((name, type(each)) for name, each in vars(machine).items()))
+
+
+def find_class_data(machine: StateMachine) -> tuple[str, ...]:
+    """Return the attributes of a new state machine's class that its commands change, except for caches."""
+    names = (each.class_attribute for each in (find_suspects(machine) if machine._infers_state else ()))
+    return tuple(name for name in names if name and not is_cache_name(name))
 
 
 @lru_cache(maxsize=1024)
@@ -112,9 +121,11 @@ class _Source:
         owner = self.resolve(node.value)
         return inspect.getattr_static(owner, node.attr, None) if issubclass(type(owner), ModuleType | type) else None
 
-    def suspect(self, node: ast.expr, what: str, advice: str, stored_class: type | None = None) -> Iterator[Suspect]:
+    def suspect(
+        self, node: ast.expr, what: str, advice: str, stored_class: type | None = None, class_attribute: str = ""
+    ) -> Iterator[Suspect]:
         if _IGNORE_COMMENT not in self._lines[node.lineno - 1]:
-            yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice, stored_class)
+            yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice, stored_class, class_attribute)
 
 
 class _Search:
@@ -265,7 +276,7 @@ class _Search:
             if issubclass(type(shared), Derived | StatePart):
                 continue
             is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
-            if self._is_undeclared(changed):
+            if self._is_undeclared(changed) and not self._machine._pickles:
                 line = (
                     f"`self.{name} = ...` in __init__" if shared is None else f"`{name}: {type(shared).__name__} = ...`"
                 )
@@ -274,10 +285,10 @@ class _Search:
                 )
             elif owner in classes:
                 advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
-                yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice)
+                yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice, None, name)
             elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
                 advice = own_value_advice(self._machine, name, shared)
-                yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice)
+                yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
 
     def _is_undeclared(self, changed: ast.expr) -> bool:
         """Return whether a target is an attribute of the machine whose assignment would make snapshots fail."""

@@ -243,7 +243,7 @@ class EditCheck(Derived):
                             yield from zip(state.decode_timer_arguments(method, timer.arguments), cycle(hints))
 
         with _logging_errors(self._declared[key].cls):
-            facts.update(self._exact(key).find_evidence(values(), objects_max))
+            facts.update(self._exact(key).find_evidence(values(), objects_max, pickles=self._declared[key].pickles))
         return facts
 
     def _uncallable_timers(self, key: Capability, timers: TimerCalls) -> list[str]:

@@ -27,6 +27,7 @@ from copycat.raft.protocol.operations import Method, ValueCodec, operation_metho
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
 from copycat.resource.determinism import find_suspects
 from copycat.resource.methods import changed_decimal_settings
+from copycat.util.class_edits import with_pickle_advice
 
 _log = logging.getLogger(__name__)
 
@@ -118,12 +119,12 @@ def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
 def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
     """Try each attribute by itself, because a snapshot ends at the first attribute that it cannot store."""
     cls: Any = type(machine)
-    if cls._overrides_hook("snapshot"):
+    if cls._overrides_hook("snapshot") or cls._pickles:
         return
     exact = codec._exact(*annotations_and_modules(cls))
     hints = state_annotations(cls)
     plain = {name: each for name, each in hints.items() if not (isinstance(each, type) and issubclass(each, StatePart))}
-    yield from exact.unstorable_annotations(cls.__name__, plain)
+    yield from (with_pickle_advice(cls.__name__, each) for each in exact.unstorable_annotations(cls.__name__, plain))
     factories = {name: each.default_factory for name, each in vars(machine).items() if type(each) is defaultdict}
     for name, value in vars(machine).items() if cls._infers_state else ():
         if not isinstance(value, Derived | StatePart | MachineHost):
@@ -132,7 +133,7 @@ def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
                     exact.capture(cls.__name__, [(name, value, hints.get(name, Any))], factories, _SAMPLE_SIZE)
                 )
             except CopycatError as error:
-                yield str(error)
+                yield with_pickle_advice(cls.__name__, error)
 
 
 def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
@@ -186,8 +187,10 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
 
 def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
     for suspect in find_suspects(machine):
-        if suspect.stored_class is None or codec._exact((suspect.stored_class,)).unstorable_classes():
+        if suspect.stored_class is None:
             yield str(suspect)
+        elif not machine._pickles and codec._exact((suspect.stored_class,)).unstorable_classes():
+            yield with_pickle_advice(type(machine).__name__, suspect)
 
 
 def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:

@@ -1,19 +1,28 @@
 """The records that the layers exchange to check an edited state machine class. See `copycat.resource.edits`."""
 
+import re
 from enum import Enum, auto
 from typing import Final
 
 from msgspec import Struct
 
+from copycat.errors import SnapshotError
 from copycat.util.typedefs import TypeHint
 
 ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
+
+PICKLE_PART: Final = "$pickle"
+"""The part of a snapshot that holds the pickled attributes of a class with `pickle=True`."""
 
 HAS_PEERS: Final = "peers"
 """The fact that other members or processes may still log calls with the earlier class."""
 
 CALL: Final = "call "
 """The prefix of the evidence that the log holds calls of a command, as in "call deposit"."""
+
+
+class LossySnapshotError(SnapshotError):
+    """A snapshot could be written, but would lose data. Earlier releases run such a class, so it is not refused."""
 
 
 class Effect(Enum):
@@ -78,6 +87,7 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
         results: The result of each command and query.
         methods: The parameters of each method that a timer could call.
         required: How many parameters without a default each of these methods has.
+        pickles: Whether the class has `pickle=True`.
     """
 
     cls: type
@@ -91,3 +101,14 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     results: dict[str, TypeHint]
     methods: dict[str, dict[str, TypeHint]]
     required: dict[str, int]
+    pickles: bool = False
+
+
+def with_pickle_advice(owner: str, problem: object) -> str:
+    """Add the general remedy to a report on state that the exact encoding cannot store."""
+    return f"{problem}. To store whatever Python can pickle, write `class {owner}(StateMachine, pickle=True)`"
+
+
+def is_cache_name(name: str) -> bool:
+    """Return whether the name of an attribute calls it a cache. Nothing else tells a cache from data."""
+    return re.search(r"cache|memoi[sz]|(\b|_)(memo|lru)(\b|_)", name.lower()) is not None

@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
+from gc import get_referents
 from itertools import chain, cycle, islice
 from types import NoneType
 from typing import Any, Final, NamedTuple, TypeVar, get_args
@@ -75,6 +76,11 @@ class EditFinder:
         """Compare the attributes, the commands, and the methods that `timers` call. None stands for all methods."""
         self._compare_attributes()
         self._compare_commands()
+        if self._schema.pickles is True:
+            self._left.append((self._schema.anything, shape_of(Any), _Place(f"the state of {self._owner}")))
+            if not self._declared.pickles:  # a member without peers finds out by restoring its own snapshot
+                text = f"{self._owner} could not read pickled snapshots: put pickle=True back in its class statement"
+                self._add(Effect.MISREAD, text, [HAS_PEERS])
         for name in self._schema.methods:
             if timers is None or name in timers:
                 self._compare_timer(name)
@@ -498,11 +504,14 @@ class EditFinder:
             )
 
 
-def find_evidence(values: Iterable[tuple[Any, TypeHint]], classes: KnownClasses, objects_max: int) -> set[str]:
+def find_evidence(
+    values: Iterable[tuple[Any, TypeHint]], classes: KnownClasses, objects_max: int, *, pickles: bool = False
+) -> set[str]:
     """Return the facts about the records and Enum members in annotated values. See `Finding.evidence`.
 
     Args:
         objects_max: How many objects to examine. No container gets more than a twentieth of them.
+        pickles: Whether to look into the objects that only pickle can store.
     """
     facts = set[str]()
     seen = set[int]()
@@ -521,6 +530,8 @@ def find_evidence(values: Iterable[tuple[Any, TypeHint]], classes: KnownClasses,
             inner = [(getattr(value, name, None), each) for name, each in shape.fields(cls).items()]
         elif isinstance(value, enum.Enum):
             facts.add(f"member {cls.__name__}.{value.name}")
+        elif pickles and not (callable(value) or str(cls.__module__).startswith("copycat.")):
+            inner = zip(get_referents(value), cycle([shape_of(Any)]))
         if object in shape.members and (has_fields(cls) or isinstance(value, enum.Enum)):
             facts.add(f"tag {classes.name_of(cls)}")
         if id(value) not in seen:

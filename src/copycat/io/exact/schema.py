@@ -41,6 +41,7 @@ class Schema(msgspec.Struct, kw_only=True):
     version: int = 1
     streams: list[str] = []
     dropped: list[str] = []
+    pickles: bool | msgspec.UnsetType = msgspec.UNSET  # omitted, so that other classes keep the schema of release 0.12
 
 
 class Alternative(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -135,6 +136,9 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         streams=declared.streams,
         dropped=_dropped(declared.cls),
     )
+    if declared.pickles:
+        schema.pickles = True
+        number(Any)  # a pickled object may hold any record
     for shape in map(shape_of, hints):  # the list grows during the iteration
         tagged = classes_under_any(classes) if object in shape.members else classes.subclasses(shape)
         allowed = sorted({*shape.members, *tagged}, key=lambda each: (each.__name__, repr(each)))

@@ -1,11 +1,12 @@
 """Notices changes to a container such as `votes = {}` in the body of a state machine's class.
 
 Without an annotation, the container belongs to the class, and no snapshot holds it. Storing it would halt the members
-of programs that keep a cache there, so a change is only reported. The report is not part of the replicated state.
+of programs that keep a cache there, so a change is only reported. The report is not part of the replicated state. If a
+command makes the change, snapshots fail, too, because only the log can then rebuild the container.
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
@@ -34,9 +35,9 @@ class ClassValues:
             if name not in self._initial and (issubclass(type(value), CONTAINERS) or type(value).__hash__ is None):
                 self._initial[name] = self._form(value)
 
-    def changes(self) -> Iterator[str]:
-        """Yield a report for each value that has changed."""
-        for name, form in [*self._initial.items()]:
+    def changes(self, names: Container[str] | None = None) -> Iterator[str]:
+        """Yield a report for each value that has changed, among `names` or among all values."""
+        for name, form in [each for each in [*self._initial.items()] if names is None or each[0] in names]:
             with suppress(Exception):  # users' `__eq__` may raise anything
                 if self._form(value := getattr(self._class, name)) != form:
                     yield (
