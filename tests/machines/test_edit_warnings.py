@@ -107,6 +107,7 @@ def test_status_names_classes_that_keep_differing(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("members", [2, 3])  # without and with a majority
+@pytest.mark.usefixtures("no_early_snapshots")
 def test_divergence_names_the_resource_before_the_timers(members):
     uneven = {
         "import enum,": "from copycat.testing.simulator.loop import Host\nimport enum,",

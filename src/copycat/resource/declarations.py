@@ -46,7 +46,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
         if not cls._overrides_hook("snapshot"):
             hints = state_annotations(cls) | {name: Any for name, _ in state.unannotated_classes(machine)}
     for name, hint in hints.items():
-        attributes[state.stored_name(name)] = _content_hint(getattr(cls, name, None), hint)
+        attributes[state.stored_name(name)] = _content_hint(_class_attribute(cls, name), hint)
         with suppress(Exception):  # it has no value yet, or a value that the registration reports
             if not isinstance(value := getattr(machine, name), StatePart):
                 defaults[state.stored_name(name)] = _describe_value(value, state)
@@ -67,7 +67,7 @@ def find_interface(cls: Any) -> Declarations:
     streams = {
         first_names.get(name, name): _content_hint(member, EventStream)
         for name in dir(cls)
-        if isinstance(member := getattr(cls, name, None), EventStream)
+        if isinstance(member := _class_attribute(cls, name), EventStream)
     }
     commands: dict[str, dict[str, TypeHint]] = {}
     queries: dict[str, dict[str, TypeHint]] = {}
@@ -96,6 +96,12 @@ def find_interface(cls: Any) -> Declarations:
     )
 
 
+def _class_attribute(cls: type, name: str) -> Any:
+    with suppress(Exception):  # a user's descriptor may need an object
+        return getattr(cls, name)
+    return None
+
+
 def _content_hint(default: object, hint: TypeHint) -> TypeHint:
     """Return the type argument of a part such as `EventStream[Payment]()`, or else `hint`."""
     arguments = get_args(getattr(default, "__orig_class__", None)) if isinstance(default, StatePart) else ()
@@ -116,7 +122,7 @@ def _describe_value(value: Any, state: UserState) -> InitialValue:
 def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint], int]]:
     """Yield the name of each method, its positional parameters, and the number of its required parameters."""
     for name in dir(cls):
-        member = getattr(cls, name, None)
+        member = _class_attribute(cls, name)
         function = member.function if isinstance(member, Method) else member
         if type(function) is FunctionType and (function is not member or not hasattr(StateMachine, name)):
             function = inner if isinstance(inner := unwrap(function), FunctionType) else function

@@ -106,7 +106,7 @@ class _Source:
             names = getattr(sys.modules.get(code.__module__), "__dict__", {})
             self._file, key, local = names.get("__file__") or "", code.__name__, ()
         self._lines = linecache.getlines(self._file, names)
-        self.tree: Any = _definitions("".join(self._lines)).get(key, ast.Module([], []))
+        self.tree: Any = definitions_in("".join(self._lines)).get(key, ast.Module([], []))
         self._names = {**vars(builtins), **names, **dict.fromkeys(local)}
         for node in ast.walk(self.tree):
             if isinstance(node, ast.Import):
@@ -161,10 +161,7 @@ class _Search:
         yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
 
     def _is_users(self, code: Any) -> bool:
-        package = str(code.__module__).partition(".")[0]
-        file = getattr(sys.modules.get(code.__module__), "__file__", None) or ""
-        is_library = package == "copycat" or package in sys.stdlib_module_names or "-packages" in file
-        return code is not StateMachine and (package == self._machine.__module__.partition(".")[0] or not is_library)
+        return code is not StateMachine and is_users_module(code.__module__, self._machine)
 
     def _in_function(self, function: Any) -> Iterator[Suspect]:
         function = _function_of(function)
@@ -320,6 +317,14 @@ class _Search:
                     )
 
 
+def is_users_module(module: str, machine: type) -> bool:
+    """Return whether a module is in the package of a state machine, or else in no library."""
+    package = str(module).partition(".")[0]
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    is_library = package == "copycat" or package in sys.stdlib_module_names or "-packages" in file
+    return package == machine.__module__.partition(".")[0] or not is_library
+
+
 def _function_of(member: Any) -> Any:
     """Return the function that a method, a property or a decorator wraps, or None for any other object."""
     if issubclass(type(member), Method):
@@ -357,7 +362,7 @@ def _assigned_attribute(node: ast.expr) -> str:
 
 
 @lru_cache(maxsize=8)
-def _definitions(text: str) -> dict[int | str, ast.AST]:
+def definitions_in(text: str) -> dict[int | str, ast.AST]:
     """Return a module's functions by first line, and its classes by name. `inspect` would parse it for each class."""
     found: dict[int | str, ast.AST] = {}
     for node in ast.walk(ast.parse(text)):

@@ -30,6 +30,7 @@ from copycat.raft.protocol.operations import Method, ValueCodec, operation_metho
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 from copycat.raft.protocol.wire import decode_operations
 from copycat.resource.declarations import find_declarations, find_interface
+from copycat.resource.edited_code import CodeCheck
 from copycat.resource.operations import CATALOG, TOGETHER
 from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding
 from copycat.util.interruptions import is_interruption
@@ -53,7 +54,7 @@ class EditCheck(Derived):
 
     Attributes:
         schemas: The schemas of this process's classes, by type.
-        past_misreadings: The misreadings of schemas that this member has replaced as the leader.
+        past_misreadings: The misreadings of schemas that this member has replaced as the leader, and of its replay.
     """
 
     def __init__(self, context: ReplicaContext, codec: ValueCodec, declared: Mapping[Capability, Declarations]) -> None:
@@ -61,6 +62,7 @@ class EditCheck(Derived):
         self._codec = codec
         self._declared = declared
         self.schemas = {key: self._exact(key).schema(each) for key, each in declared.items()}
+        self.code = CodeCheck(context, declared)
         self.past_misreadings: list[str] = []
         self._findings: dict[object, list[Finding]] = {}  # a class may have very many resources
         self._logged_facts: dict[int, set[str]] = {}  # by resource id

@@ -14,6 +14,9 @@ ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
 PICKLE_PART: Final = "$pickle"
 """The part of a snapshot that holds the pickled attributes of a class with `pickle=True`."""
 
+CODE_SUFFIX: Final = " (code)"
+"""The end of the type name under which the log records the digests of a class's methods."""
+
 HAS_PEERS: Final = "peers"
 """The fact that other members or processes may still log calls with the earlier class."""
 

@@ -39,6 +39,7 @@ from copycat.util.typedefs import TypeHint
 T = TypeVar("T")
 
 _COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
+_DEFAULT_SAMPLES: Final = 8  # enough for a clock to advance by a microsecond
 _PLAIN_NUMBERS: Final = frozenset({"bool", "int", "float"})
 _ORDERLY_STOP: Final = "first stop the earlier release in order, so that no call is replayed"
 
@@ -153,10 +154,12 @@ class EditFinder:
                     "version",
                 )
         if is_other_kind or old.digest != new.digest:
-            now = new.text or f"{'another' if old.kind == new.kind else 'a'} {new.kind}"
+            # A text may be a password from the environment.
+            before, now = ("" if each.kind in ("str", "bytes") else each.text for each in (old, new))
+            now = now or f"{'another' if old.kind == new.kind else 'a'} {new.kind}"
             self._add(
                 Effect.INTENDED,
-                f"{where} starts as {now} instead of {old.text or f'the former {old.kind}'}, also in resources that "
+                f"{where} starts as {now} instead of {before or f'the former {old.kind}'}, also in resources that "
                 "have it in no snapshot yet: after a kill, their commands are replayed from the new value",
             )
 
@@ -416,7 +419,8 @@ class EditFinder:
 
         was_any = ANYTHING.name in old_names
         named = () if was_any else shape.members  # two classes may have one `__name__`
-        same = next((each for each in named if each.__name__ == old.name), self._classes.find(old.name))
+        namesakes = [each for each in named if each.__name__ == old.name and is_alike(each)]
+        same = min(namesakes, key=distance, default=self._classes.find(old.name))
         if same is None and was_any:
             allowed = [each for each in classes_under_any(self._classes) if is_alike(each) and shape.allows(each)]
             return self._renamed_class(old, old_names, allowed)
@@ -424,7 +428,13 @@ class EditFinder:
             new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
             if old.values and old.untagged and not new:  # the stored values remain as plain scalars
                 self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
-            if old.untagged and not new:
+            if old.untagged and old.fields and not new and same is None and any(map(has_fields, shape.members)):
+                self._add(
+                    Effect.MISREAD,
+                    f"{place.text} holds {old.name} objects, but that class is gone: put it back until none is left",
+                    [f"class {old.name}", f"tag {old.name}"],
+                )
+            elif old.untagged and not new:
                 hint = describe_hint(shape.hint)
                 self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
             return min(new, key=distance, default=None) if old.untagged else None
@@ -473,6 +483,13 @@ class EditFinder:
             if (number := old.fields.get(keys[name])) is None:
                 if _is_required(cls, name):
                     self._add(Effect.UNREADABLE, f"{inner.text} is new: give that field a default", [inner.holder])
+                elif _has_varying_default(cls, name):
+                    self._add(
+                        Effect.MISREAD,
+                        f"{inner.text} is new, and each process would invent another value for the stored objects: "
+                        "give that field a constant default, such as None",
+                        [inner.holder],
+                    )
                 continue
             self._left.append((number, each, inner))
             if implies_new_class(self._schema, number, each.hint):
@@ -490,7 +507,10 @@ class EditFinder:
             with suppress(Exception):  # a user's `_missing_` may raise anything
                 read = cls(value)
             aliases = [members.get(each) for each, other in old.values.items() if other == value]
-            if members[name] is not read if name in members else read in members.values() and read not in aliases:
+            if read is not None and members.get(name, read) is not read and _is_shorthand(name, old.values, cls):
+                text = f"{cls.__name__}.{name} has another value, but stored values remain {read!r}"
+                self._add(Effect.INTENDED, text, place.evidence)
+            elif members[name] is not read if name in members else read in members.values() and read not in aliases:
                 wrong.append(f"{name} = {value!r}")
             elif read is None:
                 text = f"{cls.__name__} has lost a member that is stored: put {name} = {value!r} back"
@@ -570,6 +590,14 @@ def _is_new_enum(cls: type, alternatives: list[Alternative]) -> bool:
     return issubclass(cls, enum.Enum) and not issubclass(cls, int | str) and were_scalars
 
 
+def _is_shorthand(name: str, values: Mapping[str, Any], cls: type) -> bool:
+    """Return whether a recorded member only stood for other members, as an alias or `ALL = READ | WRITE` does."""
+    value = values[name]
+    if issubclass(cls, enum.Flag) and type(value) is int and value.bit_count() > 1:
+        return sum({int(each) for each in values.values() if each & value and each.bit_count() == 1}) == value
+    return name != next(first for first, each in values.items() if each == value)
+
+
 def _may_stand_for(stored: type | None, cls: type) -> bool:
     """Return whether a stored scalar may serve where methods expect `cls`, which does not allow it."""
     is_narrower = stored is not None and issubclass(cls, stored) and cls not in EXTENSION_ENCODERS
@@ -581,6 +609,14 @@ def _may_stand_for(stored: type | None, cls: type) -> bool:
 def _is_required(cls: type, name: str) -> bool:
     with suppress(Exception):  # a default factory may need the record
         return record_class(cls).default(name, None) is msgspec.NODEFAULT
+    return False
+
+
+def _has_varying_default(cls: type, name: str) -> bool:
+    with suppress(Exception):  # a default factory may need the record
+        first, *others = (record_class(cls).default(name, None) for _ in range(_DEFAULT_SAMPLES))
+        is_scalar = type(first) in SCALAR_OR_NONE_TYPES or type(first) in EXTENSION_ENCODERS
+        return is_scalar and any(repr(each) != repr(first) for each in others)
     return False
 
 

@@ -7,6 +7,7 @@ annotation, stands for every record and Enum of the state machine's modules.
 
 import enum
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import lru_cache
 from itertools import cycle, islice
 from math import isfinite
@@ -111,7 +112,9 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
         if has_fields(cls):  # it has a serializer of its own
             return Alternative(name=label)
         if issubclass(cls, enum.Enum):
-            values = {name: each.value for name, each in cls.__members__.items() if _is_storable_value(each.value)}
+            values = {}
+            with suppress(Exception):  # `value` may be a user's property
+                values = {name: each.value for name, each in cls.__members__.items() if _is_storable_value(each.value)}
             found = Alternative(name=label, untagged=untagged_form(cls, shape), values=values)
             # Under `Any`, a member is stored by name, but state checks hash its value.
             is_by_value = issubclass(cls, enum.Flag) or (registration is None and (found.untagged or is_under_any))
@@ -151,6 +154,16 @@ def recorded_attributes(schema: str) -> Mapping[str, InitialValue | None]:
     """Return the attributes in a schema with their initial values, by stored name."""
     decoded = decode_schema(schema)
     return {name: decoded.defaults.get(name) for name in decoded.attributes}
+
+
+@lru_cache(maxsize=64)
+def union_siblings(schema: str) -> Mapping[object, set[str]]:
+    """Return the classes that a schema has in one union with each class. None of them is a new name of that class."""
+    found: dict[object, set[str]] = {}
+    for alternatives in decode_schema(schema).annotations if schema else ():
+        for name in (names := {each.name for each in alternatives if each.untagged}):
+            found.setdefault(name, set()).update(names)
+    return found
 
 
 def needs_tags(schema: str, name: str, hint: TypeHint) -> bool:

@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable, Collection
 from functools import lru_cache
 from itertools import cycle
+from types import NoneType
 from typing import Any
 
 from copycat.io.exact.objects import RecordClass, has_fields, record_class
@@ -63,6 +64,8 @@ def _map_records(value: Any, shape: Shape, change: Callable[[RecordClass, dict[A
     if stored not in (dict, list, tuple) or shape is ANY or not (candidates := shape.candidates(stored)):
         return value
     cls = candidates[0] if len(candidates) == 1 else min(candidates, key=lambda each: misfit(each, value))
+    if cls is dict:
+        cls = _renamed_model_beside_dict(value, shape) or dict
     if is_root_model(cls):
         return _map_records(value, shape.fields(cls)["root"], change)
     kind = record_class(cls) if has_fields(cls) else None
@@ -73,6 +76,17 @@ def _map_records(value: Any, shape: Shape, change: Callable[[RecordClass, dict[A
     other = ANY if kind else shape.items(cls)[1]
     form = {key: _map_records(each, fields.get(key, other), change) for key, each in value.items()}
     return change(kind, form) if kind else form
+
+
+def _renamed_model_beside_dict(form: dict[Any, Any], shape: Shape) -> type | None:
+    """Return the model with renamed fields in a union such as `Price | dict[str, str]`, if `form` is no such dict."""
+    cls: type
+    for cls in filter(has_fields, shape.members):
+        if record_class(cls).present_keys and not misfit(cls, form)[0]:
+            allowed = shape.items(dict)[1].members.keys()
+            if allowed <= {str, NoneType} and not allowed >= set(map(type, form.values())):
+                return cls
+    return None
 
 
 def misfit(cls: Any, form: Any) -> tuple[int, int]:

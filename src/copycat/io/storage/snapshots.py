@@ -50,6 +50,7 @@ class Snapshots:
         self.directory = directory
         self.name = name
         self.cluster_id = cluster_id  # may be set once the cluster is formed
+        self.early_index = 0  # the next snapshot replaces the snapshot at this index, instead of the older snapshot
         self._disk = disk
         self._reserved_disk_bytes = spare_bytes
         self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
@@ -306,9 +307,11 @@ class Snapshots:
             self._retained_files = [file for file in self._retained_files if file.path not in bad]
 
     def _delete_old_snapshots(self) -> None:
-        """Delete all but the two newest snapshots, oldest first."""
-        surplus = self._retained_files[SNAPSHOTS_RETAINED:]
-        self._retained_files = self._retained_files[:SNAPSHOTS_RETAINED]
+        """Delete all but the two newest snapshots, oldest first. An early snapshot counts only as the newest."""
+        files = self._retained_files
+        files = files[:1] + sorted(files[1:], key=lambda file: file.header.index == self.early_index)
+        surplus = files[SNAPSHOTS_RETAINED:]
+        self._retained_files = files[:SNAPSHOTS_RETAINED]
         for file in reversed(surplus):
             self._disk.remove(file.path)
         if surplus:

@@ -4,8 +4,9 @@ The check ends before the member votes, answers or writes a snapshot. Nothing el
 that others rely on must not halt for one.
 """
 
+import logging
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 from copycat.errors import SnapshotError
@@ -26,12 +27,23 @@ from copycat.raft.protocol.entries import (
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR
 from copycat.util.interruptions import is_interruption
 
+_log = logging.getLogger(__name__)
+
 _READ_BYTES: Final = 1 << 20
+
+
+class CodeCheck(Protocol):
+    """What a server uses of `copycat.resource.edited_code.CodeCheck`."""
+
+    def edited_methods(self) -> list[str]: ...
+
+    def replayed_methods(self, blocks: Iterable[Block]) -> dict[str, int]: ...
 
 
 class EditCheck(Protocol):
     """What a server uses of `copycat.resource.edits.EditCheck`."""
 
+    code: CodeCheck
     past_misreadings: list[str]
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool: ...
@@ -59,6 +71,23 @@ def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
                 if kind == ItemKind.TYPES:
                     recorded = recorded_schemas(unpack_types(blob))
     return check.may_affect_data(recorded)
+
+
+def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, keep_copy: Callable[[int], str]) -> None:
+    """If edited code is about to replay calls, keep the data from which the earlier code can start, and say so."""
+    check = edit_check_of(executor.machines)
+    if check is None or not (called := check.code.replayed_methods(_blocks_after(executor.applied_index, log))):
+        return
+    try:
+        way_back = f"To go back, start the earlier release on the copy in {keep_copy(min(called.values()))}"
+    except OSError as error:
+        way_back = f"Only a backup has the earlier data, because the directory could not be copied: {error}"
+    text = (
+        f"the code of {', '.join(sorted(called))} was edited without a new version, and repeats calls that were in no "
+        f"snapshot when the earlier release ended. If it computes something else, stored data has changed. {way_back}"
+    )
+    _log.warning("%s", text)
+    check.past_misreadings.append(text)
 
 
 def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:

@@ -1,0 +1,268 @@
+"""What happens when the body of a command is edited: early snapshots, digests, warnings, and the way back."""
+
+import asyncio
+import errno
+import linecache
+import shutil
+import sys
+import types
+
+import pytest
+
+import copycat
+from copycat.resource.code_digests import code_digest
+from copycat.testing import simulate
+from copycat.testing.simulator.releases import Release
+from tests.machines.test_edit_warnings import EDITED, problems
+from tests.raft.server.test_state_checks import halted
+
+SOURCE = """
+import functools
+from dataclasses import dataclass
+from copycat.resource import StateMachine, command, query
+
+FEE = 10
+RATES = {"gold": 1, "tags": {"a", "b"}}
+
+def doubled(function):
+    @functools.wraps(function)
+    def call(cents):
+        return 2 * function(cents)
+    return call
+
+@doubled
+@functools.cache
+def taxed(cents):
+    return cents + 0
+
+@dataclass
+class Order:
+    cents: int
+    def __post_init__(self):
+        self.cents += 0
+    @property
+    def price(self):
+        return self.cents * 1
+
+class Shop(StateMachine):
+    BONUS = 0
+    total: int = 0
+    note: str = ""
+
+    @command
+    def add(self, cents: int) -> int | None:
+        self.total += taxed(Order(cents).price) * RATES["gold"] + FEE + self.BONUS
+
+    @command
+    def write(self, note: str) -> None:
+        self.note = f"{note!s:>{1}}"
+        self.executor.schedule(50, self.ship)
+
+    def ship(self):
+        self.total -= 1
+
+    @query
+    def show(self) -> int:
+        return self.total
+
+    #hook
+"""
+HARMFUL = {"FEE = 10": "FEE = 25"}
+HARMLESS = {"+ FEE": "+ 0 + FEE"}
+
+
+def program(changes=None, on_disk=None):
+    text = SOURCE
+    for old, new in (changes or {}).items():
+        assert old in text
+        text = text.replace(old, new)
+    name = f"edited_code_{len(sys.modules)}"
+    module = sys.modules[name] = types.ModuleType(name)
+    linecache.cache[name] = 0, None, (text if on_disk is None else on_disk).splitlines(keepends=True), name
+    exec(compile(text, name, "exec"), vars(module))
+    return module.Shop
+
+
+def digest(cls):
+    return code_digest(cls, [cls.add, cls.write], ["total", "note"])
+
+
+def test_digest_is_the_same_in_every_process_and_python():
+    assert digest(program()) == 1567794684
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"        self.total +=": '        """Sell."""\n\n        # why\n        self.total  +='},
+        {'RATES["gold"]': "(RATES[\n'gold'])"},
+        {"cents: int) -> int | None": "cents: float)"},
+        {"return self.total": "return -self.total"},
+        {"    cents: int\n": "    cents: int\n    count: int = 0\n"},
+    ],
+)
+def test_digest_ignores_what_commands_do_not_run(changes):
+    assert digest(program(changes)) == digest(program())
+
+
+@pytest.mark.parametrize("on_disk", [None, "", SOURCE, "def ("], ids=["source", "none", "replaced", "broken"])
+@pytest.mark.parametrize(
+    "old", ["FEE = 10", '"gold": 1', "return 2", "cents + 0", "cents += 0", "cents * 1", "BONUS = 0", "total -= 1"]
+)
+def test_digest_follows_helpers_constants_and_timers(old, on_disk):
+    assert digest(program({old: old[:-1] + "7"}, on_disk)) != digest(program(None, on_disk))
+
+
+async def show(directory, cls, **options):
+    async with copycat.open(directory, resources=[cls], **options) as cc:
+        return await (await cc.create("shop", cls)).show()
+
+
+@pytest.fixture
+async def killed(tmp_path, no_early_snapshots):
+    """Return a directory whose log has a call of `add` that is in no snapshot."""
+    async with copycat.open(tmp_path / "stopped", resources=[old := program()]) as cc:
+        await (await cc.create("shop", old)).add(100)
+        return shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared", [False, True])
+async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
+    assert await show(killed, program(HARMFUL), shared=shared) == 225
+    (copy,) = killed.glob("before-edit-*")
+    assert "the code of Shop.add was edited" in caplog.text
+    assert str(copy) in caplog.text
+
+    assert await show(copy.rename(killed.with_name("back")), program(), shared=shared) == 210
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("stopped", HARMFUL),
+        ("killed", {}),
+        ("killed", {"total -= 1": "total -= 2"}),
+        ("killed", HARMLESS | {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}),
+    ],
+)
+async def test_start_is_quiet_unless_it_replays_unversioned_edits(killed, caplog, name, changes):
+    assert await show(killed.with_name(name), program(changes)) == 210
+    assert "was edited" not in caplog.text
+    assert [*killed.parent.glob("*/before-edit-*")] == []
+
+
+@pytest.mark.slow
+async def test_only_the_newest_copies_are_kept(killed):
+    for name in ("0", "1", "2", "mine"):
+        (killed / f"before-edit-{name}").mkdir()
+    await show(killed, program(HARMFUL))
+    assert len([*killed.glob("before-edit-*")]) == 4
+    assert not (killed / "before-edit-0").exists()
+
+
+@pytest.mark.slow
+async def test_failed_copy_does_not_refuse_the_start(killed, caplog, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "no room")
+
+    monkeypatch.setattr("copycat.io.storage.snapshots.Snapshots.require_free_space", fail)
+    assert await show(killed, program(HARMFUL)) == 225
+    assert "could not be copied" in caplog.text
+
+
+def run(scenario, members=1):
+    async def with_shop(cluster):
+        await scenario(cluster, await (await cluster.client()).create("shop", old))
+
+    simulate(with_shop, members, resources=[old := program()], options={"observer": None, "check_interval": 600.0})
+
+
+def test_kill_after_a_pause_replays_nothing():
+    async def scenario(cluster, shop):
+        for _ in range(3):
+            await shop.add(100)
+            await asyncio.sleep(3)
+        cluster.releases.upgrade("a", Release.of(program(HARMFUL)))
+        await asyncio.sleep(2)
+        assert await shop.show() == 630
+        assert EDITED not in problems(cluster, "a")
+
+    run(scenario)
+
+
+def test_early_snapshots_keep_the_log_and_wait_longer_for_a_large_state():
+    async def scenario(cluster, shop):
+        driver = cluster.nodes["a"].server.driver
+
+        async def count_snapshots():
+            indices = {driver.snapshots.taker.newest_snapshot_index}
+            for _ in range(40):
+                await shop.add(1)
+                await asyncio.sleep(0.5)
+                indices.add(driver.snapshots.taker.newest_snapshot_index)
+            return len(indices) - 1
+
+        assert 8 <= await count_snapshots() <= 24
+        assert driver.raft.log.base_index == 0
+        regular, early = driver.snapshots._files.store.last_indices
+        assert early - regular > 30
+        await shop.write("x" * 200_000)
+        assert await count_snapshots() == 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({"total -= 1": "total -= 2"}, "Shop.ship"),
+        ({"#hook": "def register(self, _): self.total = 0"}, "a session hook"),
+    ],
+)
+def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, name):
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await cluster.nodes["a"].server.take_snapshot()
+        await cluster.client()
+        await asyncio.sleep(1)
+        cluster.releases.upgrade("a", Release.of(program(changes)))
+        await asyncio.sleep(3)
+        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_harmful_edit_is_reported_by_the_first_member_and_halts_only_that_member(is_leader):
+    async def scenario(cluster, shop):
+        first = cluster.leader() if is_leader else min({*"abc"} - {cluster.leader()})
+        await asyncio.sleep(2)
+        cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
+        await asyncio.sleep(4)
+        assert "Shop.add differs" in problems(cluster, first)[EDITED]
+
+        await shop.add(100)
+        async with asyncio.timeout(10):
+            await halted(cluster, first)
+        assert await shop.show() == 210
+
+    run(scenario, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [HARMLESS, {"+ self.BONUS": "+ self.BONUS; return 1"}], ids=["same", "result"])
+def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
+    async def scenario(cluster, shop):
+        new = Release.of(program(changes))
+        for name in "abc":
+            await shop.add(100)
+            await asyncio.sleep(4)
+            cluster.releases.upgrade(name, new)
+            await asyncio.sleep(4)
+        assert await shop.show() == 630
+        assert [name for name in "abc" if EDITED in problems(cluster, name)] == []
+
+    run(scenario, 3)
