@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import product
 from pathlib import Path
 from threading import Event
@@ -12,7 +13,7 @@ import pytest
 
 from copycat import blocking
 from copycat.coordination import Term
-from copycat.errors import LockTimeoutError
+from copycat.errors import CopycatError, LockTimeoutError
 from tests.forked import Popen, run
 
 
@@ -181,3 +182,82 @@ def test_exit_does_not_use_up_a_run_of_an_event_loop_on_a_daemon_thread(tmp_path
         record = cc.get("job/last-run", blocking.DistributedAtomicValue).get()
     assert record is not None
     assert (record["last_run"], record["last_error"]) == (None, None)
+
+
+CANCELS_ALL_TASKS = """
+import asyncio, sys
+import copycat
+from tests.coordination.test_job_threads import work
+
+async def main():
+    def job(_):
+        loop.call_soon_threadsafe(sys.exit)
+        print("started", flush=True)
+        sys.stdin.read()
+
+    loop = asyncio.get_running_loop()
+    async with copycat.open(sys.argv[1], shared=True, session_timeout=2) as cc:
+        await work(cc, sys.argv[2], job)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["periodic", "queue", "keep"])
+def test_thread_keeps_its_job_after_all_tasks_were_cancelled(tmp_path: Path, kind: str) -> None:
+    def take_over(seconds: float) -> None:
+        if kind == "queue":
+            cc.get("job", blocking.DistributedQueue).get(timeout=seconds)
+        else:
+            cc.get("job", blocking.DistributedLeaderElection).run(repr, timeout=seconds)
+
+    command = [sys.executable, "-c", CANCELS_ALL_TASKS, str(tmp_path), kind]
+    with (
+        blocking.open(tmp_path, shared=True) as cc,
+        Popen(command, cwd=Path(__file__).parents[2], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker,
+    ):
+        assert worker.stdout.readline()
+        with pytest.raises(LockTimeoutError):
+            take_over(5)
+        worker.stdin.close()
+        assert worker.wait(20) == 0
+        take_over(20)
+
+
+@contextmanager
+def lock_and_unlock(cc: blocking.Copycat, timeout: float):
+    lock = cc.create("it", blocking.DistributedLock)
+    lock.lock(timeout=timeout)
+    yield
+    lock.unlock()
+
+
+SCOPES = {
+    "lock": lambda cc, timeout: cc.create("it", blocking.DistributedLock).hold(timeout=timeout),
+    "all": lambda cc, timeout: blocking.hold_all(cc.create("it", blocking.DistributedLocks).hold(7), timeout=timeout),
+    "semaphore": lambda cc, timeout: cc.create("it", blocking.DistributedSemaphore).hold(limit=1, timeout=timeout),
+    "election": lambda cc, timeout: cc.create("it", blocking.DistributedLeaderElection).lead(timeout=timeout),
+    "unlock": lock_and_unlock,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SCOPES)
+def test_close_that_waits_for_a_job_frees_another_lock_when_its_holder_is_done(tmp_path: Path, kind: str) -> None:
+    started, may_return = Event(), Event()
+    with (
+        blocking.open(tmp_path, shared=True) as other,
+        blocking.open(tmp_path, shared=True) as cc,
+        ThreadPoolExecutor() as threads,
+    ):
+        election = cc.create("job", blocking.DistributedLeaderElection)
+        threads.submit(election.keep, lambda _: (started.set(), may_return.wait(20)))
+        assert started.wait(20)
+        with suppress(CopycatError), SCOPES[kind](cc, 10):
+            closing = threads.submit(cc.close)
+            with pytest.raises(LockTimeoutError), SCOPES[kind](other, 0.5):
+                pass
+        with SCOPES[kind](other, 10):
+            assert not closing.done()
+        may_return.set()

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 from functools import partial, wraps
+from threading import Event
 from unittest.mock import Mock
 
 import pytest
@@ -10,12 +11,12 @@ import pytest
 import copycat
 from copycat import blocking
 from copycat.errors import ConfigurationError
-from tests.coordination.test_job_threads import each_kind, work
+from tests.coordination.test_job_threads import each_kind, wait, work
 from tests.coordination.test_periodic import do_nothing
 
 
 @pytest.mark.parametrize(
-    "mistake", [{"every": 0}, {"retry": 3}, {"shutdown_timeout": -1}, {"function": lambda: do_nothing(None)}]
+    "mistake", [{"every": 0}, {"retry": 3}, {"shutdown_timeout": -1}, {"function": lambda _, __: do_nothing(None)}]
 )
 async def test_mistake_is_raised_in_the_first_step_of_the_task(copycat_async, mistake):
     task = asyncio.create_task(copycat_async.run_periodic("job", **{"function": do_nothing, "every": 1, **mistake}))
@@ -30,7 +31,7 @@ class Mailer:
 
 each_wrong_function = pytest.mark.parametrize(
     "function",
-    [lambda: None, Mailer(), Mailer().__call__, partial(Mailer(), 1, 2), partial(Mailer(), 1, port=25)],
+    [lambda _, __: None, Mailer(), Mailer().__call__, partial(Mailer(), 1, 2, 3), partial(Mailer(), 1, port=25)],
     ids=["function", "object", "method", "partial", "keyword"],
 )
 
@@ -72,3 +73,33 @@ async def test_decorator_may_supply_an_argument(copies_signature):
     async with asyncio.TaskGroup() as tasks, copycat.open() as cc:
         tasks.create_task(cc.run_periodic("job", wrapper, every=0.01))
         await asyncio.wait_for(called.wait(), 20)
+
+
+@pytest.mark.parametrize("kind", ["periodic", "run", "keep"])
+@pytest.mark.parametrize("thread", [False, True])
+async def test_function_may_have_no_parameter(kind, thread):
+    async def job():
+        called.set()
+
+    called = Event()
+    async with copycat.open() as cc:
+        with pytest.raises(TypeError, match="thread=True"):
+            await work(cc, kind, job if thread else lambda: None, thread=thread)
+        task = asyncio.create_task(work(cc, kind, called.set if thread else job, thread=thread))
+        await wait(called)
+    await asyncio.gather(task, return_exceptions=True)
+
+
+def test_argument_is_left_out_only_if_no_layer_of_the_function_takes_it():
+    def decorate(function):
+        return wraps(function)(lambda *given, **named: function(*given, **named) + 1)
+
+    def job():
+        return 1
+
+    with blocking.open() as cc:
+        run = cc.create("leader", blocking.DistributedLeaderElection).run
+        assert (run(job), run(decorate(job)), run(decorate(wraps(job)(lambda _: job())))) == (1, 2, 2)
+        assert run(lambda term=None: term) is not None
+        with pytest.raises(TypeError, match="with one argument"):
+            cc.create("items", blocking.DistributedQueue).run(job)  # it would discard every item

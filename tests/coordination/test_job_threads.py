@@ -1,10 +1,12 @@
 """With `thread=True`, plain functions run on threads, and keep their grants until they have returned."""
 
 import asyncio
+import logging
 import signal
 from contextlib import contextmanager
 from functools import partial
 from threading import Barrier, Event, get_ident
+from weakref import WeakSet
 
 import anyio
 import pytest
@@ -13,6 +15,7 @@ import copycat
 from copycat import blocking
 from copycat.atomic import DistributedCounter
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue
+from copycat.util.collector import paused_collector
 from tests.coordination.test_periodic import read_record
 
 each_kind = pytest.mark.parametrize("kind", ["periodic", "queue", "run", "keep"])
@@ -231,3 +234,65 @@ async def test_thread_guards_a_write_of_the_blocking_api_with_its_term(tmp_path)
 
     async with copycat.open(tmp_path, shared=True) as cc:
         assert await (await cc.create("job", DistributedLeaderElection)).run(job, thread=True) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["done", "put_back"])
+async def test_item_that_is_passed_to_another_copycat_uses_up_an_attempt(tmp_path, call):
+    def job(held):
+        with blocking.open(tmp_path, shared=True) as own:
+            jobs = own.create("jobs", blocking.DistributedQueue)
+            own.transaction(lambda t: t.use(jobs).done(held)) if call == "done" else jobs.put_back(held)
+
+    async with asyncio.TaskGroup() as tasks, copycat.open(tmp_path, shared=True) as cc:
+        queue = await cc.create("jobs", DistributedQueue)
+        await queue.put(1)
+        tasks.create_task(queue.run(job, attempts=1, thread=True))
+        await queue.join(timeout=20)
+        assert ["through another Copycat" in each.why async for each in queue.dead()] == [True]
+
+
+async def test_put_back_through_another_handle_returns_that_item_and_no_other():
+    async with copycat.open() as cc:
+        first, second = [await cc.create("jobs", DistributedQueue) for _ in range(2)]
+        await first.put_all(["a", "b"])
+        async with first.take() as job, second.take():
+            await second.put_back(job)
+            assert [each.item for each in await first.waiting()] == ["a"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["periodic", "queue"])
+@pytest.mark.parametrize("api", ["async", "thread", "blocking"])
+async def test_failed_jobs_free_their_variables_without_the_cycle_collector(caplog, kind, api):
+    def job(_):
+        alive.add(variable := Event())
+        counts.append(len(alive))
+        if len(counts) == 8:
+            done.set()
+        raise KeyError(id(variable))
+
+    async def async_job(_):
+        job(None)
+
+    def start(cc, queue, function, **options):
+        queue.put_all(range(8))
+        return (
+            queue.run(function, **options) if kind == "queue" else cc.run_periodic("j", function, every=0.01, **options)
+        )
+
+    caplog.set_level(logging.CRITICAL, "copycat")  # captured records would keep the tracebacks
+    alive, counts, done = WeakSet(), [], Event()
+    with paused_collector():
+        if api == "blocking":
+            cc = await asyncio.to_thread(blocking.open)
+            running = asyncio.to_thread(lambda: start(cc, cc.create("q", blocking.DistributedQueue), job))
+        else:
+            cc = await copycat.open()
+            queue = await cc.create("q", DistributedQueue)
+            running = start(cc, queue, job if api == "thread" else async_job, thread=api == "thread")
+        task = asyncio.create_task(running)
+        await wait(done)
+        await (asyncio.to_thread(cc.close) if api == "blocking" else cc.close())
+        await asyncio.gather(task, return_exceptions=True)
+    assert max(counts) <= 3

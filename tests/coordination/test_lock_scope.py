@@ -89,13 +89,6 @@ async def test_hold_raises_lock_timeout_error_after_timeout(locks: list[Distribu
                 pass
 
 
-async def test_async_with_on_lock_itself_raises_type_error_suggesting_hold(lock: DistributedLock) -> None:
-    with pytest.raises(TypeError, match=r"write async with lock\.hold\(\)"):
-        async with lock:  # type: ignore[attr-defined]  # as with asyncio's
-            pass
-    assert not await lock.is_locked()
-
-
 async def test_hold_context_manager_cannot_be_reentered(lock: DistributedLock) -> None:
     scope = lock.hold()
     async with scope:

@@ -134,3 +134,58 @@ def test_greenlet_that_lost_its_lock_leaves_the_next_holder_alone():
     pytest.importorskip("gevent")
     ended = run([sys.executable, "-c", GREENLETS], capture_output=True, text=True, timeout=50, check=False)
     assert ended.stdout == "LockLostError True\n", ended.stderr
+
+
+@pytest.mark.parametrize(("kind", "key"), [(blocking.DistributedLock, ()), (blocking.DistributedLocks, (7,))])
+def test_thread_that_timed_out_leaves_the_holder_alone(kind, key):
+    def request():
+        try:
+            lock.lock(*key, timeout=0)
+        finally:
+            lock.unlock(*key)
+
+    with blocking.open() as cc, ThreadPoolExecutor(1) as other:
+        lock = cc.create("lock", kind)
+        lock.lock(*key)
+        assert isinstance(other.submit(request).exception(), NotHeldError)
+        lock.unlock(*key)
+
+
+async def test_task_that_was_cancelled_while_it_waited_leaves_the_holder_alone(lock):
+    async def request():
+        try:
+            await lock.lock()
+        finally:
+            await lock.unlock()
+
+    await lock.lock()
+    task = asyncio.create_task(request())
+    await turns()
+    task.cancel()
+    with pytest.raises(NotHeldError):
+        await task
+    await lock.unlock()
+
+
+def test_pool_thread_that_was_once_refused_unlocks_for_another_request_with_a_warning(caplog):
+    with blocking.open() as cc, ThreadPoolExecutor(1) as pool:
+        lock = cc.create("lock", blocking.DistributedLock)
+        lock.lock()
+        assert pool.submit(lock.try_lock).result() is None
+        pool.submit(lock.unlock).result()
+        assert not lock.is_locked()
+    assert "released all the same" in caplog.text
+
+
+@pytest.mark.parametrize(("kind", "key"), [(blocking.DistributedLock, ()), (blocking.DistributedLocks, (7,))])
+def test_only_the_thread_that_waits_for_its_own_lock_is_warned(kind, key, caplog, monkeypatch):
+    monkeypatch.setattr("copycat.coordination.lock.OWN_LOCK_WARNING_SECONDS", 0)
+    with blocking.open() as cc, ThreadPoolExecutor(1) as other:
+        lock = cc.create("lock", kind)
+        lock.lock(*key)
+        other.submit(lock.try_lock, *key, timeout=0.05).result()
+        assert "not reentrant" not in caplog.text
+        lock.try_lock(*key, timeout=0.05)
+        with pytest.raises(TimeoutError), cc.create("lock", kind).hold(*key, timeout=0.05):
+            pass
+        assert caplog.text.count("not reentrant") == 2

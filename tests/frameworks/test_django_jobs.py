@@ -100,3 +100,35 @@ def test_dropped_connection_fails_at_most_one_item(tmp_path, api, kind, handling
     outcomes = ended.stdout.split()
     assert outcomes[2:] == ["worked", "worked"], ended.stderr
     assert may_fail or outcomes[1] == "worked"
+
+
+IDLE_WORKER = """
+import sys, threading, time
+from copycat import blocking
+from django.conf import settings
+from django.db import connections, transaction
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
+used, together = {}, threading.Barrier(2)
+
+def work(job):
+    together.wait(20)
+    transaction.set_autocommit(job.item == "automatic")
+    used[job.item] = connections["default"]
+
+with blocking.open() as cc:
+    jobs = cc.create("jobs", blocking.DistributedQueue)
+    jobs.put_all(["automatic", "manual"])
+    (worker := threading.Thread(target=lambda: jobs.run(work, at_once=2))).start()
+    jobs.join()
+    while used["automatic"].connection:
+        time.sleep(0.5)
+    assert used["manual"].connection
+worker.join()
+assert not used["manual"].connection
+"""
+
+
+@pytest.mark.long
+def test_idle_worker_closes_its_connection_unless_it_is_in_a_manual_transaction(tmp_path):
+    run([sys.executable, "-c", IDLE_WORKER, str(tmp_path / "db")], timeout=40, check=True)

@@ -35,12 +35,11 @@ async def test_lifespan_runs_the_job(lifespan, capsys):
 
 @pytest.mark.parametrize(
     ("right", "wrong", "error"),
-    [("0.05", "0", ConfigurationError), ("(run)", "()", TypeError), (", thread=True", "", TypeError)],
+    [("0.05", "0", ConfigurationError), ("(run)", "(run, more)", TypeError), (", thread=True", "", TypeError)],
 )
 async def test_mistake_stops_the_startup(lifespan, right, wrong, error):
-    with pytest.raises(ExceptionGroup) as raised:
+    with pytest.raises(error):
         await lifespan(FASTAPI.replace(right, wrong)).__aenter__()
-    assert raised.group_contains(error)
 
 
 def test_job_runs_in_a_new_django_project(tmp_path):

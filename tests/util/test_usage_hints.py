@@ -34,10 +34,9 @@ async def handle(kind: Any) -> Any:
         (collections.DistributedMap, len, "await users.size()"),
         (collections.DistributedMap, lambda users: "ann" in users, "await users.contains_key(key)"),
         (collections.DistributedSet, list, "async for value in users.members()"),
-        (collections.DistributedSet, aiter, "async for value in users.members()"),
         (atomic.DistributedCounter, lambda visits: visits.incr(), "await visits.add()"),
         (atomic.DistributedCounter, lambda visits: operator.iadd(visits, 1), "await visits.add(number)"),
-        (coordination.DistributedLock, lambda lock: lock.acquire(), "async with lock.hold(timeout=5)"),
+        (coordination.DistributedLocks, lambda locks: locks.acquire(), "async with orders.hold(key)"),
         (coordination.DistributedLock, lambda lock: ExitStack().enter_context(lock), "async with lock.hold()"),
         (coordination.DistributedQueue, len, "await jobs.size()"),
         (coordination.DistributedQueue, lambda jobs: jobs.pop(), "async with jobs.take() as job"),
@@ -64,10 +63,10 @@ async def test_empty_handle_is_truthy_and_has_no_alias_methods() -> None:
 def test_blocking_api_hints_omit_await() -> None:
     with blocking.open() as cc:
         users: Any = cc.create("users", blocking.DistributedMap)
-        with pytest.raises(TypeError, match=r"'\[\]' does not work with a DistributedMap: write users\.get\(key\)"):
-            _ = users["ann"]
-        with pytest.raises(TypeError, match=r"write for key in users\.keys\(\)"):
-            list(users)
+        with pytest.raises(AttributeError, match=r"write users\.insert\(key, value\)"):
+            users.setnx("ann", 1)
+        with pytest.raises(TypeError, match=r"does not work with a DistributedQueue: write jobs\.size\(\)"):
+            len(cc.create("jobs", blocking.DistributedQueue))
 
 
 @pytest.mark.parametrize("kind", SHIPPED, ids=lambda kind: kind.__name__)
@@ -237,3 +236,15 @@ async def test_resource_type_error_names_the_actual_class_of_the_path(kind: Any)
 async def test_pickling_a_client_raises_with_a_hint() -> None:
     with pytest.raises(TypeError, match=r"write copycat\.open\(\.\.\.\) in each process"):
         pickle.dumps(await connect(Replicas()))
+
+
+@pytest.mark.parametrize("kind", [blocking.DistributedAtomicValue, blocking.DistributedCounter])
+def test_assignment_that_looks_like_a_write_warns_once_and_still_works(kind: Any, caplog: Any) -> None:
+    with blocking.open() as cc:
+        price = cc.create("price", kind)
+        price.label = "own"
+        cc.create("price", type("Mine", (kind,), {})).value = 1
+        assert "assigning" not in caplog.text
+        price.value = 2
+        price.value = 3
+        assert (price.value, price.label, caplog.text.count(".set(")) == (3, "own", 1)

@@ -17,7 +17,7 @@ from copycat.coordination.scope import AsyncScope, HeldScope, normalize_exit_err
 from copycat.coordination.wait_queue import AcquireResult
 from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
 from copycat.util.usage_hints import formerly
-from copycat.util.waiting import check_timeout
+from copycat.util.waiting import Duration, check_timeout
 
 R = TypeVar("R")
 A = TypeVar("A", bound=Grant)
@@ -99,14 +99,14 @@ class HeldTogether(AsyncScope, Generic[R]):
 
 
 @overload
-def hold_all(a: HeldScope[A], b: HeldScope[B], /, *, timeout: float | None = ...) -> HeldTogether[tuple[A, B]]: ...
+def hold_all(a: HeldScope[A], b: HeldScope[B], /, *, timeout: Duration | None = ...) -> HeldTogether[tuple[A, B]]: ...
 @overload
 def hold_all(
-    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], /, *, timeout: float | None = ...
+    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], /, *, timeout: Duration | None = ...
 ) -> HeldTogether[tuple[A, B, C]]: ...
 @overload
 def hold_all(
-    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], d: HeldScope[D], /, *, timeout: float | None = ...
+    a: HeldScope[A], b: HeldScope[B], c: HeldScope[C], d: HeldScope[D], /, *, timeout: Duration | None = ...
 ) -> HeldTogether[tuple[A, B, C, D]]: ...
 @overload
 def hold_all(
@@ -117,11 +117,11 @@ def hold_all(
     e: HeldScope[E],
     /,
     *,
-    timeout: float | None = ...,
+    timeout: Duration | None = ...,
 ) -> HeldTogether[tuple[A, B, C, D, E]]: ...
 @overload
-def hold_all(*scopes: HeldScope[Any], timeout: float | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
-def hold_all(*scopes: HeldScope[Any], timeout: float | None = None) -> HeldTogether[tuple[Any, ...]]:
+def hold_all(*scopes: HeldScope[Any], timeout: Duration | None = ...) -> HeldTogether[tuple[Any, ...]]: ...
+def hold_all(*scopes: HeldScope[Any], timeout: Duration | None = None) -> HeldTogether[tuple[Any, ...]]:
     """Return a scope that holds several locks at once, either all of them or none.
 
     For example:

@@ -24,7 +24,10 @@ def close_old_connections(reuse_seconds: float) -> None:
     """Close this thread's connections that are broken, or older than CONN_MAX_AGE plus `reuse_seconds`."""
 
     def close_if_old(each: Any) -> None:
-        if each.errors_occurred or each.close_at is None or not 0 <= monotonic() - each.close_at < reuse_seconds:
+        if not each.autocommit:  # a manual transaction, which Django would roll back
+            if each.errors_occurred and not each.is_usable():
+                each.close()
+        elif each.errors_occurred or each.close_at is None or not 0 <= monotonic() - each.close_at < reuse_seconds:
             each.close_if_unusable_or_obsolete()
 
     _for_each_connection(close_if_old)

@@ -1,9 +1,43 @@
 """Refuses a job's function before its first call, so that a mistake uses up no run or queue item."""
 
+from collections.abc import Callable
 from functools import partial
-from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature
+from inspect import Parameter, isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature, unwrap
 from types import FunctionType, MethodType
-from typing import Any
+from typing import Any, Protocol, TypeVar
+
+from copycat.util.tasks import IgnoringArgument
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class NoParameters(Protocol[T_co]):
+    """Stands for `Callable[[], T]` in a union, where a second Callable would keep mypy from inferring a lambda."""
+
+    def __call__(self) -> T_co: ...
+
+
+def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[Any], T]:
+    """Return `function`, adapted if it takes no argument. Raise TypeError if it takes neither one nor none."""
+    inner = unwrap(function, stop=lambda each: not _passes_arguments_on(each))
+    if inner is not function and type(inner) is FunctionType and not signature(inner, follow_wrapped=False).parameters:
+        return IgnoringArgument(function)
+    try:
+        check_takes_one_argument(function, parameter)
+    except TypeError as mistake:
+        try:
+            signature(function, follow_wrapped=False).bind()
+        except (TypeError, ValueError):
+            raise mistake from None
+        return IgnoringArgument(function)
+    return function
+
+
+def _passes_arguments_on(wrapper: Any) -> bool:
+    """Return whether `wrapper` is a function of only `*args, **kwargs`, as that of `transaction.atomic` is."""
+    parameters = signature(wrapper, follow_wrapped=False).parameters.values() if type(wrapper) is FunctionType else ()
+    return [each.kind for each in parameters] == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]
 
 
 def check_takes_one_argument(function: Any, parameter: str) -> None:
@@ -38,8 +72,8 @@ def not_plain_error(function: object) -> TypeError:
 def _layers(function: Any) -> list[object]:
     """Return `function`, and the callables to which Python itself passes a call of it."""
     kind = type(function)
-    if kind in (partial, MethodType):
-        return [function, *_layers(function.func if kind is partial else function.__func__)]
+    if kind in (partial, IgnoringArgument, MethodType):
+        return [function, *_layers(function.__func__ if kind is MethodType else function.func)]
     call = next((vars(each)["__call__"] for each in kind.__mro__ if "__call__" in vars(each)), None)
     is_proxy = hasattr(function, "__code__") or hasattr(function, "__wrapped__")
     return [function, call] if type(call) is FunctionType and not is_proxy else [function]

@@ -115,7 +115,9 @@ async def call_in_thread(
     """
     context = copy_context()
     context.run(worker_of_thread.set, asyncio.current_task())
-    call = run_in_new_thread(partial(context.run, _call_and_catch, function, argument), "copycat-function")
+    errors: list[BaseException] = []
+    work = partial(call_and_keep_error, errors, partial(_call_job, function, argument))
+    call = run_in_new_thread(partial(context.run, work), "copycat-function")
     thread = JobThread(call, grant)
     # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task. It must therefore
     # have no owner. It cannot fail, and ends with the call.
@@ -125,9 +127,9 @@ async def call_in_thread(
         cancellation = await thread.wait(thread.interrupt)
     if cancellation is not None and not keeps_late_result:
         raise cancellation
-    result, error = call.result()
-    if error is not None:
-        raise error
+    if errors:
+        raise errors.pop()
+    result = call.result()
     if iscoroutine(result):  # of an `async def` behind a lambda or a decorator
         result.close()
         raise not_plain_error(function)
@@ -141,11 +143,20 @@ def _is_exit_forced() -> bool:
     return isinstance(handled, KeyboardInterrupt) and not isinstance(handled.__context__, asyncio.CancelledError)
 
 
-def _call_and_catch(function: Callable[[A], object], argument: A) -> tuple[object, BaseException | None]:
-    """Return the result and the exception, because a future cannot carry every type of exception."""
+def call_and_keep_error(errors: list[BaseException], function: Callable[[], A]) -> A | None:
+    """Return `function()`, or append its exception to `errors`, because a future cannot carry every exception.
+
+    Raise it with `raise errors.pop()`. A variable would form a cycle with the traceback, and keep the job's memory.
+    """
     try:
-        return function(argument), None
+        return function()
     except BaseException as error:
-        return None, error
+        errors.append(error)
+        return None
+
+
+def _call_job(function: Callable[[A], object], argument: A) -> object:
+    try:
+        return function(argument)
     finally:
         close_all_connections()

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 from copycat.errors import ConfigurationError
 from copycat.util.extras import missing_package_message
-from copycat.util.waiting import milliseconds
+from copycat.util.waiting import milliseconds, to_seconds
 
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MILLISECOND: Final = timedelta(milliseconds=1)
@@ -36,8 +36,7 @@ class JobSchedule:
         if every is not None:
             if zone is not None:
                 raise ConfigurationError("timezone= has no effect on every=: for a local time of day, use cron=")
-            if isinstance(every, timedelta):
-                every = every.total_seconds()
+            every = to_seconds(every)
             milliseconds(every, "every")
             if every < MILLISECOND.total_seconds():
                 raise ConfigurationError(f"every is at least 0.001 seconds, not {every!r}")

@@ -8,6 +8,7 @@ A documented name that has a better replacement stays visible, and is marked `de
 through.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, NoReturn, ParamSpec, TypeVar, cast
@@ -23,6 +24,8 @@ else:
         """
         return lambda old: old
 
+
+_log = logging.getLogger(__name__)
 
 C = TypeVar("C", bound=type)
 P = ParamSpec("P")
@@ -44,6 +47,9 @@ SPECIAL_METHODS_BY_SYNTAX: Final = {
 }
 """The special methods behind each piece of Python syntax for which a usage hint can be given."""
 
+LATE_METHODS: Final = ("acquire", "locked", "pop", "setdefault", "discard", "__reversed__", "__iter__", "__aiter__")
+"""The methods that built-in resources lacked up to release 0.12, so that users may have added their own."""
+
 
 def add_usage_hints(cls: type[Any], instead: Mapping[str, str]) -> None:
     """Make instances of `cls` respond to unsupported usage with an error that names the correct call.
@@ -54,12 +60,15 @@ def add_usage_hints(cls: type[Any], instead: Mapping[str, str]) -> None:
         instead: The code to suggest for each mistake. A key is an attribute name, a key of SPECIAL_METHODS_BY_SYNTAX,
             or a method with an argument that it does not take, such as "get(block=)" or "delete(key)". An argument hint
             wraps the method, which costs 0.15 µs per call, or 2 % of a pipelined put. With the prefix "blocking ", it
-            therefore applies only to the blocking version of the class.
+            therefore applies only to the blocking version of the class. A key such as "value=" stands for an
+            assignment, which only logs a warning, because programs may keep their own attributes on a handle.
     """
     known: dict[str, str] = {**getattr(cls, "_instead", {}), **instead}
     cls._instead = known
     if known.keys() - SPECIAL_METHODS_BY_SYNTAX.keys():  # `__getattr__` slows down every attribute access
         cls.__getattr__ = _getattr_with_hints
+    if cls.__module__.startswith("copycat.") and any(guess.endswith("=") for guess in instead):
+        cls.__setattr__ = _setattr_with_hints(cls)
     if "()" in instead:
         cls.__init__ = _init_with_hint(cls.__init__, instead["()"])
     for sign in SPECIAL_METHODS_BY_SYNTAX.keys() & instead.keys():
@@ -119,6 +128,26 @@ def blocking_usage_hints(instead: Mapping[str, str]) -> dict[str, str]:
     }
 
 
+def without_supported(cls: type, instead: Mapping[str, str]) -> dict[str, str]:
+    """Return the usage hints, except those for syntax and names that a base class in `copycat.blocking` supports."""
+    bases = [base for base in cls.__mro__[1:] if base.__module__.startswith("copycat.blocking.")]
+    names = {name for base in bases if "_instead" not in vars(base) for name in vars(base)}
+    return {
+        guess: call
+        for guess, call in instead.items()
+        if names.isdisjoint(SPECIAL_METHODS_BY_SYNTAX.get(guess, [guess]))
+    }
+
+
+def prefer_users_mixins(cls: type) -> None:
+    """Keep `LATE_METHODS` from hiding the methods of a user's base class that is listed after the built-in resource."""
+    for name in LATE_METHODS:
+        owners = [base for base in cls.__mro__ if name in vars(base)]
+        own = next((base for base in owners if not base.__module__.startswith("copycat.")), None)
+        if own is not None and own is not owners[0] and name not in getattr(own, "__abstractmethods__", ()):
+            setattr(cls, name, vars(own)[name])
+
+
 def _getattr_with_hints(self: object, name: str) -> Any:
     """Implement `__getattr__` by resolving a former name, or by raising AttributeError with a usage hint if any."""
     if now := getattr(type(self), "_former", {}).get(name):
@@ -128,6 +157,17 @@ def _getattr_with_hints(self: object, name: str) -> Any:
     if call is None:
         raise AttributeError(f"{kind!r} object has no attribute {name!r}", name=name, obj=self)
     raise AttributeError(f"{kind} has no {name!r}: write {call}")
+
+
+def _setattr_with_hints(cls: type[Any]) -> Callable[..., None]:
+    """Return a `__setattr__` that warns once per handle and name. A subclass may give the name its own meaning."""
+
+    def set_attribute(self: Any, name: str, value: object) -> None:
+        if type(self) is cls and (call := cls._instead.get(f"{name}=")) and name not in vars(self):
+            _log.warning("assigning to %r has no effect on %r: write %s", name, self.path, call, stacklevel=2)
+        super(cls, self).__setattr__(name, value)
+
+    return set_attribute
 
 
 def _argument_hint(

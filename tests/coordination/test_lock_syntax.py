@@ -1,0 +1,105 @@
+"""A lock has the syntax and the methods of `threading.Lock`."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
+
+import pytest
+
+from copycat import blocking
+from copycat.coordination import DistributedLock
+from copycat.errors import LockLostError, LockTimeoutError, NotHeldError, UsageError
+from tests.coordination.support import client, handles, turns
+from tests.resource.harness import Replicas
+
+
+@pytest.fixture
+async def lock():
+    return (await handles(Replicas(DistributedLock, count=1), DistributedLock, 1))[0]
+
+
+@pytest.fixture
+def plain():
+    with blocking.open() as cc:
+        yield cc.create("lock", blocking.DistributedLock)
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+async def test_each_task_leaves_its_own_block_after_a_loss(lock, order):
+    async def request(name):
+        async with lock:
+            try:
+                await may_end[name].wait()
+            finally:
+                await may_end[name].wait()
+
+    may_end = {name: asyncio.Event() for name in "ab"}
+    tasks = {name: asyncio.create_task(request(name)) for name in "ab"}
+    await turns()
+    client(lock).expire()
+    await turns(40)
+    for name in order:
+        may_end[name].set()
+        await asyncio.wait([tasks[name]])
+        assert await lock.locked() != tasks["b"].done()
+    assert (type(tasks["a"].exception()), tasks["b"].exception()) == (LockLostError, None)
+
+
+async def test_cancelled_acquire_is_withdrawn(lock):
+    assert await lock.acquire() is True
+    assert await lock.acquire(False) is False
+    lock.acquire().cancel()
+    lock.release()
+    await turns()
+    assert not await lock.locked()
+
+
+def test_threads_that_share_the_handle_exclude_each_other(plain):
+    def work(_):
+        with plain as held:
+            tokens.append(held.token)
+            assert plain.locked()
+            tokens.append(held.token)
+
+    tokens = []
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(20)))
+    assert tokens == sorted(tokens)
+    assert not plain.locked()
+
+
+def test_lost_block_that_ends_on_the_pool_thread_of_the_next_holder_releases_nothing(plain):
+    with ThreadPoolExecutor(1) as pool:  # as FastAPI runs a dependency
+        lost = Context().run(plain.__enter__)
+        plain._wait(plain._awaited._forfeit, lost, "it was paused")
+        plain._wait(lost._force_release)
+        held = pool.submit(Context().run, plain.__enter__).result()
+        assert isinstance(pool.submit(Context().run, plain.__exit__, None, None, None).exception(), LockLostError)
+        assert not held.lost
+        Context().run(plain.__exit__, None, None, None)
+    assert not plain.locked()
+
+
+def test_block_cannot_ask_for_its_lock_again_or_release_it(plain):
+    with plain:
+        for mistake in (plain.__enter__, plain.acquire, plain.release):
+            with pytest.raises(UsageError):
+                mistake()
+
+
+def test_failed_acquire_is_never_overlooked_and_releases_nothing(plain):
+    with ThreadPoolExecutor(1) as other:
+        assert plain.acquire()
+        assert isinstance(other.submit(plain.with_timeout(0.05).acquire).exception(), LockTimeoutError)
+        assert other.submit(plain.acquire, timeout=0.01).result() is False
+        assert isinstance(other.submit(plain.release).exception(), NotHeldError)
+        plain.release()
+
+
+@pytest.mark.parametrize("base", [DistributedLock, blocking.DistributedLock])
+def test_users_mixin_keeps_its_methods(base):
+    class Mixin:
+        def acquire(self):
+            return "own"
+
+    assert type("Mine", (base, Mixin), {}).acquire is Mixin.acquire
