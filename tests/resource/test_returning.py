@@ -1,19 +1,26 @@
 """Tests that the ephemeral entries of a running process are restored after its session is lost."""
 
+import asyncio
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from copycat import PersistenceMode
+from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.collections.map_machine import RESTORE_ENTRIES
 from copycat.coordination import DistributedLock
+from copycat.io.transport.transport import Principal, Role
+from copycat.raft.client.returning import EphemeralRestorer
+from copycat.raft.client.submitter import CopycatFuture
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.resource.entries import RESTORE_WINDOW_MS
+from copycat.testing import simulate
 from copycat.testing.state_dump import dump
 from tests.coordination.support import turns
+from tests.raft.client.loops import virtual
 from tests.resource.harness import Replicas, connect, local_client
 
 OWN = PersistenceMode.EPHEMERAL
@@ -166,3 +173,46 @@ async def test_joining_member_restores_same_ephemeral_entries_as_other_members()
     assert {key: value async for key, value in reader.items()} == {"a": 1, "b": 1, "c": 0}
     first, *others = [dump(replica.manager) for replica in replicas.replicas]
     assert others == [first, first]
+
+
+@pytest.mark.simulation
+@each_kind
+def test_entries_return_after_an_evicted_session_has_expired_unless_they_were_removed(kind: Kind) -> None:
+    async def scenario(cluster: Any) -> None:
+        admin = await cluster.client("admin")
+        await admin.access.grant("web", "app", Right.READ | Right.WRITE | Right.CREATE)
+        await admin.access.grant("web", "reports", Right.READ)
+        await admin.access.set_mode("on")
+        await cluster.client("host")
+        transport = cluster.network.transport(cluster.hosts["host"], Principal(Role.USER, "web", "2"))
+        web = await cluster.client("web", beside="host", transport=transport)
+        kept, removed = [await web.create(path, kind.kind) for path in ("app/kept", "app/removed")]
+        await asyncio.gather(kind.write(kept), kind.write(removed))
+        await admin.access.revoke("web", "reports")
+        await asyncio.sleep(1)
+        await kind.remove(removed)
+        await asyncio.sleep(7)
+        assert await kind.read(kept)
+        assert not await kind.read(removed)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("results", "count"), [([1], 1), ([0, 0, 2], 3), ([-1, 0], 2), ([0] * 99, 13)])
+@virtual
+async def test_client_asks_until_the_lost_session_has_evidently_ended(
+    results: list[int], count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("copycat.raft.client.returning.REPEAT_SECONDS_MAX", 100)
+    sent: list[CopycatFuture[int]] = []
+
+    def send(*_: Any, **__: Any) -> CopycatFuture[int]:
+        sent.append(CopycatFuture())
+        sent[-1].set_result(results[len(sent) - 1])
+        return sent[-1]
+
+    restorer = EphemeralRestorer(send, 5)
+    restorer.expect(1, 7, RESTORE_ENTRIES, b"key", is_guarded=False)
+    restorer.ask(2)
+    await asyncio.sleep(900)
+    assert len(sent) == count

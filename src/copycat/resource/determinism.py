@@ -152,6 +152,8 @@ class _Search:
         for method in operation_methods(self._machine):
             if method.kind is Query:
                 yield from self._changes_in_query(method)
+                if method._options.get("_is_cached"):
+                    yield from self._in_cached_query(method)
             else:
                 yield from self._in_function(method.function)
                 yield from self._in_function(method.precheck)
@@ -264,6 +266,22 @@ class _Search:
                         yield from source.suspect(node, f"calls the command {name} in a query", "make it a @command")
                     else:
                         yield from self._changes_in_query(called)
+
+    def _in_cached_query(self, function: Any) -> Iterator[Suspect]:
+        function = _function_of(function)
+        if function is None or ("cached", function) in self._visited or not self._is_users(function):
+            return
+        self._visited.add(("cached", function))
+        source = _Source(function)
+        for node in (each for each in ast.walk(source.tree) if isinstance(each, ast.Name | ast.Attribute)):
+            name = ast.unparse(node)
+            target = source.resolve(node)
+            if name in ("self.commit", "self.executor") or _advice_for(target):
+                yield from source.suspect(node, f"uses {name} in a cached query", "remove cached=True")
+            members = [vars(each).get(node.attr) for each in self._classes] if isinstance(node, ast.Attribute) else []
+            for each in members if target is None else [target]:  # if the object's class is unknown, try them all
+                if name.rpartition(".")[0] == "self" or not issubclass(type(each), Method):
+                    yield from self._in_cached_query(each)
 
     def _lost_changes(self, source: _Source) -> Iterator[Suspect]:
         """Search a method for changes to attributes that no snapshot holds."""

@@ -329,3 +329,31 @@ async def test_join_with_a_certificate_from_before_the_restore_asks_for_a_new_ce
             await restored.join("b", lost)
         restored.fatal["b"].clear()
         assert list(restored.server("a").identity.ids) == ["a"]
+
+
+@pytest.mark.slow
+@virtual
+async def test_removal_of_a_replacement_counts_for_a_name_that_the_cluster_never_had():
+    async with Cluster() as cluster:
+        lost = issue("d")
+        await cluster.join("d.2", lost)  # as in a cluster that was restored after d had been replaced
+        await cluster.remove("d.2")
+        assert not await cluster.admitting(lost)
+        await cluster.join("d.3", issue("d.3"))
+        assert not await cluster.admitting(lost)
+        assert await cluster.admitting(issue("d")) == {*cluster.members}
+        restored = await cluster.restored(1)
+    async with restored:
+        assert not await restored.admitting(lost)
+
+
+@pytest.mark.slow
+@virtual
+async def test_abandoned_replacement_leaves_the_certificates_of_the_original_valid():
+    async with Cluster() as cluster:
+        spare = issue("b")
+        await cluster.join("b.2", issue("b.2"))
+        await cluster.remove("b.2")
+        await cluster.restart()
+        cluster.assert_all_are_connected()
+        assert await cluster.admitting(spare) == {*cluster.members}

@@ -1,0 +1,44 @@
+"""Tests that state machines compute with the decimal context that their program had at `open`."""
+
+import decimal
+from typing import Any
+
+import pytest
+
+import copycat
+from copycat import blocking
+from copycat.resource import StateMachine, command, query
+
+pytestmark = pytest.mark.slow
+
+
+class Precision(StateMachine):
+    @command
+    def in_command(self) -> int:
+        return decimal.getcontext().prec
+
+    @query
+    def in_query(self) -> int:
+        return decimal.getcontext().prec
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_only_settings_from_before_open_reach_the_state_machine(tmp_path, shared):
+    with decimal.localcontext(prec=9) as opening, blocking.open(tmp_path, shared=shared, resources=[Precision]) as cc:
+        handle: Any = cc.create("precision", Precision)
+        opening.prec = 7
+        with decimal.localcontext(prec=5):
+            assert {call() for call in (handle.in_command, handle.in_query) * 10} == {9}
+
+
+async def test_process_that_takes_over_uses_its_settings_from_before_open(tmp_path):
+    with decimal.localcontext(prec=9) as opening:
+        async with (
+            copycat.open(tmp_path, shared=True, resources=[Precision]) as first,
+            copycat.open(tmp_path, shared=True, resources=[Precision]) as second,
+        ):
+            handle = await second.create("precision", Precision)
+            opening.prec = 7
+            assert await handle.in_command() == 9
+            await first.close()
+            assert [await handle.in_command(), await handle.in_query()] == [9, 9]
