@@ -49,8 +49,8 @@ def test_steps_end_within_a_chunk_and_grow_on_a_busy_member(other_work_seconds, 
             loop.call_soon(other_work)
             yield record
 
-    def capture_slowly(executor):
-        return slowly((yield from capture_in_steps(executor)))
+    def capture_slowly(*arguments):
+        return slowly((yield from capture_in_steps(*arguments)))
 
     async def scenario(cluster):
         await (await cluster.client()).create("entries", DistributedMap)

@@ -1,0 +1,230 @@
+"""Tests that a forked child yields what the member itself would, and that its failure costs only time."""
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+import threading
+from itertools import islice
+from pathlib import Path
+
+import pytest
+
+from copycat.raft.protocol.entries import ItemKind
+from copycat.raft.server import forks, memory
+from copycat.raft.server.state_checks import StateHasher
+from copycat.util.system import child
+from tests.raft.server.shops import Shop, ordinary_chunks, replica, stored_chunks
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="members fork only on Linux")
+
+encode_frames = forks._encode_frames
+
+
+@pytest.fixture(autouse=True)
+def children(monkeypatch):
+    """The ids of the children. None may remain after the test, not even as a zombie."""
+    started = []
+
+    def start(produce):
+        process_id, connection = child.start_child(produce)
+        started.append(process_id)
+        return process_id, connection
+
+    monkeypatch.setenv(forks.FORK_ENV_VAR, "1")
+    monkeypatch.setattr(forks, "TRIAL_SECONDS", 0)
+    monkeypatch.setattr(forks, "find_fork_obstacle", lambda: None)  # other tests leave C threads behind
+    monkeypatch.setattr(forks, "start_child", start)
+    yield started
+    assert not [each for each in started if Path(f"/proc/{each}").exists()]
+
+
+def signal_child(monkeypatch, number, frames=0):
+    """Make each child send itself a signal after so many frames."""
+
+    def interrupted(*arguments):
+        left = encode_frames(*arguments)
+        yield from islice(left, frames)
+        os.kill(os.getpid(), number)
+        yield from left
+
+    monkeypatch.setattr(forks, "_encode_frames", interrupted)
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110  # there is no event to wait for
+        await asyncio.sleep(0.005)
+
+
+async def wait_for_stopped_child(children):
+    await until(lambda: children and "(stopped)" in Path(f"/proc/{children[-1]}/status").read_text())
+
+
+async def test_commands_continue_and_the_bytes_are_the_same(tmp_path, monkeypatch, children):
+    signal_child(monkeypatch, signal.SIGSTOP)
+    async with replica(tmp_path) as cc:
+        shop = await cc.create("shop", Shop)
+        await shop.turn()
+        expected = ordinary_chunks(cc)
+        taken = asyncio.ensure_future(cc.take_snapshot())
+        await wait_for_stopped_child(children)
+        await shop.turn()
+        held = [os.readlink(each) for each in os.scandir(f"/proc/{children[0]}/fd")]
+        assert len([each for each in held if each != os.devnull]) == 1
+        os.kill(children[0], signal.SIGCONT)
+        await taken
+        assert stored_chunks(cc) == expected
+
+
+async def test_child_that_is_killed_after_any_frame_costs_only_time(tmp_path, monkeypatch, children, caplog):
+    monkeypatch.setattr(forks, "SCANS_WITHOUT_FORK", 1)
+    async with replica(tmp_path) as cc:
+        shop = await cc.create("shop", Shop)
+        while caplog.text.count("a snapshot starts again") == (frames := len(children)):
+            signal_child(monkeypatch, signal.SIGKILL, frames)
+            await shop.turn()
+            await cc.take_snapshot()
+            assert stored_chunks(cc) == ordinary_chunks(cc)
+        assert len(children) > 5
+
+
+def refuse():
+    raise BlockingIOError
+
+
+FAILURES = {
+    "refused": (os, "fork", refuse),
+    "deadlocked": (forks, "_encode_frames", lambda *_: threading.Event().wait()),
+    "deadlocked in a fork hook": (child, "_disable_descriptors", lambda kept: threading.Event().wait()),
+    "exits": (forks, "_encode_frames", lambda *_: sys.exit(3)),
+    "cut within a chunk": (forks, "_encode_frames", lambda *given: [b"".join(encode_frames(*given))[:-20]]),
+}
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+async def test_member_takes_the_snapshot_itself_after_a_failure(tmp_path, monkeypatch, failure):
+    monkeypatch.setattr(child, "SILENCE_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(*FAILURES[failure])
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+        assert stored_chunks(cc) == ordinary_chunks(cc)
+        assert cc.server.driver.snapshots.problem is None
+
+
+@pytest.mark.parametrize(("number", "handler"), [("SIGCHLD", signal.SIG_IGN), ("SIGTERM", lambda *_: sys.exit())])
+async def test_signal_handlers_of_the_application_do_not_matter(
+    tmp_path, monkeypatch, children, caplog, number, handler
+):
+    signal_child(monkeypatch, signal.SIGTERM)
+    before = signal.signal(signal.Signals[number], handler)
+    try:
+        async with replica(tmp_path) as cc:
+            await cc.create("shop", Shop)
+            await cc.take_snapshot()
+    finally:
+        signal.signal(signal.Signals[number], before)
+    assert children
+    assert "has failed" not in caplog.text
+
+
+async def test_close_kills_the_child(tmp_path, monkeypatch, children):
+    signal_child(monkeypatch, signal.SIGSTOP)
+    async with replica(tmp_path) as cc:
+        await (await cc.create("shop", Shop)).turn()
+        cc.server.driver.snapshots.taker.request_snapshot()
+        cc.server.driver.wake()
+        await wait_for_stopped_child(children)
+        await cc._session.close()
+        await cc.server.close(0)
+    async with replica(tmp_path) as cc:
+        assert await (await cc.create("shop", Shop)).turns() == [1]
+
+
+async def test_loss_that_the_child_finds_is_reported(tmp_path, children):
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        (host,) = cc.server.driver.executor.machines.hosts_under_path("shop")
+        host.machine.orders[1400].extra = object()
+        await cc.take_snapshot()
+        assert children
+        assert "extra is lost" in host.user_state.problems[0]
+
+
+class OwnSnapshot(Shop, name="test.own snapshot"):
+    def snapshot(self):
+        return super().snapshot()
+
+
+@pytest.mark.parametrize(("kind", "setting"), [(OwnSnapshot, "1"), (Shop, "")])
+async def test_no_fork_for_an_own_snapshot_or_by_default(tmp_path, monkeypatch, children, kind, setting):
+    monkeypatch.setenv(forks.FORK_ENV_VAR, setting)
+    async with replica(tmp_path, OwnSnapshot) as cc:
+        await cc.create("shop", kind)
+        await cc.take_snapshot()
+    assert not children
+
+
+def test_only_unknown_threads_of_c_libraries_prevent_a_fork():
+    program = """if True:
+        import ctypes, signal, threading
+        from copycat.util.system.child import find_fork_obstacle
+        threading.Thread(target=signal.pause, daemon=True).start()
+        assert find_fork_obstacle() is None
+        libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+        libc.pthread_create(ctypes.byref(thread), None, libc.pause, None)
+        assert "C library" in find_fork_obstacle()
+        libc.pthread_setname_np(thread, b"libuv-worker")
+        assert find_fork_obstacle() is None
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(("anon", "limit", "has_room"), [(800, 0, True), (900, 0, False), (100, 240, False)])
+def test_copy_must_fit_into_every_memory_limit(tmp_path, monkeypatch, anon, limit, has_room):
+    monkeypatch.setattr(memory.system, "private_memory_bytes", lambda: 100)
+    for name, text in {
+        "proc/meminfo": "MemAvailable: 5 kB",
+        "proc/self/cgroup": "0::/pod/app",
+        "sys/fs/cgroup/pod/memory.max": "1000",
+        "sys/fs/cgroup/pod/memory.stat": f"anon {anon}\nfile 100",
+    }.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert memory.has_room_for_copies(1.5, limit, tmp_path) == has_room
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_state_check_has_the_same_hashes(tmp_path, monkeypatch, children, is_killed):
+    signal_child(monkeypatch, signal.SIGKILL if is_killed else 0)
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        driver = cc.server.driver
+        checks = driver.requests.state_checks
+        for _ in range(1 + is_killed):
+            assert not checks._own_reports
+            previous = checks._last_check_index
+            driver.requests.admission.add(ItemKind.CHECK)
+            driver.wake()
+            await until(lambda: checks._last_check_index > previous)  # noqa: B023  # it is awaited at once
+            await until(lambda: not checks._is_capturing and checks._hasher is None)
+        hasher = StateHasher(driver.executor, previous_index=previous)
+        for chunk in hasher.pieces():
+            hasher.add(chunk)
+        assert [*checks._own_reports.values()] == [hasher.report()]
+        assert len(children) == 1
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_quota_count_has_the_same_result(tmp_path, monkeypatch, children, is_killed):
+    signal_child(monkeypatch, signal.SIGKILL if is_killed else 0)
+    used = []
+    for setting in "01":
+        monkeypatch.setenv(forks.FORK_ENV_VAR, setting)
+        async with replica(tmp_path / setting) as cc:
+            await (await cc.create("shop", Shop)).turn()
+            await cc.access.set_quota(path="shop", size_bytes=1 << 30)
+            used += [each.used.size_bytes for each in await cc.access.quotas()]
+    assert children
+    assert used[0] == used[1] > 750_000
