@@ -1,10 +1,8 @@
-"""Maps, caches and sets have Python's own syntax, and are still handles."""
+"""The views of maps, caches and sets have Python's own syntax, and the handles do not."""
 
 import inspect
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from pprint import pformat
-from types import SimpleNamespace
 from unittest.mock import MagicMock, create_autospec
 
 import pytest
@@ -12,15 +10,14 @@ import pytest
 import copycat
 from copycat import blocking, collections
 from copycat.errors import SerializationError
-from copycat.resource import StateMachine, command
 
 KINDS = [blocking.DistributedMap, blocking.DistributedCache, blocking.DistributedSet]
 
 
 @pytest.mark.parametrize("kind", KINDS[:2])
 def test_keys_work_as_in_a_dict_even_with_false_values(cc, kind):
-    cc.create("users", kind)["ann"] = "of another type"
-    users = cc.create("users", kind[str, int])
+    cc.create("users", kind).as_dict()["ann"] = "of another type"
+    users = cc.create("users", kind[str, int]).as_dict()
     users["ann"] = 0
     assert (users["ann"], "ann" in users, "bob" in users) == (0, True, False)
     assert (users.setdefault("ann", 1), users.setdefault("bob", 2), len(users)) == (0, 2, 2)
@@ -33,8 +30,24 @@ def test_keys_work_as_in_a_dict_even_with_false_values(cc, kind):
         users["ann"] = None
 
 
-def test_setdefault_and_pop_have_one_winner(cc):
-    users = cc.create("users", blocking.DistributedMap)
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_whole_view_is_read_in_pages_and_cleared_at_once(cc, kind):
+    handle = cc.create("users", kind)
+    users, plain = handle.as_dict(), {number: str(number) * 100_000 for number in range(15)}
+    users.update(plain)
+    key, value = users.popitem()
+    assert plain.pop(key) == value
+    handle.get = handle.remove = None
+    assert users == plain
+    assert plain[7] in users.values()
+    users.clear()
+    assert handle
+    assert not users
+
+
+@pytest.mark.parametrize("kind", KINDS[:2])
+def test_setdefault_and_pop_have_one_winner(cc, kind):
+    users = cc.create("users", kind).as_dict()
     with ThreadPoolExecutor(4) as pool:
         (winner,) = set(pool.map(lambda number: users.setdefault("ann", number), range(8)))
         assert sorted(pool.map(lambda _: users.pop("ann", -1), range(8))) == [-1] * 7 + [winner]
@@ -43,12 +56,20 @@ def test_setdefault_and_pop_have_one_winner(cc):
 
 
 def test_elements_work_as_in_a_set(cc):
-    online = cc.create("online", blocking.DistributedSet)
+    online = cc.create("online", blocking.DistributedSet).as_set()
     online.add("ann")
     online.discard("bob")
     assert ("ann" in online, len(online), set(online)) == (True, 1, {"ann"})
     online.discard("ann")
-    assert "ann" not in online
+    assert not online
+    online.update("abc", "de")
+    online -= {"e"}
+    assert (online, online & {"a", "z"}) == (set("abcd"), {"a"})
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(lambda _: online.pop(), range(4))) == list("abcd")
+    for call in (online.pop, lambda: online.remove("a")):
+        with pytest.raises(KeyError):
+            call()
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -60,32 +81,21 @@ async def test_async_for_gives_the_keys(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_looking_at_a_handle_makes_no_call(kind, monkeypatch):
+def test_looking_at_a_handle_makes_no_call(kind):
     with blocking.open() as cc:
         users = cc.create("users", kind)
     # Any call would now raise ClosedError.
     for look in (bool, hash, repr, pformat, inspect.getmembers, create_autospec, MagicMock, lambda it: it != {}):
         assert look(users)
-    monkeypatch.setattr(threading.current_thread(), "additional_info", SimpleNamespace(pydev_state=2), raising=False)
-    with pytest.raises(TypeError, match="breakpoint"):
+    with pytest.raises(TypeError, match=r"size\(\)"):
         len(users)
+    with pytest.raises(TypeError, match=r"as_(dict|set)\(\)"):
+        _ = "ann" in users
 
 
-class Stack(StateMachine, name="tests.containers.stack"):
-    @command
-    def pop(self) -> str:
-        return "machine"
-
-
-def test_users_classes_keep_their_methods():
+def test_users_mixin_keeps_its_method():
     class Mixin:
-        def pop(self):
-            return "mixin"
+        def as_dict(self):
+            return {}
 
-    class Mine(blocking.DistributedMap, Mixin, of=collections.DistributedMap):
-        def __getitem__(self, key):
-            return "own"
-
-    with blocking.open(resources=[Stack]) as cc:
-        mine = cc.create("mine", Mine)
-        assert (mine["ann"], mine.pop(), len(mine), cc.create("stack", Stack).pop()) == ("own", "mixin", 0, "machine")
+    assert type("Mine", (blocking.DistributedMap, Mixin), {}).as_dict is Mixin.as_dict

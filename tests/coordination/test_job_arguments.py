@@ -90,16 +90,16 @@ async def test_function_may_have_no_parameter(kind, thread):
     await asyncio.gather(task, return_exceptions=True)
 
 
-def test_argument_is_left_out_only_if_no_layer_of_the_function_takes_it():
+def test_argument_is_left_out_only_if_the_outermost_layer_cannot_take_it():
     def decorate(function):
-        return wraps(function)(lambda *given, **named: function(*given, **named) + 1)
+        return wraps(function)(lambda *given, **_: function() + len(given))
 
     def job():
         return 1
 
     with blocking.open() as cc:
         run = cc.create("leader", blocking.DistributedLeaderElection).run
-        assert (run(job), run(decorate(job)), run(decorate(wraps(job)(lambda _: job())))) == (1, 2, 2)
+        assert (run(job), run(decorate(job))) == (1, 2)
         assert run(lambda term=None: term) is not None
         with pytest.raises(TypeError, match="with one argument"):
             cc.create("items", blocking.DistributedQueue).run(job)  # it would discard every item

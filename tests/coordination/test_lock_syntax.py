@@ -2,7 +2,8 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
+from contextlib import ExitStack
+from contextvars import Context, copy_context
 
 import pytest
 
@@ -87,13 +88,23 @@ def test_block_cannot_ask_for_its_lock_again_or_release_it(plain):
                 mistake()
 
 
-def test_failed_acquire_is_never_overlooked_and_releases_nothing(plain):
+def test_main_thread_whose_acquire_failed_releases_nothing(plain):
     with ThreadPoolExecutor(1) as other:
+        assert other.submit(plain.acquire).result()
+        with pytest.raises(LockTimeoutError):
+            plain.with_timeout(0.05).acquire()
+        assert plain.acquire(timeout=0.01) is False
+        with pytest.raises(NotHeldError):
+            plain.release()
+
+
+def test_pool_thread_whose_acquire_failed_releases_for_another_request(plain, caplog):
+    with ThreadPoolExecutor(1) as pool:
         assert plain.acquire()
-        assert isinstance(other.submit(plain.with_timeout(0.05).acquire).exception(), LockTimeoutError)
-        assert other.submit(plain.acquire, timeout=0.01).result() is False
-        assert isinstance(other.submit(plain.release).exception(), NotHeldError)
-        plain.release()
+        assert pool.submit(plain.acquire, False).result() is False
+        pool.submit(plain.release).result()
+    assert not plain.locked()
+    assert "released all the same" in caplog.text
 
 
 @pytest.mark.parametrize("base", [DistributedLock, blocking.DistributedLock])
@@ -103,3 +114,26 @@ def test_users_mixin_keeps_its_methods(base):
             return "own"
 
     assert type("Mine", (base, Mixin), {}).acquire is Mixin.acquire
+
+
+def test_block_whose_exit_is_interrupted_at_once_releases_the_lock(plain):
+    leave = plain.__exit__
+    copy_context().run(plain.__enter__)
+    del leave
+    assert plain.acquire(timeout=20)
+
+
+def test_exit_of_an_earlier_block_does_not_release_a_later_one(plain):
+    plain.__enter__()
+    leave = plain.__exit__
+    leave(None, None, None)
+    plain.__enter__()
+    del leave
+    assert plain.locked()
+    plain.__exit__(None, None, None)
+    unused = plain.__exit__
+    with ExitStack() as stack:
+        stack.enter_context(plain)
+        del unused
+        assert plain.locked()
+    assert not plain.locked()

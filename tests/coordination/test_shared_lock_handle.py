@@ -189,3 +189,42 @@ def test_only_the_thread_that_waits_for_its_own_lock_is_warned(kind, key, caplog
         with pytest.raises(TimeoutError), cc.create("lock", kind).hold(*key, timeout=0.05):
             pass
         assert caplog.text.count("not reentrant") == 2
+
+
+def test_pool_thread_unlocks_while_it_handles_the_timeout_of_another_lock():
+    def work():
+        try:
+            inner.lock(timeout=0)
+        finally:
+            lock.unlock()
+
+    with blocking.open() as cc, ThreadPoolExecutor(1) as pool:
+        lock, inner = (cc.create(path, blocking.DistributedLock) for path in "ab")
+        lock.lock()
+        inner.lock()
+        assert isinstance(pool.submit(lock.lock, timeout=0).exception(), TimeoutError)
+        assert isinstance(pool.submit(work).exception(), TimeoutError)
+        assert not lock.is_locked()
+
+
+@pytest.mark.parametrize(
+    ("ask", "is_refused"),
+    [
+        (lambda lock: lock.lock(timeout=0), True),
+        (lambda lock: asyncio.wait_for(lock.lock(), 0.01), True),
+        (lambda lock: lock.acquire(False), True),
+        (lambda lock: lock.try_lock(), False),
+    ],
+)
+async def test_task_is_refused_only_for_its_own_failure(lock, ask, is_refused):
+    async def request():
+        try:
+            await ask(lock)
+            raise KeyError
+        finally:
+            await lock.unlock()
+
+    await lock.lock()
+    with pytest.raises(NotHeldError if is_refused else KeyError):
+        await asyncio.create_task(request())
+    assert await lock.is_locked() == is_refused

@@ -3,6 +3,7 @@
 import asyncio
 import sys
 import threading
+from functools import partial, wraps
 
 import pytest
 
@@ -76,3 +77,28 @@ async def test_error_that_ends_the_worker_is_logged(caplog):
         await cc.start_periodic("job", repr, every=0.01)
         while "periodic job 'job' failed" not in caplog.text:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
+
+
+def decorated_job(called):
+    def job():
+        called.set()
+
+    return wraps(job)(lambda *given, **named: [job(*given, **named)])
+
+
+def test_decorated_function_may_have_no_parameter():
+    with blocking.open() as cc:
+        cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01)
+        assert called.wait(20)
+
+
+async def test_plain_def_needs_a_thread():
+    def count():
+        return len(sys.argv)
+
+    async with copycat.open() as cc:
+        for function in (count, partial(count)):
+            with pytest.raises(TypeError, match=r"count.*thread=True"):
+                await cc.start_periodic("job", function, every=1)
+        await cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01, thread=True)
+        await wait(called)

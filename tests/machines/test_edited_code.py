@@ -1,7 +1,6 @@
 """What happens when the body of a command is edited: early snapshots, digests, warnings, and the way back."""
 
 import asyncio
-import errno
 import linecache
 import shutil
 import sys
@@ -14,7 +13,6 @@ from copycat.resource.code_digests import code_digest
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from tests.machines.test_edit_warnings import EDITED, problems
-from tests.raft.server.test_state_checks import halted
 
 SOURCE = """
 import functools
@@ -38,6 +36,7 @@ def taxed(cents):
 @dataclass
 class Order:
     cents: int
+    coupon: str = ""
     def __post_init__(self):
         self.cents += 0
     @property
@@ -48,6 +47,7 @@ class Shop(StateMachine):
     BONUS = 0
     total: int = 0
     note: str = ""
+    orders: list[Order] = []
 
     @command
     def add(self, cents: int) -> int | None:
@@ -78,6 +78,7 @@ def program(changes=None, on_disk=None):
         text = text.replace(old, new)
     name = f"edited_code_{len(sys.modules)}"
     module = sys.modules[name] = types.ModuleType(name)
+    module.__file__ = name
     linecache.cache[name] = 0, None, (text if on_disk is None else on_disk).splitlines(keepends=True), name
     exec(compile(text, name, "exec"), vars(module))
     return module.Shop
@@ -88,7 +89,7 @@ def digest(cls):
 
 
 def test_digest_is_the_same_in_every_process_and_python():
-    assert digest(program()) == 1567794684
+    assert digest(program()) == 4054267761
 
 
 @pytest.mark.parametrize(
@@ -99,6 +100,10 @@ def test_digest_is_the_same_in_every_process_and_python():
         {"cents: int) -> int | None": "cents: float)"},
         {"return self.total": "return -self.total"},
         {"    cents: int\n": "    cents: int\n    count: int = 0\n"},
+        {"FEE = 10": "FEE: int = (10)  # cents"},
+        {"total": "income", "#hook": '__renamed__ = {"total": "income"}'},
+        {"ship": "send", "#hook": '__renamed__ = {"ship": "send"}'},
+        {"self.cents": "self.amount", "    cents: int\n": '    __renamed__ = {"cents": "amount"}\n    amount: int\n'},
     ],
 )
 def test_digest_ignores_what_commands_do_not_run(changes):
@@ -106,11 +111,40 @@ def test_digest_ignores_what_commands_do_not_run(changes):
 
 
 @pytest.mark.parametrize("on_disk", [None, "", SOURCE, "def ("], ids=["source", "none", "replaced", "broken"])
-@pytest.mark.parametrize(
-    "old", ["FEE = 10", '"gold": 1', "return 2", "cents + 0", "cents += 0", "cents * 1", "BONUS = 0", "total -= 1"]
-)
-def test_digest_follows_helpers_constants_and_timers(old, on_disk):
+@pytest.mark.parametrize("old", ["return 2", "cents + 0", "cents += 0", "cents * 1", "total -= 1"])
+def test_digest_follows_helpers_and_timers(old, on_disk):
     assert digest(program({old: old[:-1] + "7"}, on_disk)) != digest(program(None, on_disk))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("FEE = 10", "FEE = ?"),
+        ("FEE = 10", "BASE = ?\nif BASE:\n    FEE = 2 * BASE"),
+        ("FEE = 10", "FEE = [" + "\n    0," * 7000 + "?\n]"),
+        ("def doubled", "RATES['gold'] = ?\ndef doubled"),
+        ("BONUS = 0", "BONUS = ?"),
+        (
+            "    @command\n    def add(self, cents: int",
+            "    LEAST = ?\n    @command\n    def add(self, cents: int = LEAST",
+        ),
+    ],
+    ids=["plain", "derived", "table", "item", "class", "default"],
+)
+def test_digest_follows_the_source_of_constants(old, new):
+    assert digest(program({old: new.replace("?", "1")})) != digest(program({old: new.replace("?", "2")}))
+
+
+@pytest.mark.parametrize("line", ["from {} import FEE", "from {} import *", "import {} as fees; FEE = fees.FEE"])
+def test_digest_follows_imported_constants(line):
+    modules = [program(changes).__module__ for changes in ({}, {}, HARMFUL)]
+    first, same, edited = (digest(program({"FEE = 10": line.format(each)})) for each in modules)
+    assert first == same != edited
+
+
+def test_digest_ignores_the_values_of_constants():
+    changes = {"FEE = 10": "import os; FEE = os.urandom(8)", "def taxed(cents)": "def taxed(cents, fee=FEE)"}
+    assert digest(program(changes)) == digest(program(changes))
 
 
 async def show(directory, cls, **options):
@@ -129,12 +163,13 @@ async def killed(tmp_path, no_early_snapshots):
 @pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
 async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
-    assert await show(killed, program(HARMFUL), shared=shared) == 225
-    (copy,) = killed.glob("before-edit-*")
+    async with copycat.open(killed, resources=[new := program(HARMFUL)], shared=shared) as cc:
+        await (await cc.create("shop", new)).add(100)
     assert "the code of Shop.add was edited" in caplog.text
-    assert str(copy) in caplog.text
+    assert "repeats the calls made since" in caplog.text
+    assert await show(killed, new, shared=shared) == 450
 
-    assert await show(copy.rename(killed.with_name("back")), program(), shared=shared) == 210
+    assert await show(killed, program(), shared=shared) == 420
 
 
 @pytest.mark.slow
@@ -150,26 +185,17 @@ async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
 async def test_start_is_quiet_unless_it_replays_unversioned_edits(killed, caplog, name, changes):
     assert await show(killed.with_name(name), program(changes)) == 210
     assert "was edited" not in caplog.text
-    assert [*killed.parent.glob("*/before-edit-*")] == []
 
 
 @pytest.mark.slow
-async def test_only_the_newest_copies_are_kept(killed):
-    for name in ("0", "1", "2", "mine"):
-        (killed / f"before-edit-{name}").mkdir()
-    await show(killed, program(HARMFUL))
-    assert len([*killed.glob("before-edit-*")]) == 4
-    assert not (killed / "before-edit-0").exists()
-
-
-@pytest.mark.slow
-async def test_failed_copy_does_not_refuse_the_start(killed, caplog, monkeypatch):
-    def fail(*_):
-        raise OSError(errno.ENOSPC, "no room")
-
-    monkeypatch.setattr("copycat.io.storage.snapshots.Snapshots.require_free_space", fail)
-    assert await show(killed, program(HARMFUL)) == 225
-    assert "could not be copied" in caplog.text
+async def test_shared_directory_keeps_an_accepted_edit_when_it_closes(tmp_path, monkeypatch):
+    async with copycat.open(tmp_path, resources=[old := program()], shared=True) as cc:
+        await (await cc.create("shop", old)).add(100)
+    new = program({"total": "income"})
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    assert await show(tmp_path, new, shared=True) == 0
+    monkeypatch.delenv("COPYCAT_ACCEPT_EDITS")
+    assert await show(tmp_path, new, shared=True) == 0
 
 
 def run(scenario, members=1):
@@ -188,6 +214,39 @@ def test_kill_after_a_pause_replays_nothing():
         await asyncio.sleep(2)
         assert await shop.show() == 630
         assert EDITED not in problems(cluster, "a")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("reason", ["none", "code", "field", "accepted", "unrecorded"])
+def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch, caplog, reason):
+    changes = {
+        "code": HARMFUL,
+        "field": {'    coupon: str = ""\n': ""},
+        "accepted": {"coupon": "voucher"},
+    }.get(reason)
+    if reason == "unrecorded":
+        monkeypatch.setattr("copycat.resource.edited_code.CODE_SUFFIX", " (unknown)")
+
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        monkeypatch.undo()
+        monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1" if reason == "accepted" else "")
+        cluster.releases.upgrade("a", Release.of(program(changes)))
+        await shop.show()
+        server = cluster.nodes["a"].server
+
+        async def takes_early_snapshot():
+            before = server.driver.snapshots.taker.newest_snapshot_index
+            await shop.add(100)
+            await asyncio.sleep(10)
+            return server.driver.snapshots.taker.newest_snapshot_index > before
+
+        assert await takes_early_snapshot() == (reason == "none")
+        assert ("going back to the earlier code" in caplog.text) == bool(changes)
+        await server.take_snapshot()
+        assert await takes_early_snapshot()
+        assert reason == "accepted" or EDITED not in problems(cluster, "a")
 
     run(scenario)
 
@@ -236,18 +295,24 @@ def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, nam
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_harmful_edit_is_reported_by_the_first_member_and_halts_only_that_member(is_leader):
+def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leader):
     async def scenario(cluster, shop):
         first = cluster.leader() if is_leader else min({*"abc"} - {cluster.leader()})
         await asyncio.sleep(2)
         cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
         await asyncio.sleep(4)
         assert "Shop.add differs" in problems(cluster, first)[EDITED]
+        assert "if it computes something else, write a new version" in problems(cluster, first)[EDITED]
 
         await shop.add(100)
-        async with asyncio.timeout(10):
-            await halted(cluster, first)
-        assert await shop.show() == 210
+        await asyncio.sleep(10)
+        assert cluster.nodes[first].server.failure is None
+
+        cluster.releases.upgrade(first, Release.of(program()))
+        await asyncio.sleep(4)
+        (host,) = cluster.nodes[first].server.driver.executor.context.user_defined_hosts.values()
+        assert host.machine.total == 210
+        assert EDITED not in problems(cluster, first)
 
     run(scenario, 3)
 
@@ -258,8 +323,7 @@ def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
     async def scenario(cluster, shop):
         new = Release.of(program(changes))
         for name in "abc":
-            await shop.add(100)
-            await asyncio.sleep(4)
+            await shop.add(100)  # the member replays this call
             cluster.releases.upgrade(name, new)
             await asyncio.sleep(4)
         assert await shop.show() == 630

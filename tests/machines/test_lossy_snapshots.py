@@ -1,19 +1,24 @@
 """A snapshot that would lose data fails, so that the log is kept. One that loses only a lock or a cache succeeds."""
 
-import hashlib
+import decimal
+import difflib
+import hmac
+import json
 import logging
 import random
 import threading
+from copy import copy
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, StrEnum
 from functools import lru_cache
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from copycat.errors import SnapshotError
 from copycat.raft.machine.user_state import UserState
-from copycat.resource import StateMachine, command
+from copycat.resource import StateMachine, command, query
 from tests.machines.members import Members
 
 
@@ -31,10 +36,35 @@ class Sheet:
         self.tally = Tally(self.first)
 
 
+class Aloof:
+    def __eq__(self, other):
+        raise TypeError
+
+    __reduce__ = __hash__ = None
+
+
+HELPERS = {
+    "signer": lambda: hmac.new(b"key", digestmod="sha256"),
+    "decoder": json.JSONDecoder,
+    "matcher": lambda: difflib.SequenceMatcher(None, "a", "b"),
+    "context": decimal.Context,
+    "jitter": random.Random,
+    "aloof": Aloof,
+    "namespace": lambda: SimpleNamespace(winner=None),
+    "tally": lambda: after(Tally(), lambda each: vars(each).update(_sum=None, winner=None, token=random.random())),
+}
+
+
 @dataclass
-class Receipt:
+class Desk:
+    kind: str
+
     def __post_init__(self):
-        self.checksum = hashlib.sha256()
+        self.helper = HELPERS[self.kind]()
+
+
+def used(kind, use):
+    return after(Desk(kind), lambda desk: use(desk.helper))
 
 
 @dataclass
@@ -85,9 +115,12 @@ def filled(make):
 LOSSY = {
     "changed object of a hook": lambda: after(Sheet(), lambda sheet: sheet.tally.marks.append(2)),
     "last of many": lambda: after([Sheet() for _ in range(1100)], lambda sheets: sheets[-1].tally.marks.clear()),
-    "opaque object of a hook": lambda: after(Receipt(), lambda receipt: receipt.checksum.update(b"paid")),
+    "data beside what proves nothing": lambda: [Desk("signer"), used("tally", lambda each: each.marks.append(1))],
+    "public attribute that was None": lambda: used("tally", lambda each: setattr(each, "winner", "ann")),
+    "namespace": lambda: used("namespace", lambda each: setattr(each, "winner", "ann")),
     "added object": lambda: noted(dice=random.Random(1)),
     "added object after a lock": lambda: [noted(lock=threading.Lock()), noted(memory=Tally())],
+    "added private object": lambda: noted(_dice=random.Random(1)),
     "added function": lambda: noted(choose=max),
     "generator as a base": lambda: after(Shuffler(), lambda each: each.seed(3)),
     "list as a base": lambda: after(Stack(), lambda stack: stack.append(1)),
@@ -97,6 +130,13 @@ LOSSY = {
 }
 HARMLESS = {
     "object that a hook rebuilds": lambda: [Sheet(1), Sheet(2)],
+    "helpers that hide their contents": lambda: [Desk("signer"), Desk("decoder")],
+    "helper that refuses a comparison": lambda: Desk("aloof"),
+    "helper that differs in each restore": lambda: used("jitter", lambda each: each.random()),
+    "helper of two records": lambda: [desk := Desk("signer"), copy(desk)],
+    "result that a library remembers": lambda: used("matcher", lambda each: each.ratio()),
+    "result in a private attribute": lambda: used("tally", lambda each: setattr(each, "_sum", 0)),
+    "flags of a decimal context": lambda: used("context", lambda each: each.divide(1, 3)),
     "lock and logger": lambda: noted(guard=threading.RLock(), log=logging.getLogger("notes")),
     "caches": lambda: noted(_price_cache=Tally(1), lookup=lru_cache(abs)),
     "all of them": lambda: [Sheet(), noted(guard=threading.Lock(), memo=Tally(1))],
@@ -116,6 +156,9 @@ def test_snapshot_that_would_lose_data_fails_but_can_be_measured(name):
 @pytest.mark.parametrize("name", HARMLESS)
 def test_snapshot_that_loses_no_data_succeeds(name):
     cluster = filled(HARMLESS[name])
+    cluster.members[0].snapshot()
+    assert cluster.members[0].host.user_state.problems
+
     cluster.restart(1, snapshots=True)
     cluster.check()
 
@@ -130,22 +173,42 @@ def test_class_whose_first_state_is_lossy_is_accepted_as_before(caplog):
     assert "no snapshot can be taken while there is a 'Deck'" in caplog.text
 
 
-def test_container_of_the_class_stops_snapshots_unless_it_is_a_cache():
+@pytest.mark.parametrize("name", ["_takings", "seen", "tickets"])
+def test_container_of_the_class_stops_snapshots_only_if_it_is_read_as_data(name):
     class Tills(StateMachine):
-        takings = []  # noqa: RUF012
-        rate_cache = {}  # noqa: RUF012
+        _takings, seen, tickets = [], set(), [1]
+        rate_cache, _squares, stats, recent = {}, {}, {}, []
 
         @command
-        def ring(self, amount: int) -> None:
-            self.rate_cache[amount] = 1
-            if amount:
-                self.takings.append(amount)
+        def browse(self, amount: int) -> int:
+            self.stats["calls"] = self.stats.get("calls", 0) + 1
+            Tills.recent.append(amount)
+            if len(self.recent) > 9:
+                del self.recent[0]
+            return self.rate_cache.setdefault(amount, 1) * self._squares.setdefault(amount, amount**2)
+
+        @command
+        def change(self, name: str) -> int:
+            if name == "_takings":
+                self._takings.append(5)
+            if name == "seen" and name not in self.seen:
+                self.seen.add(name)
+                return 1
+            return self.tickets.pop() if name == "tickets" else 0
+
+        @query
+        def total(self) -> int:
+            return self._total
+
+        @property
+        def _total(self):
+            return sum(self._takings)
 
     cluster = Members(Tills)
-    cluster.call(Tills.ring(0))
+    cluster.call(Tills.browse(3))
     cluster.members[0].snapshot()
-    cluster.call(Tills.ring(5))
-    with pytest.raises(SnapshotError, match="write `takings: list"):
+    cluster.call(Tills.change(name))
+    with pytest.raises(SnapshotError, match=f"write `{name}: "):
         cluster.members[0].snapshot()
 
 

@@ -94,6 +94,15 @@ STATES = {
     "object after the sample": ("self.held = [*range(200), Crate(1)]", "self.held[-1].goods"),
     "cycle": ("self.held = c = Crate(); c.goods += [c]", "self.held.goods[0] is self.held"),
     "the machine and a marker": ("self.held = Crate(self, NOBODY)", "self.held.goods == [self, NOBODY]"),
+    "constants that equal their copies": (
+        "self.held = Crate(SMALL, LARGE)",
+        "self.held.goods[0] == SMALL, self.held.goods[1] is LARGE",
+        """
+        class Size:
+            def __reduce__(self): return "LARGE"
+        SMALL, LARGE, UNUSED = Parcel(1), Size(), Crate()
+        """,
+    ),
     "undeclared attribute": ("self.later = Crate(1)", "self.later.goods"),
     "attribute of a record": ("self.held = Parcel(); self.held.box = Crate(1)", "self.held.box.goods"),
     "defaultdict": ("self.held = {1: collections.defaultdict(lambda: Crate(7))}", "self.held[1][2].goods"),
@@ -165,6 +174,26 @@ def test_unpicklable_object_is_named_before_the_snapshot_that_it_fails(depot, va
         StateMachineHarness(cls).apply(cls.fill())
     with pytest.raises(SnapshotError, match=message):
         stored(cls)
+
+
+@pytest.mark.parametrize(
+    ("definition", "constant"),
+    [("GOLD = Crate()", "GOLD"), ("Crate.GOLD = Crate()", "Crate.GOLD"), ("GOLD = {1: Crate()}", "GOLD[1]")],
+)
+def test_constant_that_no_copy_equals_keeps_the_log_until_it_has_eq(depot, definition, constant):
+    source = f"self.held = [{constant}]", f"self.held[0] == {constant}", definition
+    cluster = filled(cls := depot(*source))
+    with pytest.warns(UserWarning, match="the Crate in GOLD would come back as a copy"):
+        StateMachineHarness(cls).apply(cls.fill())
+    with pytest.raises(SnapshotError, match="give it an __eq__"):
+        cluster.members[0].snapshot()
+
+    cluster.restart(
+        0, new := depot(*source, edit=("Crate:", "Crate:\n    def __eq__(a, b): return a.goods == b.goods"))
+    )
+    cluster.restart(0, snapshots=True)
+
+    assert cluster.call(new.read()) == "True"
 
 
 def test_unpicklable_first_state_refuses_the_class(depot):

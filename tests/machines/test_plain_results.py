@@ -62,3 +62,22 @@ def test_result_of_a_command_changes_only_if_all_members_have_pickle():
     assert Members(new, new).call(new.tell()) == [1]
     with pytest.raises(SerializationError, match=r"dict_keys .* convert it\. Arguments"):
         Members(new, old).call(new.tell())
+
+
+Stage = Enum("Stage", {"DRAFT": "DR"}, type=str)
+
+
+@dataclass
+class Article:
+    stage: str = Stage.DRAFT
+    price: Decimal = None
+
+
+def test_enum_is_not_blamed_for_another_field():
+    class Articles(StateMachine):
+        @command
+        def draft(self):
+            return Article(), True
+
+    with pytest.raises(SerializationError, match="the value is not Decimal"):
+        Members(Articles).call(Articles.draft())

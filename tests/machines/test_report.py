@@ -228,6 +228,7 @@ async def test_changed_value_of_the_class_is_unsafe_state_and_stops_snapshots(sh
         "votes = {}\nprices = defaultdict(int, tea=float('nan'), pot=Plain())",
         "command def read(self): return self.prices['soup']",
         "command def vote(self): self.votes['soup'] = 1",
+        "query def count(self): return len(self.votes)",
     ).Shop
     members = f"a=127.0.0.1:{free_ports(1)[0]}"
     storage = copycat.Storage(tmp_path / "data")

@@ -63,6 +63,10 @@ async def test_empty_handle_is_truthy_and_has_no_alias_methods() -> None:
 def test_blocking_api_hints_omit_await() -> None:
     with blocking.open() as cc:
         users: Any = cc.create("users", blocking.DistributedMap)
+        with pytest.raises(TypeError, match=r"write users\.get\(key\), or users\.as_dict\(\)\[key\]"):
+            _ = users["ann"]
+        with pytest.raises(TypeError, match=r"write for key in users\.keys\(\)"):
+            list(users)
         with pytest.raises(AttributeError, match=r"write users\.insert\(key, value\)"):
             users.setnx("ann", 1)
         with pytest.raises(TypeError, match=r"does not work with a DistributedQueue: write jobs\.size\(\)"):
@@ -74,7 +78,8 @@ def test_handle_hints_suggest_only_methods_that_exist(kind: Any) -> None:
     for each in (kind, getattr(blocking, kind.__name__)):
         for guess, call in getattr(each, "_instead", {}).items():
             assert guess in SPECIAL_METHODS_BY_SYNTAX or not hasattr(each, guess)  # which none has of the form put(ex=)
-            assert all(hasattr(each, name) for name in re.findall(r"(?<!cc)\.(\w+)\(", call)), call
+            owner = getattr(blocking, kind.__name__) if guess.startswith("blocking ") else each
+            assert all(hasattr(owner, name) for name in re.findall(r"(?<!cc)\.(\w+)\(", call)), call
 
 
 @pytest.mark.parametrize("package", [copycat, blocking])

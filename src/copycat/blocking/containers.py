@@ -1,115 +1,197 @@
-"""The base classes that give blocking maps, caches and sets Python's own syntax.
+"""The views that let blocking maps, caches and sets stand in for a dict or a set.
 
-They are deliberately no `Mapping` or `Set`. Those compare and test by content, and tools that recognize them would read
-the whole resource just to show a handle.
+The handles themselves have no `[]`, `in` or `len`. Templates, numpy and debuggers probe for those, and programs test,
+compare and hash handles.
 """
 
-import threading
-from collections.abc import Iterator
-from typing import Any, Final, Generic, TypeVar, overload
+from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, MutableSet, ValuesView
+from typing import Any, Final, Generic, TypeVar
 
 from copycat.blocking.resource import Resource
 from copycat.errors import DecodeError, Outcome, TooLargeError
 from copycat.util.options import NotGiven
 
-D = TypeVar("D")
 K = TypeVar("K")
+T = TypeVar("T")
 V = TypeVar("V")
 
 _NOT_GIVEN: Final[Any] = NotGiven()
-_PYDEVD_SUSPENDED: Final = 2
 
 
-class ContainerSyntax(Resource):
-    """Provides `len`. In this module, `self: Any` stands for the generated subclass, which has the named methods."""
+class MapSyntax(Resource, Generic[K, V]):
+    """The base class of the blocking map."""
 
-    def __len__(self: Any) -> int:
-        # PyCharm asks for the length of every variable, while the event loop's thread may be paused, too.
-        debugger = getattr(threading.current_thread(), "additional_info", None)
-        if getattr(debugger, "pydev_state", None) == _PYDEVD_SUSPENDED:
-            raise TypeError("len() does not ask the cluster at a breakpoint: write handle.size()")
-        size: int = self.size()
-        return size
+    def as_dict(self) -> MutableMapping[K, V]:
+        """Return a view that works like a dict, and reads or writes the map with each use.
 
-    def __bool__(self) -> bool:
-        return True  # programs write `if handle:` to ask whether they have one
+        `pop`, `setdefault` and `clear` are atomic, but `update` and `view[key] += 1` are not. Values are copies.
+        """
+        return _MapDict(self)
 
 
-class KeyValueSyntax(ContainerSyntax, Generic[K, V]):
-    """The syntax that maps and caches share. They cannot store None, so None means that a key is absent."""
+class CacheSyntax(Resource, Generic[K, V]):
+    """The base class of the blocking cache."""
 
-    __reversed__ = None  # otherwise Python would treat the handle as a sequence
+    def as_dict(self) -> MutableMapping[K, V]:
+        """Return a view that works like a dict, as `DistributedMap.as_dict` does.
 
-    def __getitem__(self: Any, key: K) -> V:
-        value: V | None = self.get(key)
+        `pop` reads and then removes, so it misses a value that is written in between.
+        """
+        return _CacheDict(self)
+
+
+class SetSyntax(Resource, Generic[V]):
+    """The base class of the blocking set."""
+
+    def as_set(self) -> "SetAdapter[V]":
+        """Return a `MutableSet` that reads or writes this set with each use.
+
+        `pop`, `remove` and `clear` are atomic, but `update` and `|=` are not. `|`, `&` and `-` return a plain set.
+        """
+        return SetAdapter(self)
+
+
+class _Adapter:
+    def __init__(self, handle: Any) -> None:
+        self._handle = handle
+
+    def __repr__(self) -> str:
+        return f"<view of {self._handle!r}>"
+
+    def __len__(self) -> int:
+        return int(self._handle.size())
+
+    def clear(self) -> None:
+        self._handle.clear()
+
+
+class _MapDict(_Adapter, MutableMapping[K, V]):
+    """Maps and caches cannot store None, so None means that a key is absent."""
+
+    def __getitem__(self, key: K) -> V:
+        value: V | None = self._handle.get(key)
         if value is None:
             raise KeyError(key)
         return value
 
-    def __setitem__(self: Any, key: K, value: V) -> None:
+    def __setitem__(self, key: K, value: V) -> None:
         try:
-            self.put(key, value)
+            self._handle.put(key, value)
         except (DecodeError, TooLargeError) as error:
             if error.outcome is not Outcome.APPLIED:  # otherwise only the previous value could not be returned
                 raise
 
-    def __iter__(self: Any) -> Iterator[K]:
-        return iter(self.keys())
-
-
-class MapSyntax(KeyValueSyntax[K, V]):
-    """The base class of the blocking map."""
-
-    def __delitem__(self: Any, key: K) -> None:
-        if not self.discard(key):
+    def __delitem__(self, key: K) -> None:
+        if not self._handle.discard(key):
             raise KeyError(key)
 
-    def __contains__(self: Any, key: K) -> bool:
-        return bool(self.contains_key(key))
+    def __contains__(self, key: object) -> bool:
+        return bool(self._handle.contains_key(key))
 
-    @overload
-    def pop(self, key: K, /) -> V: ...
-    @overload
-    def pop(self, key: K, default: D, /) -> V | D: ...
-    def pop(self: Any, key: K, default: Any = _NOT_GIVEN, /) -> Any:
-        """Remove `key` atomically, and return its value. If it is absent, return `default`, or raise KeyError."""
-        value = self.remove(key)
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._handle.keys())
+
+    def items(self) -> ItemsView[K, V]:
+        return _PagedItems(self)
+
+    def values(self) -> ValuesView[V]:
+        return _PagedValues(self)
+
+    def pop(self, key: K, default: Any = _NOT_GIVEN) -> Any:
+        value = self._take(key)
         if value is None and default is _NOT_GIVEN:
             raise KeyError(key)
         return default if value is None else value
 
-    def setdefault(self: Any, key: K, default: V, /) -> V:
-        """Store `default` atomically if `key` is absent, and return the key's value. Changing it stores nothing."""
-        value: V | None = self.put_if_absent(key, default)
+    def popitem(self) -> tuple[K, V]:
+        for key in self:
+            if (value := self._take(key)) is not None:  # otherwise another caller was faster
+                return key, value
+        raise KeyError("popitem(): there are no entries")
+
+    def setdefault(self, key: K, default: Any = None) -> Any:
+        value = self._handle.get(key)  # a read is much cheaper than a write
+        if value is None:
+            value = self._put_if_absent(key, default)
         return default if value is None else value
 
+    def _items(self) -> Iterator[tuple[K, V]]:
+        return iter(self._handle.items())
 
-class CacheSyntax(KeyValueSyntax[K, V]):
-    """The base class of the blocking cache. It has no `pop`, because no command returns the removed value."""
+    def _take(self, key: K) -> Any:
+        return self._handle.remove(key)
 
-    def __delitem__(self: Any, key: K) -> None:
-        if not self.remove(key):
+    def _put_if_absent(self, key: K, value: V) -> Any:
+        return self._handle.put_if_absent(key, value)
+
+
+class _CacheDict(_MapDict[K, V]):
+    def __delitem__(self, key: K) -> None:
+        if not self._handle.remove(key):
             raise KeyError(key)
 
-    def __contains__(self: Any, key: K) -> bool:
-        return self.get(key) is not None
+    def __contains__(self, key: object) -> bool:
+        return self._handle.get(key) is not None
 
-    def setdefault(self: Any, key: K, default: V, /) -> V:
-        """Store `default` atomically if `key` is absent, and return the key's value. Changing it stores nothing."""
-        # If the key vanishes between the calls, the result is as if `default` had been stored and evicted.
-        value: V = default if self.insert(key, default) else self.get(key, default)
-        return value
+    def _items(self) -> Iterator[tuple[K, V]]:
+        return iter(self._handle._iterate(self._handle._awaited._list_entries))
+
+    def _take(self, key: K) -> Any:
+        value = self._handle.get(key)  # no command returns the removed value
+        return value if value is not None and self._handle.remove(key) else None
+
+    def _put_if_absent(self, key: K, value: V) -> Any:
+        # If the key vanishes between the calls, the result is as if `value` had been stored and evicted.
+        return None if self._handle.insert(key, value) else self._handle.get(key)
 
 
-class SetSyntax(ContainerSyntax, Generic[V]):
-    """The base class of the blocking set."""
+class _PagedItems(ItemsView[K, V]):
+    _mapping: _MapDict[K, V]
 
-    def __contains__(self: Any, value: V) -> bool:
-        return bool(self.contains(value))
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping._items()
 
-    def __iter__(self: Any) -> Iterator[V]:
-        return iter(self.members())
 
-    def discard(self: Any, value: V, /) -> None:
-        """Remove an element if it is present."""
-        self.remove(value)
+class _PagedValues(ValuesView[V]):
+    _mapping: _MapDict[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping._items())
+
+    def __contains__(self, value: object) -> bool:
+        return any(each == value for each in self)
+
+
+class SetAdapter(_Adapter, MutableSet[V]):
+    """The result of `DistributedSet.as_set`."""
+
+    @classmethod
+    def _from_iterable(cls, values: Iterable[T], /) -> set[T]:
+        return set(values)
+
+    def __contains__(self, value: object) -> bool:
+        return bool(self._handle.contains(value))
+
+    def __iter__(self) -> Iterator[V]:
+        return iter(self._handle.members())
+
+    def add(self, value: V) -> None:
+        self._handle.add(value)
+
+    def update(self, *others: Iterable[V]) -> None:
+        for other in others:
+            for value in other:
+                self.add(value)
+
+    def discard(self, value: V) -> None:
+        self._handle.remove(value)
+
+    def remove(self, value: V) -> None:
+        if not self._handle.remove(value):
+            raise KeyError(value)
+
+    def pop(self) -> V:
+        for value in self:
+            if self._handle.remove(value):  # otherwise another caller was faster
+                return value
+        raise KeyError("pop from an empty set")

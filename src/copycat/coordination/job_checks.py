@@ -6,7 +6,7 @@ from inspect import Parameter, isasyncgenfunction, iscoroutinefunction, isgenera
 from types import FunctionType, MethodType
 from typing import Any, Protocol, TypeVar
 
-from copycat.util.tasks import IgnoringArgument
+from copycat.util.tasks import IgnoringArgument, not_async_error
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -20,9 +20,6 @@ class NoParameters(Protocol[T_co]):
 
 def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[Any], T]:
     """Return `function`, adapted if it takes no argument. Raise TypeError if it takes neither one nor none."""
-    inner = unwrap(function, stop=lambda each: not _passes_arguments_on(each))
-    if inner is not function and type(inner) is FunctionType and not signature(inner, follow_wrapped=False).parameters:
-        return IgnoringArgument(function)
     try:
         check_takes_one_argument(function, parameter)
     except TypeError as mistake:
@@ -32,6 +29,25 @@ def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[
             raise mistake from None
         return IgnoringArgument(function)
     return function
+
+
+def adapt_decorated(function: Callable[..., T]) -> Callable[..., T]:
+    """Return `function`, adapted if its decorators would pass an argument to a function that has no parameter.
+
+    Only `start_periodic` does this. With the older calls, programs rely on decorators that use the argument themselves.
+    """
+    inner = unwrap(function, stop=lambda each: not _passes_arguments_on(each))
+    if inner is not function and type(inner) is FunctionType and not signature(inner, follow_wrapped=False).parameters:
+        return IgnoringArgument(function)
+    return function
+
+
+def check_not_plain_def(function: object) -> None:
+    """Raise TypeError for an undecorated plain `def`. A lambda or a decorator may well return an awaitable."""
+    inner = _layers(function)[-1]
+    is_def = type(inner) is FunctionType and inner.__name__ != "<lambda>"
+    if is_def and not (iscoroutinefunction(inner) or hasattr(inner, "__wrapped__") or _passes_arguments_on(inner)):
+        raise not_async_error(function)
 
 
 def _passes_arguments_on(wrapper: Any) -> bool:

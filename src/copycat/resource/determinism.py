@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from types import BuiltinFunctionType, ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
@@ -81,9 +82,21 @@ def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
 
 
 def find_class_data(machine: StateMachine) -> tuple[str, ...]:
-    """Return the attributes of a new state machine's class that its commands change, except for caches."""
+    """Return the attributes of a new state machine's class that its commands change and its operations read."""
+    cls: Any = type(machine)
     names = (each.class_attribute for each in (find_suspects(machine) if machine._infers_state else ()))
-    return tuple(name for name in names if name and not is_cache_name(name))
+    return tuple(name for name in names if name and not is_cache_name(name) and _is_read(cls, name))
+
+
+@lru_cache(maxsize=1024)
+def _is_read(machine: Any, name: str) -> bool:
+    """Return whether an operation or hook reads an attribute. A function may fill and read a private one as a cache."""
+    with suppress(Exception):  # as in `_search`
+        for source in _Search(machine, ()).reachable_sources():
+            is_cache = name.startswith("_") and any(name == each for *_, each in _changes(source))
+            if not is_cache and _reads(source.tree, name):
+                return True
+    return False
 
 
 @lru_cache(maxsize=1024)
@@ -161,6 +174,11 @@ class _Search:
             if not isinstance(hook := getattr(self._machine, name), Method):
                 yield from self._in_function(hook)
         yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
+
+    def reachable_sources(self) -> list[_Source]:
+        """Return the functions that the hooks and all operations, including the queries, may run."""
+        list(chain(self.run(), *map(self._in_function, operation_methods(self._machine))))
+        return [_Source(each) for each in self._visited if type(each) is FunctionType]
 
     def _is_users(self, code: Any) -> bool:
         return code is not StateMachine and is_users_module(code.__module__, self._machine)
@@ -369,6 +387,22 @@ def _changes(source: _Source) -> Iterator[tuple[ast.expr, str, str]]:
         # A call may have returned a copy, unless it only computes a key.
         if (root := _ROOT.match(text)) and "(" not in re.sub(r"\[.*\]", "", text[root.end() :]):
             yield changed, root[1], root[2]
+
+
+def _reads(node: ast.AST, name: str) -> bool:
+    """Return whether code uses an attribute of the machine for anything but changing that attribute."""
+    if isinstance(node, ast.Attribute) and node.attr == name:
+        return True
+    return not _only_changes(node, name) and any(_reads(each, name) for each in ast.iter_child_nodes(node))
+
+
+def _only_changes(node: ast.AST, name: str) -> bool:
+    match node:
+        case ast.If() | ast.While():
+            return all(_only_changes(each, name) for each in node.body + node.orelse)
+        case ast.Assign([target]) | ast.AugAssign(target) | ast.Delete([target]) | ast.Expr(target):
+            return (root := _ROOT.match(ast.unparse(target))) is not None and root[2] == name
+    return False
 
 
 def _assigned_attribute(node: ast.expr) -> str:

@@ -4,10 +4,10 @@ The log records the digests of a class's methods as the schema of a second type,
 real schema thus stays that of release 0.12, which ignores the schemas of types that it lacks.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -20,6 +20,9 @@ from copycat.raft.protocol.wire import decode_operations
 from copycat.resource.operations import CATALOG, TOGETHER
 from copycat.util.class_edits import CODE_SUFFIX, Declarations
 from copycat.util.renames import declared_renames
+
+_HOOKS: Final = ("register", "expire", "close")
+_UNRECORDED: Final = "?"  # stands for the name of a method whose earlier code is unknown
 
 
 class _Digests(msgspec.Struct, kw_only=True, frozen=True):
@@ -40,13 +43,20 @@ class _Edits(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class CodeCheck:
-    """Compares the code of this process's classes with the digests that one replica has recorded."""
+    """Compares the code of this process's classes with the digests that one replica has recorded.
+
+    Attributes:
+        replayed_edits: The edited methods that the start has replayed.
+        replays_unrecorded_code: Whether it has replayed calls without digests, such as those of release 0.12.
+    """
 
     def __init__(self, context: ReplicaContext, declared: Mapping[Capability, Declarations]) -> None:
         self._context = context
         self._declared = declared
         self._own = {key: _digests(e.cls, tuple(e.attributes), tuple(e.methods)) for key, e in declared.items()}
         self.schemas = {_code_key(key): msgspec.json.encode(each).decode() for key, each in self._own.items()}
+        self.replayed_edits: list[str] = []
+        self.replays_unrecorded_code = False
 
     def edited_methods(self) -> list[str]:
         """Name the commands and hooks of existing resources whose code is not the code that all members last had."""
@@ -54,24 +64,38 @@ class CodeCheck:
         used = [edits[key] for key in edits if self._targets(key)]
         return sorted(name for each in used for name in (*each.commands.values(), *each.hooks))
 
-    def replayed_methods(self, blocks: Iterable[Block]) -> dict[str, int]:
-        """Name the edited methods that the blocks after this replica's state may call, each with its first index."""
-        found: dict[str, int] = {}
-        edits = self._compare(self._context.schemas)
+    def note_replay(self, blocks: Iterable[Block]) -> None:
+        """Find the edited or unrecorded methods that the blocks after this replica's state may call."""
+        found = set[str]()
+        type_names = [name.encode() for name, _ in self._own]
+        edits = self._possible_edits(self._context.recorded_capabilities)
         timers = self._first_due_times(edits)
         for block in blocks:
-            names = [name for name, due in timers.items() if due <= block.time]
-            is_relevant = block.kind == BlockKind.ITEMS and (edits or CODE_SUFFIX.encode() in block.body)
+            found.update(name for name, due in timers.items() if due <= block.time)
+            is_relevant = block.kind == BlockKind.ITEMS and (edits or any(each in block.body for each in type_names))
             for kind, *_, blob in iterate_items(block.body) if is_relevant else ():
                 if kind == ItemKind.TYPES:
-                    edits = self._compare(recorded_schemas(unpack_types(blob)))
+                    edits = self._possible_edits(unpack_types(blob))
                     timers = self._first_due_times(edits)
-                elif kind == ItemKind.COMMANDS:
-                    names += self._called_commands(blob, edits)
+                elif kind == ItemKind.COMMANDS and edits:
+                    found.update(self._called_commands(blob, edits))
                 elif kind in (ItemKind.REGISTER, ItemKind.UNREGISTER, ItemKind.EXPIRE):
-                    names += [name for each in edits.values() for name in each.hooks]
-            for name in names:
-                found.setdefault(name, block.last_index)
+                    found.update(name for each in edits.values() for name in each.hooks)
+        self.replayed_edits = sorted(found - {_UNRECORDED})
+        self.replays_unrecorded_code = _UNRECORDED in found
+
+    def _possible_edits(self, capabilities: Sequence[Capability]) -> dict[Capability, _Edits]:
+        """Like `_compare`, but also with all methods of the types that the log lists without digests."""
+        recorded = recorded_schemas(capabilities)
+        found = self._compare(recorded)
+        for key, own in self._own.items():
+            if key in capabilities and not recorded.get(_code_key(key)):
+                cls: Any = self._declared[key].cls
+                found[key] = _Edits(
+                    commands=dict.fromkeys(own.commands, _UNRECORDED),
+                    hooks=[_UNRECORDED] if any(map(cls._overrides_hook, _HOOKS)) else [],
+                    methods=dict.fromkeys(own.methods, _UNRECORDED),
+                )
         return found
 
     def _called_commands(self, blob: bytes, edits: Mapping[Capability, _Edits]) -> Iterator[str]:
@@ -124,7 +148,7 @@ def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...]) ->
     for each in operation_methods(cls):
         if issubclass(each.operation, Command):
             commands.setdefault(each.operation_id, []).append(each)
-    hooks = [getattr(cls, name) for name in ("register", "expire", "close") if cls._overrides_hook(name)]
+    hooks = [getattr(cls, name) for name in _HOOKS if cls._overrides_hook(name)]
     renames = declared_renames(cls)
     with suppress(Exception):  # advice must never keep a member from starting
         return _Digests(

@@ -54,7 +54,8 @@ class EditCheck(Derived):
 
     Attributes:
         schemas: The schemas of this process's classes, by type.
-        past_misreadings: The misreadings of schemas that this member has replaced as the leader, and of its replay.
+        past_misreadings: The misreadings of schemas that this member has replaced as the leader.
+        has_warned: Whether a class drops, changes or misreads something that this replica has stored.
     """
 
     def __init__(self, context: ReplicaContext, codec: ValueCodec, declared: Mapping[Capability, Declarations]) -> None:
@@ -64,6 +65,7 @@ class EditCheck(Derived):
         self.schemas = {key: self._exact(key).schema(each) for key, each in declared.items()}
         self.code = CodeCheck(context, declared)
         self.past_misreadings: list[str] = []
+        self.has_warned = False
         self._findings: dict[object, list[Finding]] = {}  # a class may have very many resources
         self._logged_facts: dict[int, set[str]] = {}  # by resource id
 
@@ -84,9 +86,13 @@ class EditCheck(Derived):
             cls = self._declared[key].cls
             if each.effect in _HARMFUL:
                 doubt = "" if each.text in certain else ", if there is such data"
-                _warn_once(cls, f"{cls.__name__} may misread data of another release{doubt}: {each.text}")
+                self._warn(cls, f"{cls.__name__} may misread data of another release{doubt}: {each.text}")
             elif each.effect is Effect.INTENDED:
-                _warn_once(cls, each.text)
+                self._warn(cls, each.text)
+
+    def _warn(self, cls: type, text: str) -> None:
+        self.has_warned = True
+        _warn_once(cls, text)
 
     def _warn_of_calls(self, key: Capability, schema: str, calls: Collection[str] | None) -> None:
         """Log, once, how a class would misread the calls of some commands. None stands for all commands."""
@@ -94,7 +100,7 @@ class EditCheck(Derived):
             if each.calls and (calls is None or (each.effect in _HARMFUL and each.calls.intersection(calls))):
                 cls = self._declared[key].cls
                 doubt = ", if that release still makes such calls" if calls is None else ""
-                _warn_once(cls, f"{cls.__name__} may misread calls of another release{doubt}: {each.text}")
+                self._warn(cls, f"{cls.__name__} may misread calls of another release{doubt}: {each.text}")
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool:
         """Return whether any comparison with these schemas has a finding, so that the data is worth a look."""

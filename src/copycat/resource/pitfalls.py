@@ -21,7 +21,7 @@ from copycat.io.records import is_record
 from copycat.raft.machine.class_values import CONTAINERS, own_value_advice, shared_values
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
-from copycat.raft.protocol.defaults import annotated_defaults
+from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
@@ -90,7 +90,9 @@ def _in_class_body(machine: StateMachine) -> Iterator[str]:
             yield f"{where} is not an operation: write @command or @query above its other decorators, without @property"
         elif kind.__module__ in ("pydantic.fields", "attr._make"):
             yield f"{where} stays a {kind.__name__}: write `= dataclasses.field(default_factory=...)`, or a value"
-        elif _may_be_state(name, value, is_annotated=name in annotated_defaults(cls)):
+        elif _may_be_state(name, value, is_annotated=name in annotated_defaults(cls)) or (
+            cls._pickles and not name.isupper() and can_change(value)
+        ):
             yield (
                 f"{where} is shared by all resources of the class, and changes to it may be lost in a restart: "
                 f"{own_value_advice(cls, name, value)}, or `{name}: ClassVar = ...` if it is a constant"

@@ -47,7 +47,7 @@ SPECIAL_METHODS_BY_SYNTAX: Final = {
 }
 """The special methods behind each piece of Python syntax for which a usage hint can be given."""
 
-LATE_METHODS: Final = ("acquire", "locked", "pop", "setdefault", "discard", "__reversed__", "__iter__", "__aiter__")
+LATE_METHODS: Final = ("acquire", "locked", "as_dict", "as_set", "__aiter__")
 """The methods that built-in resources lacked up to release 0.12, so that users may have added their own."""
 
 
@@ -67,7 +67,7 @@ def add_usage_hints(cls: type[Any], instead: Mapping[str, str]) -> None:
     cls._instead = known
     if known.keys() - SPECIAL_METHODS_BY_SYNTAX.keys():  # `__getattr__` slows down every attribute access
         cls.__getattr__ = _getattr_with_hints
-    if cls.__module__.startswith("copycat.") and any(guess.endswith("=") for guess in instead):
+    if cls.__module__.startswith("copycat.") and any(guess.endswith("=") and "[" not in guess for guess in instead):
         cls.__setattr__ = _setattr_with_hints(cls)
     if "()" in instead:
         cls.__init__ = _init_with_hint(cls.__init__, instead["()"])

@@ -146,10 +146,10 @@ async def test_loss_that_the_child_finds_is_reported(tmp_path, children):
     async with replica(tmp_path) as cc:
         await cc.create("shop", Shop)
         (host,) = cc.server.driver.executor.machines.hosts_under_path("shop")
-        host.machine.orders[1400].extra = object()
+        host.machine.orders[1400].cache = object()
         await cc.take_snapshot()
         assert children
-        assert "extra is lost" in host.user_state.problems[0]
+        assert "cache is lost" in host.user_state.problems[0]
 
 
 class OwnSnapshot(Shop, name="test.own snapshot"):

@@ -23,6 +23,7 @@ from copy import deepcopy
 from functools import lru_cache, partial
 from hashlib import blake2b
 from io import BytesIO
+from itertools import islice
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
 _PROTOCOL: Final = 5  # fixed, because members may run different versions of Python
 _SAMPLE_SIZE: Final = 16
 _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sample ends with the first frame
+_CONSTANT_ITEMS_MAX: Final = 1000  # of each table in a module
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _PICKLING_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _RECORD_LIBRARIES: Final = ("builtins", "dataclasses", "attr", "msgspec", "pydantic")
@@ -79,7 +81,7 @@ class PickleFallback:
         self._owner = type(machine).__name__
         self._factories = factories
         # A new process has its own version of each of these objects, so a pickle holds only their names.
-        scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
+        scopes = self._scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
         self._named: dict[str, Any] = {
             **{f"marker {name}": e for scope in scopes for name, e in [*vars(scope).items()] if type(e) is object},
             **{f"factory {name}": each for name, each in factories.items() if _is_nameless(each)},
@@ -90,7 +92,7 @@ class PickleFallback:
     def capture(
         self, attributes: _Attributes, undeclared: Collection[str], stored_name: Callable[[str], str], *, verifies: bool
     ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
-        pickler = _Pickler(self._named, output := _Output())
+        pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
         pieces: _Pieces = {}
         inexact = {*undeclared, *self._sample_inexact(attributes, _SAMPLE_SIZE)}
@@ -128,7 +130,7 @@ class PickleFallback:
     def find_problems(self, attributes: _Attributes, undeclared: Collection[str], sample_size: int) -> Iterator[str]:
         for name in (*self._sample_inexact(attributes, sample_size), *undeclared):
             try:
-                self._dump(_Pickler(self._named, _Output(_SAMPLE_BYTES)), name)
+                self._dump(_Pickler(self._named, self._scopes, _Output(_SAMPLE_BYTES)), name)
             except SnapshotError as error:
                 yield str(error)
 
@@ -238,10 +240,12 @@ class _Output(BytesIO):
 class _Pickler(pickle.Pickler):
     """The standard pickler, except that records keep their stored names, and some objects are stored by name."""
 
-    def __init__(self, named: Mapping[str, Any], output: _Output) -> None:
+    def __init__(self, named: Mapping[str, Any], scopes: Sequence[object], output: _Output) -> None:
         super().__init__(output, _PROTOCOL)
         self.classes: list[type] = []
         self._names = {id(each): name for name, each in named.items()}
+        self._scopes = scopes
+        self._constants: dict[int, tuple[str, object]] = {}  # holds each object, so that its id is not reused
         self._reducers: dict[type, Callable[[_Pickler, Any], Any] | None] = {}
         self._additions: list[tuple[Any, dict[str, Any]]] = []
 
@@ -258,6 +262,12 @@ class _Pickler(pickle.Pickler):
         cls = type(value)
         if cls not in self._reducers:
             self._reducers[cls] = _choose_reducer(cls)
+            self._constants |= {id(each): (name, each) for name, each in _find_constants(cls, self._scopes)}
+        if id(value) in self._constants:
+            raise SerializationError(
+                f"the {cls.__name__} in {self._constants[id(value)][0]} would come back as a copy that does not equal "
+                f"it: make {cls.__name__} an Enum, or give it an __eq__ and compare with =="
+            )
         reduce = self._reducers[cls]
         return NotImplemented if reduce is None else reduce(self, value)
 
@@ -365,6 +375,19 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
     if is_plain_record and not any(_has_own(cls, each) for each in _PICKLING_METHODS):
         return _Pickler.reduce_record
     return _Pickler.reduce_subclass if _added_names(cls) else None
+
+
+def _find_constants(cls: Any, scopes: Sequence[object]) -> Iterator[tuple[str, object]]:
+    """Yield the objects of a user's class that a module or class holds, and that no copy would equal.
+
+    Storing only their names would lose what commands change in them, and let an edit rewrite the stored data.
+    """
+    is_plain = all(getattr(cls, each) is getattr(object, each) for each in ("__eq__", "__reduce__", "__reduce_ex__"))
+    if is_plain and not issubclass(cls, type) and not _is_from_library(cls):
+        for scope in (*scopes, sys.modules.get(cls.__module__, cls), *cls.__mro__):
+            for name, held in vars(scope).copy().items():
+                items = held.values() if type(held) is dict else held if type(held) in (list, tuple, set) else [held]
+                yield from ((name, each) for each in [*islice(items, _CONSTANT_ITEMS_MAX)] if type(each) is cls)
 
 
 def _has_own(cls: type, method: str) -> bool:

@@ -2,13 +2,27 @@
 
 from contextlib import suppress
 from copy import deepcopy
-from dataclasses import MISSING, Field
+from dataclasses import MISSING, Field, fields
+from enum import Enum
 from functools import lru_cache
-from typing import Any, ClassVar, get_origin, get_type_hints
+from logging import Logger, LoggerAdapter
+from numbers import Number
+from types import BuiltinFunctionType, EllipsisType, ModuleType, NoneType
+from typing import Any, ClassVar, Final, get_origin, get_type_hints
 
 from msgspec import Struct
 
 from copycat.util.typedefs import TypeHint
+
+_CLASSES_WITHOUT_STATE: Final = (
+    *(NoneType, EllipsisType, str, bytes, Number, range, Enum),
+    *(type, ModuleType, BuiltinFunctionType, Logger, LoggerAdapter),
+)
+_PACKAGES_WITHOUT_STATE: Final = {
+    *("datetime", "zoneinfo", "pytz", "dateutil", "uuid", "pathlib", "ipaddress", "re", "struct"),
+    *("abc", "typing", "types", "functools", "operator", "dataclasses", "attr", "pydantic", "copycat"),
+    *("thread", "structlog", "loguru"),
+}
 
 
 def is_constant(hint: TypeHint) -> bool:
@@ -28,12 +42,34 @@ def annotated_defaults(cls: Any) -> dict[str, Any]:
     return {}
 
 
+def can_change(value: Any) -> bool:
+    """Return whether a value may hold state. Being hashable does not tell, because every plain object is."""
+    cls: Any = type(value)
+    if cls.__hash__ is None:
+        return True
+    if cls is object or issubclass(cls, _CLASSES_WITHOUT_STATE) or hasattr(cls, "__get__"):
+        return False
+    if issubclass(cls, tuple | frozenset):
+        return any(map(can_change, value))
+    if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
+        with suppress(RecursionError):
+            return any(can_change(getattr(value, each.name, None)) for each in fields(cls))
+    return str(cls.__module__).partition(".")[0].lstrip("_") not in _PACKAGES_WITHOUT_STATE
+
+
+def needs_copy(machine: Any, default: Any, ignored: tuple[type, ...]) -> bool:
+    """Return whether resources must not share a default. Without `pickle=True`, they share what release 0.12 does."""
+    if default.__class__.__hash__ is None:
+        return True
+    return machine._pickles and not isinstance(default, ignored) and can_change(default)
+
+
 def copy_mutable_defaults(machine: Any, ignored: tuple[type, ...]) -> None:
     """Give a new state machine its own copy of each default such as `items: dict[str, int] = {}`."""
     copies: dict[int, Any] = {}
     for name, value in annotated_defaults(machine.__class__).items():
         # A name in capitals may be meant as a constant, whose edits a stored copy would hide. It is refused instead.
-        if value.__class__.__hash__ is None and not name.isupper() and not isinstance(value, ignored):
+        if needs_copy(machine, value, ignored) and not name.isupper() and not isinstance(value, ignored):
             with suppress(TypeError):  # the registration refuses the shared value, unless `__init__` replaces it
                 vars(machine)[name] = _copy_default(value, copies)
 

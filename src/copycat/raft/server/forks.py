@@ -175,6 +175,8 @@ def _is_slow_to_capture(hosts: list[MachineHost], capture: CaptureMachine) -> bo
     """Try the capture briefly, unless the state is known to be large. Entry counts miss nested containers."""
     end = time.thread_time() + TRIAL_SECONDS
     for host in hosts:
+        if host.machine._pickles:  # one step pickles a whole attribute
+            return True
         with closing(capture(host)) as steps:
             if host.has_large_state or any(time.thread_time() >= end for _ in steps) or time.thread_time() >= end:
                 return True

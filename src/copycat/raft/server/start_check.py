@@ -6,7 +6,7 @@ that others rely on must not halt for one.
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 from copycat.errors import SnapshotError
@@ -30,20 +30,29 @@ from copycat.util.interruptions import is_interruption
 _log = logging.getLogger(__name__)
 
 _READ_BYTES: Final = 1 << 20
+_WAY_BACK: Final = (
+    "Until the next snapshot, going back to the earlier code restores the data, and repeats the calls made since with "
+    "that code, whatever their callers were told. A snapshot comes after an hour by default, after many writes, or "
+    "with a backup"
+)
 
 
 class CodeCheck(Protocol):
     """What a server uses of `copycat.resource.edited_code.CodeCheck`."""
 
+    replayed_edits: list[str]
+    replays_unrecorded_code: bool
+
     def edited_methods(self) -> list[str]: ...
 
-    def replayed_methods(self, blocks: Iterable[Block]) -> dict[str, int]: ...
+    def note_replay(self, blocks: Iterable[Block]) -> None: ...
 
 
 class EditCheck(Protocol):
     """What a server uses of `copycat.resource.edits.EditCheck`."""
 
     code: CodeCheck
+    has_warned: bool
     past_misreadings: list[str]
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool: ...
@@ -73,21 +82,39 @@ def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
     return check.may_affect_data(recorded)
 
 
-def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, keep_copy: Callable[[int], str]) -> None:
-    """If edited code is about to replay calls, keep the data from which the earlier code can start, and say so."""
-    check = edit_check_of(executor.machines)
-    if check is None or not (called := check.code.replayed_methods(_blocks_after(executor.applied_index, log))):
-        return
-    try:
-        way_back = f"To go back, start the earlier release on the copy in {keep_copy(min(called.values()))}"
-    except OSError as error:
-        way_back = f"Only a backup has the earlier data, because the directory could not be copied: {error}"
-    text = (
-        f"the code of {', '.join(sorted(called))} was edited without a new version, and repeats calls that were in no "
-        f"snapshot when the earlier release ended. If it computes something else, stored data has changed. {way_back}"
+def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_peers: bool) -> None:
+    """Find out whose calls the start is about to replay, and warn if their code was edited."""
+    if (check := edit_check_of(executor.machines)) is not None:
+        check.code.note_replay(_blocks_after(executor.applied_index, log))
+        if check.code.replayed_edits:
+            _log.warning("%s", describe_edited_replay(check.code, has_peers=has_peers))
+
+
+def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
+    return (
+        f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
+        f"computes something else, {'write a new version' if has_peers else 'their data has changed'}. {_WAY_BACK}, "
+        "but this member takes none early or when it closes"
     )
-    _log.warning("%s", text)
-    check.past_misreadings.append(text)
+
+
+def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
+    """Return whether a rehearsal has warned of an edit or accepted it. If so, tell a sole member how to undo it."""
+    check = edit_check_of(rehearsed.machines)
+    has_warned = check is not None and (check.has_warned or accepts_edits())
+    if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
+        remark = f". Keep {ACCEPT_EDITS_ENV_VAR} set until then" if accepts_edits() else ""
+        _log.warning("no early snapshot follows this edit. %s, and when the member closes%s", _WAY_BACK, remark)
+    return has_warned
+
+
+def may_be_undone(machines: Machines, *, has_peers: bool, is_closing: bool) -> bool:
+    """Return whether the user may want to undo this start, which a snapshot would make permanent."""
+    if (check := edit_check_of(machines)) is None:
+        return False
+    if check.code.replayed_edits or (has_peers and check.code.edited_methods()):
+        return True
+    return not is_closing and (check.has_warned or bool(check.past_misreadings) or check.code.replays_unrecorded_code)
 
 
 def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
