@@ -3,7 +3,6 @@
 import os
 
 from copycat import blocking
-from copycat.blocking import DistributedLeaderElection
 from copycat.coordination import Term
 
 
@@ -13,4 +12,4 @@ def job(term: Term) -> None:
 
 
 with blocking.open("data/", shared=True) as cc:
-    cc.create("job", DistributedLeaderElection).run(job)
+    cc.create("job", blocking.DistributedLeaderElection).run(job)

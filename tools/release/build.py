@@ -119,14 +119,14 @@ def smoke_test(requirement: str, directory: Path) -> None:
 
 
 def run_readme_programs(python: Path, directory: Path) -> None:
-    """Save both programs of the README in `directory`, and run each twice on the same data.
+    """Save the programs of the README in `directory`, and run each twice on the same data.
 
     Raises:
         ReleaseError: If a program fails, or its output is wrong.
     """
-    job, tickets = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.S | re.M)
-    (directory / "job.py").write_text(job, "utf-8")
-    (directory / "tickets.py").write_text(tickets, "utf-8")
+    programs = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.S | re.M)
+    for name, program in zip(("job.py", "tickets.py", "visits.py"), programs, strict=True):
+        (directory / name).write_text(program, "utf-8")
     for number in (1, 2):
         with subprocess.Popen([python, "job.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
             kill_timer = Timer(EXAMPLE_TIMEOUT_SECONDS, process.kill)
@@ -136,16 +136,17 @@ def run_readme_programs(python: Path, directory: Path) -> None:
             process.kill()
         if not re.fullmatch(r"process \d+ works\n", line):
             raise ReleaseError(f"run {number} of the README's job.py prints {line!r}")
-        done = subprocess.run(
-            [python, "tickets.py"],
-            cwd=directory,
-            capture_output=True,
-            text=True,
-            timeout=EXAMPLE_TIMEOUT_SECONDS,
-            check=False,
-        )
-        if done.returncode or done.stdout != f"ticket {number}\n":
-            raise ReleaseError(f"run {number} of the README's tickets.py prints {done.stdout!r}\n{done.stderr}")
+        for name, word in (("tickets.py", "ticket"), ("visits.py", "visit")):
+            done = subprocess.run(
+                [python, name],
+                cwd=directory,
+                capture_output=True,
+                text=True,
+                timeout=EXAMPLE_TIMEOUT_SECONDS,
+                check=False,
+            )
+            if done.returncode or done.stdout != f"{word} {number}\n":
+                raise ReleaseError(f"run {number} of the README's {name} prints {done.stdout!r}\n{done.stderr}")
 
 
 def main() -> None:
