@@ -63,6 +63,15 @@ def parse_quantity(text: str, units: Mapping[str, int]) -> int | None:
     return round(float(found[1]) * units[found[2]]) if found and found[2] in units else None
 
 
+def parse_boolean(text: str) -> bool:
+    """Parse a word for yes or no, or raise ValueError. An empty text means no."""
+    if text.lower() in ("1", "true", "yes", "on"):
+        return True
+    if text.lower() in ("0", "false", "no", "off", ""):
+        return False
+    raise ValueError(f"{text!r} is neither yes nor no")
+
+
 class Range(NamedTuple):
     """The valid range of a numeric option, both in Python and as a command-line flag.
 

@@ -6,18 +6,24 @@ import signal
 import subprocess
 import sys
 import threading
-from itertools import islice
+import time
+from itertools import islice, repeat
 from pathlib import Path
 
 import pytest
 
+import copycat
+from copycat.cli import server as cli_server
+from copycat.cli.main import main
+from copycat.errors import ConfigurationError
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.server import forks, memory
 from copycat.raft.server.state_checks import StateHasher
+from copycat.resource import EventStream, StateMachine, command
 from copycat.util.system import child
-from tests.raft.server.shops import Shop, ordinary_chunks, replica, stored_chunks
+from tests.raft.server.shops import Order, Shop, ordinary_chunks, replica, stored_chunks
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="members fork only on Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="members fork only on Linux")]
 
 encode_frames = forks._encode_frames
 
@@ -32,8 +38,7 @@ def children(monkeypatch):
         started.append(process_id)
         return process_id, connection
 
-    monkeypatch.setenv(forks.FORK_ENV_VAR, "1")
-    monkeypatch.setattr(forks, "TRIAL_SECONDS", 0)
+    monkeypatch.setenv("COPYCAT_FORK", "1")
     monkeypatch.setattr(forks, "find_fork_obstacle", lambda: None)  # other tests leave C threads behind
     monkeypatch.setattr(forks, "start_child", start)
     yield started
@@ -97,6 +102,7 @@ FAILURES = {
     "refused": (os, "fork", refuse),
     "deadlocked": (forks, "_encode_frames", lambda *_: threading.Event().wait()),
     "deadlocked in a fork hook": (child, "_disable_descriptors", lambda kept: threading.Event().wait()),
+    "loops forever": (forks, "_encode_frames", lambda *_: any(repeat(False))),
     "exits": (forks, "_encode_frames", lambda *_: sys.exit(3)),
     "cut within a chunk": (forks, "_encode_frames", lambda *given: [b"".join(encode_frames(*given))[:-20]]),
 }
@@ -104,7 +110,8 @@ FAILURES = {
 
 @pytest.mark.parametrize("failure", FAILURES)
 async def test_member_takes_the_snapshot_itself_after_a_failure(tmp_path, monkeypatch, failure):
-    monkeypatch.setattr(child, "SILENCE_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(child, "IDLE_SECONDS_MAX", 0.1)
+    monkeypatch.setattr(child, "SILENCE_SECONDS_MAX", 0.5)
     monkeypatch.setattr(*FAILURES[failure])
     async with replica(tmp_path) as cc:
         await cc.create("shop", Shop)
@@ -157,11 +164,112 @@ class OwnSnapshot(Shop, name="test.own snapshot"):
         return super().snapshot()
 
 
-@pytest.mark.parametrize(("kind", "setting"), [(OwnSnapshot, "1"), (Shop, "")])
-async def test_no_fork_for_an_own_snapshot_or_by_default(tmp_path, monkeypatch, children, kind, setting):
-    monkeypatch.setenv(forks.FORK_ENV_VAR, setting)
+class Shelves(StateMachine, name="test.shelves"):
+    """Its size does not show in its number of entries."""
+
+    stocked = EventStream[int]()
+
+    def __init__(self) -> None:
+        self.shelves = {"first": [Order("sample")]}
+
+    @command
+    def stock(self, count: int) -> None:
+        self.shelves["first"] += [Order(str(number)) for number in range(count)]
+        self.stocked.publish(count)
+
+
+class PickledShelves(Shelves, name="test.pickled shelves", pickle=True):
+    pass
+
+
+@pytest.mark.parametrize("kind", [Shelves, PickledShelves])
+async def test_only_a_large_state_is_worth_a_fork(tmp_path, children, caplog, kind):
+    async with replica(tmp_path, kind) as cc:
+        shelves = await cc.create("shelves", kind)
+        for count in (100, 4000):
+            assert not children
+            await shelves.stock(count)
+            await cc.take_snapshot()
+        assert children
+        assert "has failed" not in caplog.text
+
+
+@pytest.mark.long
+async def test_child_may_compute_for_longer_than_it_may_be_idle(tmp_path, monkeypatch, children, caplog):
+    def compute_first(*arguments):
+        end = time.monotonic() + 1.1
+        while time.monotonic() < end:
+            pass
+        return encode_frames(*arguments)
+
+    monkeypatch.setattr(child, "IDLE_SECONDS_MAX", 0.5)
+    monkeypatch.setattr(forks, "_encode_frames", compute_first)
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+    assert children
+    assert "has failed" not in caplog.text
+
+
+async def test_warning_has_the_error_of_the_child(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(forks, "encode_chunks", lambda _: os.write(1, b"progress"))
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+    assert "does that work itself: OSError: [Errno 9]" in caplog.text
+
+
+@pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.parametrize(
+    ("keyword", "variable", "expected"),
+    [(None, "", False), (None, "yes", True), (None, "perhaps", False), (True, "0", True), (False, "1", False)],
+)
+async def test_keyword_of_open_overrides_the_variable(
+    tmp_path, monkeypatch, children, caplog, shared, keyword, variable, expected
+):
+    monkeypatch.setenv("COPYCAT_FORK", variable)
+    async with copycat.open(tmp_path, shared=shared, resources=[Shop], fork=keyword) as cc:
+        await cc.create("shop", Shop)
+        server = getattr(cc, "server")  # noqa: B009  # the base class lacks it
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(server.take_snapshot(), server.loop))
+    assert bool(children) == expected
+    assert ("COPYCAT_FORK is ignored: 'perhaps'" in caplog.text) == (variable == "perhaps")
+
+
+@pytest.mark.parametrize(
+    ("target", "value", "message"),
+    [("copycat://127.0.0.1:1", True, "fork= is for a replica"), ("data/", "no", "fork= is True or False")],
+)
+def test_misplaced_keyword_is_refused(target, value, message):
+    with pytest.raises(ConfigurationError, match=message):
+        copycat.open(target, fork=value)
+
+
+@pytest.mark.parametrize(
+    ("flags", "variable", "line", "expected"),
+    [
+        ([], None, "", True),
+        ([], None, "fork = false", False),
+        ([], "0", "fork = true", False),
+        (["--fork"], "0", "", True),
+        (["--no-fork"], "1", "", False),
+    ],
+)
+def test_server_forks_unless_a_setting_forbids_it(tmp_path, monkeypatch, flags, variable, line, expected):
+    created = []
+    monkeypatch.delenv("COPYCAT_FORK")
+    if variable is not None:
+        monkeypatch.setenv("COPYCAT_FORK", variable)
+    monkeypatch.setattr(cli_server, "log_to_stderr", lambda *_: None)
+    monkeypatch.setattr(cli_server, "_serve", lambda options, _: created.append(cli_server.create_server(options)))
+    (file := tmp_path / "copycat.toml").write_text(f"[server]\n{line}")
+    main(["server", "--id", "a", "--members", "a=127.0.0.1:1", "--memory", "--config", str(file), *flags])
+    assert [each._options._allows_fork() for each in created] == [expected]
+
+
+async def test_own_snapshot_method_runs_in_the_member(tmp_path, children):
     async with replica(tmp_path, OwnSnapshot) as cc:
-        await cc.create("shop", kind)
+        await cc.create("shop", OwnSnapshot)
         await cc.take_snapshot()
     assert not children
 
@@ -209,6 +317,7 @@ async def test_state_check_has_the_same_hashes(tmp_path, monkeypatch, children, 
             driver.wake()
             await until(lambda: checks._last_check_index > previous)  # noqa: B023  # it is awaited at once
             await until(lambda: not checks._is_capturing and checks._hasher is None)
+            assert not driver.executor.context.running_snapshots
         hasher = StateHasher(driver.executor, previous_index=previous)
         for chunk in hasher.pieces():
             hasher.add(chunk)
@@ -221,7 +330,7 @@ async def test_quota_count_has_the_same_result(tmp_path, monkeypatch, children, 
     signal_child(monkeypatch, signal.SIGKILL if is_killed else 0)
     used = []
     for setting in "01":
-        monkeypatch.setenv(forks.FORK_ENV_VAR, setting)
+        monkeypatch.setenv("COPYCAT_FORK", setting)
         async with replica(tmp_path / setting) as cc:
             await (await cc.create("shop", Shop)).turn()
             await cc.access.set_quota(path="shop", size_bytes=1 << 30)

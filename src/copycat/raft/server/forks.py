@@ -10,39 +10,44 @@ Source: docs/decisions/0011-snapshots-beside-the-commands.md.
 """
 
 import asyncio
+import gc
 import logging
 import socket
 import struct
-import time
+import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
+from types import FunctionType, ModuleType
 from typing import Final
 
-from copycat.errors import SnapshotError, check
+from copycat.errors import SnapshotError
+from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.snapshot import CaptureMachine, LazyCapture, SuppliedRecords, has_automatic_snapshot
 from copycat.raft.machine.tables import Steps
+from copycat.raft.machine.user_state import UserState
 from copycat.raft.protocol.entries import RECORD_PENDING, SnapshotRecord
 from copycat.raft.protocol.wire import decode_chunk, encode_chunks
 from copycat.raft.server.disk import DiskThread
 from copycat.raft.server.memory import has_room_for_copies
-from copycat.util.system.child import end_child, find_fork_obstacle, start_child
+from copycat.util.system.child import end_child, find_fork_obstacle, receive_from_child, start_child
 
 _log = logging.getLogger(__name__)
 
-FORK_ENV_VAR: Final = "COPYCAT_FORK"
-
-TRIAL_SECONDS: Final = 0.005  # a state that is captured in this CPU time is not worth a fork
+STATE_BYTES_MIN: Final = 256 << 10  # objects that take less memory are captured in about the time of a fork
 SCANS_WITHOUT_FORK: Final = 8  # after a failure, for the same purpose
 CHILDREN_MAX: Final = 3  # a snapshot, a state check and a quota count may overlap
-STEPS_PER_HEARTBEAT: Final = 8
+STEPS_PER_HEARTBEAT: Final = 64
 MEMORY_COPIES_PER_CHILD: Final = 1.5
 """Reading a Python object writes its reference count, so a child may copy every page. Its capture needs memory, too."""
 
 _FRAME_HEADER: Final = struct.Struct("<qI")  # the id of a state machine, and the length of a chunk of its records
 _END_MARK: Final = _FRAME_HEADER.pack(-1, 0)
+_ERROR_TARGET: Final = -2  # the frame holds the text of an exception
+
+_NOT_STATE: Final = (type, FunctionType, ModuleType, MachineHost, UserState)
 
 Wait = Callable[["asyncio.Future[None]"], None]
 """Asks the reader of records to pause until a future is done, instead of polling."""
@@ -56,19 +61,20 @@ class Forks:
     """Decides whether a scan of the state forks, and owns the children. Use it only on the event-loop thread."""
 
     def __init__(self, *, is_enabled: bool, memory_limit_bytes: int) -> None:
-        self.is_enabled = is_enabled
+        self.is_closing = False
+        self._is_enabled = is_enabled
         self._memory_limit_bytes = memory_limit_bytes
         self._running: set[ForkedCapture] = set()
         self._scans_to_skip = Counter[str]()
-        self._logged_obstacle: str | None = None
+        self._latest_obstacle = "the state seemed small"
 
     def capture(
         self, purpose: str, candidates: Iterable[MachineHost], capture: CaptureMachine
     ) -> Steps["ForkedCapture | None"]:
         """Start a child that runs `capture` on the suitable candidates, if that is safe and shortens the pause."""
-        self._scans_to_skip[purpose] -= 1
-        if not self.is_enabled or self._scans_to_skip[purpose] >= 0 or len(self._running) >= CHILDREN_MAX:
+        if not self._is_enabled or self.is_closing:
             return None
+        self._scans_to_skip[purpose] -= 1
         hosts = []
         try:
             for host in candidates:
@@ -76,37 +82,55 @@ class Forks:
                 if state is not None and not state.is_small_state(host.machine) and has_automatic_snapshot(host):
                     hosts.append(host)
                 yield None
-            if not _is_slow_to_capture(hosts, capture) or self._has_obstacle():
+            if not _is_worth_a_fork(hosts):
                 return None
-            child = ForkedCapture(hosts)
-            child.start(capture, partial(self._on_child_ended, purpose, child))
+            if (obstacle := self._find_obstacle(purpose)) is None:
+                child = ForkedCapture(hosts)
+                child.start(capture, partial(self._on_child_ended, purpose, child))
+                self._running.add(child)
+                return child
         except Exception as error:  # if the state is at fault, the ordinary capture reports that
-            _log.debug("%s does not fork: %r", purpose, error)
-            return None
-        self._running.add(child)
-        return child
+            obstacle = f"the attempt raised {error!r}"
+        if obstacle != self._latest_obstacle:
+            self._latest_obstacle = obstacle
+            _log.info("commands wait for %s, because the member cannot fork: %s", purpose, obstacle)
+        return None
+
+    def explain_pause(self, executor: LogExecutor, description: str) -> str:
+        """Say why the member has itself captured the resource with this description, or "" if no fork would help."""
+        hosts = executor.context.user_defined_hosts.values()
+        host = next((each for each in hosts if each.current_description == description), None)
+        if host is None or self.is_closing:
+            return ""
+        if not has_automatic_snapshot(host):
+            return "The member could not fork: the class has its own snapshot method or StatePart"
+        if not self._is_enabled:
+            return "With fork=True or COPYCAT_FORK=1, a child process on Linux copies it while commands continue"
+        return f"The member could not fork: {self._latest_obstacle}"
 
     def close(self) -> None:
         """Kill the children, and wait until they are gone."""
-        self.is_enabled = False
+        self.is_closing = True
         for child in self._running:
             child.stop()
 
-    def _has_obstacle(self) -> bool:
-        obstacle = find_fork_obstacle()
+    def _find_obstacle(self, purpose: str) -> str | None:
+        if self._scans_to_skip[purpose] >= 0:
+            return "a recent child process has failed"
+        if len(self._running) >= CHILDREN_MAX:
+            return f"{CHILDREN_MAX} child processes are still running"
+        if (obstacle := find_fork_obstacle()) is not None:
+            return obstacle
         copies = MEMORY_COPIES_PER_CHILD * (len(self._running) + 1)
-        if obstacle is None and not has_room_for_copies(copies, self._memory_limit_bytes):
-            obstacle = "there is too little free memory"
-        if obstacle not in (None, self._logged_obstacle):
-            self._logged_obstacle = obstacle
-            _log.info("commands wait while users' state is captured, because a fork is not safe: %s", obstacle)
-        return obstacle is not None
+        if not has_room_for_copies(copies, self._memory_limit_bytes):
+            return f"{copies:g} further copies of this process would exceed the free memory or memory_limit"
+        return None
 
     def _on_child_ended(self, purpose: str, child: "ForkedCapture", error: BaseException | None) -> None:
         self._running.remove(child)
         child.stop()
         child.has_failed = error is not None
-        if error is not None and self.is_enabled:
+        if error is not None and not self.is_closing:
             self._scans_to_skip[purpose] = SCANS_WITHOUT_FORK
             _log.warning("the child process for %s has failed, so the member does that work itself: %s", purpose, error)
         child.finished.set_result(None)
@@ -158,40 +182,55 @@ class ForkedCapture:
             yield from decode_chunk(chunks.popleft())
 
     def _receive(self, process_id: int, connection: socket.socket) -> None:
-        """Read all frames on the receiver thread. A chunk that is cut short cannot be followed by the end mark."""
+        """Read all frames on the receiver thread."""
+        read = partial(receive_from_child, process_id, connection)
         try:
-            with connection.makefile("rb") as stream:
-                while (header := stream.read(_FRAME_HEADER.size)) != _END_MARK:
-                    if len(header) < _FRAME_HEADER.size:
-                        raise ChildFailedError("it was killed, or could not encode the state")
-                    target, length = _FRAME_HEADER.unpack(header)
-                    if length:
-                        self._chunks[target].append(stream.read(length))
+            while (header := read(_FRAME_HEADER.size)) != _END_MARK:
+                target, length = _FRAME_HEADER.unpack(header)
+                if target == _ERROR_TARGET:
+                    raise ChildFailedError(read(length).decode())
+                if length:
+                    self._chunks[target].append(read(length))
         finally:
             end_child(process_id)
 
 
-def _is_slow_to_capture(hosts: list[MachineHost], capture: CaptureMachine) -> bool:
-    """Try the capture briefly, unless the state is known to be large. Entry counts miss nested containers."""
-    end = time.thread_time() + TRIAL_SECONDS
-    for host in hosts:
-        if host.machine._pickles:  # one step pickles a whole attribute
-            return True
-        with closing(capture(host)) as steps:
-            if host.has_large_state or any(time.thread_time() >= end for _ in steps) or time.thread_time() >= end:
+def _is_worth_a_fork(hosts: list[MachineHost]) -> bool:
+    """Return whether the states take `STATE_BYTES_MIN` of memory. Entry counts would miss nested containers."""
+    pending: list[object] = [value for host in hosts for value in vars(host.machine).values()]
+    seen = set[int]()
+    size = 0
+    while pending:
+        value = pending.pop()
+        if id(value) not in seen and not issubclass(type(value), _NOT_STATE):
+            seen.add(id(value))
+            size += sys.getsizeof(value)
+            if size >= STATE_BYTES_MIN:
                 return True
+            pending += gc.get_referents(value)
     return False
 
 
 def _encode_frames(hosts: list[MachineHost], capture: CaptureMachine) -> Iterator[bytes]:
-    """Yield what the child sends. A frame without a chunk shows that the child is making progress."""
-    for host in hosts:
-        state = host.user_state
-        problems = state and list(state.problems)
-        records = LazyCapture({host.target: host}, capture, {}).records(host.target)
-        for step, chunk in enumerate(encode_chunks(records)):
-            if chunk or step % STEPS_PER_HEARTBEAT == 0:
-                yield _FRAME_HEADER.pack(host.target, len(chunk)) + chunk
-        # The member must see a new loss for itself: it has to report the loss, and the fork may be the cause.
-        check(problems == (state and state.problems), "the child finds the problems that the member knows")
-    yield _END_MARK
+    """Yield what the child sends."""
+    try:
+        for host in hosts:
+            yield from _encode_machine(host, capture)
+    except Exception as error:
+        text = f"{type(error).__name__}: {error}".encode(errors="replace")
+        yield _FRAME_HEADER.pack(_ERROR_TARGET, len(text)) + text
+    else:
+        yield _END_MARK
+
+
+def _encode_machine(host: MachineHost, capture: CaptureMachine) -> Iterator[bytes]:
+    """Yield the frames of one state machine. A frame without a chunk shows that the child is making progress."""
+    state = host.user_state
+    problems = state and list(state.problems)
+    records = LazyCapture({host.target: host}, capture, {}).records(host.target)
+    for step, chunk in enumerate(encode_chunks(records)):
+        if chunk or step % STEPS_PER_HEARTBEAT == 0:
+            yield _FRAME_HEADER.pack(host.target, len(chunk)) + chunk
+    # The member must see a new loss for itself: it has to report the loss, and the fork may be the cause.
+    if problems != (state and state.problems):
+        raise SnapshotError(f"a restore of {host.current_description} would not lose the same data as before")

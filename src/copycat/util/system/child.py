@@ -10,6 +10,7 @@ import os
 import signal
 import socket
 import sys
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -18,8 +19,11 @@ from typing import Final, NoReturn
 
 from copycat.util.gate import is_gevent_patched
 
-SILENCE_SECONDS_MAX: Final = 10.0
-"""How long a child may send nothing. It may be waiting for a lock that another thread held at the fork."""
+IDLE_SECONDS_MAX: Final = 5.0
+"""How long a child may neither send nor compute. It may be waiting for a lock that another thread held at the fork."""
+
+SILENCE_SECONDS_MAX: Final = 120.0
+"""How long a child may compute without sending. One call pickles a whole attribute, at 100,000 records a second."""
 
 HARMLESS_THREAD_PREFIXES: Final = (b"libuv-worker", b"iou-")  # uvloop's threads, which no fork waits for
 
@@ -29,9 +33,12 @@ def find_fork_obstacle() -> str | None:
     if sys.platform != "linux" or is_gevent_patched():
         return "it needs Linux, without gevent"
     # Libraries such as OpenBLAS and gRPC stop their threads before a fork. That can hang the parent forever.
-    names = [each.read_bytes() for each in Path("/proc/self/task").glob("*/comm")]
-    if sum(not name.startswith(HARMLESS_THREAD_PREFIXES) for name in names) > _thread._count() + 1:
-        return "a C library runs threads in this process"
+    thread_count = 0
+    for name in Path("/proc/self/task").glob("*/comm"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            thread_count += not name.read_bytes().startswith(HARMLESS_THREAD_PREFIXES)
+    if thread_count > _thread._count() + 1:
+        return "a C library runs threads in this process (for numpy, set OPENBLAS_NUM_THREADS=1; upgrade uvloop)"
     return None
 
 
@@ -53,8 +60,31 @@ def start_child(produce: Callable[[], Iterator[bytes]]) -> tuple[int, socket.soc
     finally:
         theirs.close()
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-    ours.settimeout(SILENCE_SECONDS_MAX)
+    ours.settimeout(IDLE_SECONDS_MAX)
     return process_id, ours
+
+
+def receive_from_child(process_id: int, connection: socket.socket, size: int) -> bytes:
+    """Block until a child has sent `size` bytes, and return them.
+
+    Raises:
+        OSError: If the child has ended, or hangs.
+    """
+    clock = ~process_id << 3 | 2  # the child's processor time; Python lacks clock_getcpuclockid(3)
+    cpu_seconds = 0.0
+    data = bytearray()
+    while len(data) < size:
+        try:
+            piece = connection.recv(size - len(data))
+        except TimeoutError:
+            earlier, cpu_seconds = cpu_seconds, time.clock_gettime(clock)
+            if cpu_seconds == earlier:
+                raise TimeoutError(f"it did nothing for {IDLE_SECONDS_MAX:g} s") from None
+            continue
+        if not piece:
+            raise ChildProcessError("it was killed, or has exited")
+        data += piece
+    return bytes(data)
 
 
 def end_child(process_id: int) -> None:
@@ -69,7 +99,7 @@ def _run_child(produce: Callable[[], Iterator[bytes]], output: socket.socket) ->
     try:
         gc.disable()  # a collection would copy every page, and run the application's finalizers
         _disable_descriptors(kept=output.fileno())
-        # The alarm ends a child that hangs after its parent has died.
+        # The alarm ends a child that loops forever, or that hangs after its parent has died.
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
         signal.setitimer(signal.ITIMER_REAL, SILENCE_SECONDS_MAX)
