@@ -1,9 +1,10 @@
 """A process that reads and writes a shared directory until it is killed, and records its history. Any release runs it.
 
-Usage: python reading_worker.py DIRECTORY HISTORY_FILE (blocking | threads | asyncio | django)
+Usage: python reading_worker.py DIRECTORY HISTORY_FILE (blocking | threads | asyncio | django) (built-in | own)
 """
 
 import asyncio
+import inspect
 import json
 import os
 import random
@@ -18,9 +19,10 @@ from typing import Any
 import copycat
 from copycat import blocking
 from copycat.collections import DistributedCache, DistributedMap
+from copycat.resource import StateMachine, command, query
 
 KEYS = (":1:a", ":1:b")  # as Django stores the keys "a" and "b"
-MAP, CACHE = "map", "django/cache"
+MAP, CACHE, OWN = "map", "django/cache", "own"
 OPTIONS: dict[str, Any] = {"timeout": 600, "session_timeout": 3600}  # nothing fails, however busy the machine is
 READS_PER_WRITE = 40
 START_A_CALL = "size"
@@ -30,6 +32,51 @@ Call = tuple[str, str, tuple[Any, ...]]
 """The path of a resource, the name of a method, and its arguments."""
 
 numbers = count(os.getpid() * 10**8)
+cached_query: Any = query(cached=True) if "cached" in inspect.signature(query).parameters else query
+
+
+class OwnMap(StateMachine, name="own map"):
+    """A map with cached queries, in which a timer can make a write."""
+
+    entries: dict[str, int]
+    scheduled: list[int]
+
+    def __init__(self) -> None:
+        self.entries = {}
+        self.scheduled = []
+
+    @command
+    def put(self, key: str, value: int) -> None:
+        self.entries[key] = value
+
+    @command
+    def put_later(self, key: str, value: int) -> None:
+        self.scheduled.append(value)
+        self.executor.schedule(1 + value % 30, self._put_now, key, value)
+
+    def _put_now(self, key: str, value: int) -> None:
+        self.scheduled.remove(value)
+        self.entries[key] = value
+
+    @command
+    def remove(self, key: str) -> None:
+        self.entries.pop(key, None)
+
+    @query
+    def is_scheduled(self, value: int) -> bool:
+        return value in self.scheduled
+
+    @query
+    def size(self) -> int:
+        return len(self.entries)
+
+    @cached_query
+    def get(self, key: str) -> int | None:
+        return self.entries.get(key)
+
+    @cached_query
+    def get_many(self, keys: list[str]) -> dict[str, int]:
+        return {key: self.entries[key] for key in keys if key in self.entries}
 
 
 def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None, Any, None]:
@@ -55,6 +102,7 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
             record(process=next(numbers), **facts, result=result)
         last_reads[path, key] = {**facts, "result": result}
 
+    timers = 0
     while True:
         # Reads come first, so that they run before a process that was paused notices a takeover.
         for _ in range(READS_PER_WRITE):
@@ -68,10 +116,16 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
         f, arguments = ("put", (key, number)) if random.random() < 0.9 else ("remove", (key,))
         # The process may be killed during the write, so the start is recorded separately.
         record(process=number, f=f, resource=path, key=key, value=number, began=time.monotonic_ns())
-        yield path, f, arguments
+        if path == OWN and f == "put" and random.random() < 0.5:
+            yield path, "put_later", arguments
+            while (yield path, "is_scheduled", (number,)):
+                yield from read(path, key)  # the timer must discard this result
+            timers += 1
+        else:
+            yield path, f, arguments
         ended = time.monotonic_ns()
         yield from read(path, key)
-        record(process=number, ended=ended, counts=getattr(cc, "local_read_counts", {}))
+        record(process=number, ended=ended, counts=getattr(cc, "local_read_counts", {}) | {"timers": timers})
         yield None
 
 
@@ -88,13 +142,16 @@ def run_blocking(history: int, cc: Any, handles: dict[str, Any]) -> None:
             time.sleep(pause_seconds())
         elif call[1] != START_A_CALL:
             result = getattr(handles[call[0]], call[1])(*call[2])
+        elif call[0] == OWN:
+            handles[OWN].start(OwnMap.size)
         elif not isinstance(handles[call[0]], DjangoCache):
             handles[call[0]].start.size()
 
 
-async def run_asyncio(directory: str, history: int) -> None:
-    async with copycat.open(directory, shared=True, **OPTIONS) as cc:
-        handles = {MAP: await cc.create(MAP, DistributedMap), CACHE: await cc.create(CACHE, DistributedCache)}
+async def run_asyncio(directory: str, history: int, own: dict[str, Any]) -> None:
+    async with copycat.open(directory, shared=True, resources=[*own.values()], **OPTIONS) as cc:
+        classes = own or {MAP: DistributedMap, CACHE: DistributedCache}
+        handles = {path: await cc.create(path, each) for path, each in classes.items()}
         plan = plan_calls(history, list(handles), cc)
         result = None
         while True:
@@ -122,16 +179,18 @@ def exit_after_failure(failure: threading.ExceptHookArgs) -> None:
     os._exit(1)
 
 
-def main(directory: str, history_path: str, kind: str) -> None:
+def main(directory: str, history_path: str, kind: str, resources: str) -> None:
+    own: dict[str, Any] = {OWN: OwnMap} if resources == "own" else {}
     history = os.open(history_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     if kind == "asyncio":
-        asyncio.run(run_asyncio(directory, history))
+        asyncio.run(run_asyncio(directory, history, own))
     elif kind == "django":
         django = DjangoCache(directory)
         run_blocking(history, django.cache._location.copycat, {CACHE: django})
     else:
-        cc = blocking.open(directory, shared=True, **OPTIONS)
-        handles = {MAP: cc.create(MAP, blocking.DistributedMap), CACHE: cc.create(CACHE, blocking.DistributedCache)}
+        cc = blocking.open(directory, shared=True, resources=[*own.values()], **OPTIONS)
+        classes = own or {MAP: blocking.DistributedMap, CACHE: blocking.DistributedCache}
+        handles = {path: cc.create(path, each) for path, each in classes.items()}
         threading.excepthook = exit_after_failure
         for _ in range(2 if kind == "threads" else 0):
             threading.Thread(target=partial(run_blocking, history, cc, handles), daemon=True).start()

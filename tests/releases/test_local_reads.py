@@ -1,7 +1,8 @@
 """Histories of processes that read locally stay linearizable while the serving process is killed or paused.
 
-One of the processes runs release 0.9, which has no change table, and takes over now and then. For a longer run, in
-which keepers serve too, set LOCAL_READ_FAULTS to the number of faults, and run pytest with -s --timeout=0.
+One of the processes runs an old release, and takes over now and then: 0.9 has no change table, and 0.12 has no cached
+queries. For a longer run, in which keepers serve too, set LOCAL_READ_FAULTS to the number of faults, and run pytest
+with -s --timeout=0.
 """
 
 import json
@@ -32,7 +33,7 @@ pytestmark = [
 ]
 
 WORKER = str(Path(__file__).with_name("reading_worker.py"))
-OLD = "release 0.9"
+OLD = "old release"
 FAULT_COUNT = int(os.environ.get("LOCAL_READ_FAULTS", 0))
 PROGRESS_BYTES = 4000  # about five writes
 
@@ -59,11 +60,12 @@ def is_stopped(pid: int) -> bool:
 class Workers:
     """The processes that use one directory. A worker that is killed is replaced by one of the same kind."""
 
-    def __init__(self, folder: Path, old: Release) -> None:
+    def __init__(self, folder: Path, old: Release, resources: str) -> None:
         self.folder = folder
         self.directory = folder / "data"
         self.faults: Counter[str] = Counter()
         self._old = old
+        self._resources = resources
         self._running: dict[int, tuple[subprocess.Popen[Any], str, Path]] = {}
 
     def start(self, kind: str) -> None:
@@ -71,7 +73,7 @@ class Workers:
         history.touch()
         environment = (self._old if kind == OLD else HERE).environment() | {"COPYCAT_KEEPER": str(FAULT_COUNT)}
         command = [sys.executable, WORKER, str(self.directory), str(history), "blocking" if kind == OLD else kind]
-        process = forked.Popen(command, env=environment)
+        process = forked.Popen([*command, self._resources], env=environment)
         self._running[process.pid] = process, kind, history
 
     def wait_until(self, condition: Callable[[], object]) -> None:
@@ -153,12 +155,21 @@ def read_history(folder: Path) -> tuple[History, Counter[str]]:
 
 
 @pytest.mark.long
-def test_history_with_local_reads_is_linearizable_under_kills_pauses_and_takeovers_by_0_9(tmp_path: Path) -> None:
-    workers = Workers(tmp_path, released("8ba5934e"))
+@pytest.mark.parametrize(
+    ("commit", "resources", "kinds"),
+    [
+        pytest.param("8ba5934e", "built-in", ("blocking", "threads", "asyncio", "django"), id="maps-0.9"),
+        pytest.param("f7ab59c7", "own", ("blocking", "threads", "asyncio", "asyncio"), id="cached-queries-0.12"),
+    ],
+)
+def test_history_with_local_reads_is_linearizable_under_kills_pauses_and_takeovers(
+    tmp_path: Path, commit: str, resources: str, kinds: tuple[str, ...]
+) -> None:
+    workers = Workers(tmp_path, released(commit), resources)
     try:
         workers.start(OLD)
-        workers.let_all_work()  # a directory that this release had created would have a feature level that 0.9 lacks
-        for kind in ("blocking", "threads", "asyncio", "django"):
+        workers.let_all_work()  # a directory that this release had created would have too high a feature level
+        for kind in kinds:
             workers.start(kind)
         for number in range(FAULT_COUNT or 3):
             workers.let_all_work()
@@ -177,4 +188,5 @@ def test_history_with_local_reads_is_linearizable_under_kills_pauses_and_takeove
     assert verdict, verdict.explanation
     assert counts["hits"] > 0
     assert counts["get_many"] > 0
+    assert (counts["timers"] > 0) == (resources == "own")
     assert workers.faults["takeovers by the old release"] > 0
