@@ -1,25 +1,39 @@
-"""Counts the processor instructions of a command of a user's state machine, in this checkout and in another.
+"""Counts the processor instructions of calls on a user's state machine, in this checkout and in another.
 
     python -m benchmarks.instructions ../release
 
-A command is encoded, given its verdict, applied, and its result is decoded. No network or disk is involved. The counts
-come from valgrind, so other load on the machine does not affect them.
+In the rows "applied", a command is encoded, given its verdict, applied, and its result is decoded, without network or
+disk. The other rows are whole calls in the process that serves a shared directory. The counts come from valgrind, so
+other load on the machine hardly affects them.
 """
 
+import asyncio
+import enum
 import os
 import re
+import statistics
 import subprocess
 import sys
+import tempfile
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.machines.members import Members
 
-from copycat.raft.protocol.operations import TypedOperations
-from copycat.resource import StateMachine, command
+import copycat
+from copycat.raft.protocol.operations import Operation, TypedOperations
+from copycat.resource import StateMachine, command, query
 
-WARM_UP = 500
-COMMANDS = 3000
+WARM_UP = 150
+ROUNDS = 15  # the median of short rounds leaves out heartbeats and snapshots
+CALLS_PER_ROUND = 10
+
+
+class Status(enum.Enum):
+    """An Enum that is not registered with the serializer."""
+
+    OPEN = "open"
 
 
 @dataclass
@@ -28,6 +42,14 @@ class Order:
 
     item: str
     amount: int
+
+
+@dataclass
+class Delivery:
+    """A nested record."""
+
+    status: Status
+    orders: list[Order]
 
 
 class Shop(StateMachine):
@@ -47,39 +69,74 @@ class Shop(StateMachine):
         self.total += order.amount
         return self.total
 
+    @query
+    def count(self, item: str) -> int:
+        """Return an int."""
+        return self.total + len(item)
 
-def run_commands(case: str, count: int) -> None:
-    """Run commands on a single member."""
+    @query
+    def delivery(self, item: str) -> Delivery:
+        """Return a nested record."""
+        return Delivery(Status.OPEN, [Order(item, 1), Order(item, 2)])
+
+
+async def run_cases(directory: str) -> None:
+    """Print the name of each case, and run it. Valgrind writes its count at each call of `getpgrp`."""
     cluster = Members(Shop)
     typed = TypedOperations(cluster.serializer, "shop")
-    for _ in range(count):
-        call = Shop.scalars("tea", 1) if case == "scalars" else Shop.record(Order("tea", 1))
+
+    async def apply(call: Operation[int]) -> None:
         result = cluster.submit([cluster.target, 0, call.operation_id, typed.encode(call)])
         typed.decoder(call)(result)
 
+    async with copycat.open(directory, shared=True, resources=[Shop], timeout=600, session_timeout=600) as cc:
+        shop = await cc.create("shop", Shop)
+        cases: dict[str, Callable[[], Awaitable[object]]] = {
+            "applied, scalars": lambda: apply(Shop.scalars("tea", 1)),
+            "applied, record": lambda: apply(Shop.record(Order("tea", 1))),
+            "query, scalars": lambda: shop.count("tea"),
+            "query, record": lambda: shop.delivery("tea"),
+            "command, scalars": lambda: shop.scalars("tea", 1),
+            "command, record": lambda: shop.record(Order("tea", 1)),
+        }
+        for name, run in cases.items():
+            print(name)
+            for calls in (WARM_UP, *[CALLS_PER_ROUND] * ROUNDS):
+                for _ in range(calls):
+                    await run()
+                os.getpgrp()
 
-def count_instructions(checkout: Path, case: str) -> float:
-    """Return the instructions per command. The difference of two runs leaves out the start of the process."""
-    environment = os.environ | {"PYTHONPATH": f"{checkout / 'src'}{os.pathsep}{checkout}", "PYTHONHASHSEED": "0"}
-    program = [sys.executable, "-P", __file__, case]
-    subprocess.run([*program, "1"], env=environment, check=True)  # compiles the modules
-    valgrind = ["valgrind", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={os.devnull}"]
-    totals = []
-    for count in (WARM_UP, WARM_UP + COMMANDS):
-        done = subprocess.run(
-            [*valgrind, *program, str(count)], env=environment, check=True, capture_output=True, text=True
-        )
-        totals.append(int(re.findall(r"refs: +([\d,]+)", done.stderr)[0].replace(",", "")))
-    return (totals[1] - totals[0]) / COMMANDS
+
+def count_instructions(checkout: Path) -> dict[str, float]:
+    """Return the instructions per call, by case."""
+    with tempfile.TemporaryDirectory() as directory:
+        environment = os.environ | {
+            "PYTHONPATH": f"{checkout / 'src'}{os.pathsep}{checkout}",
+            "PYTHONHASHSEED": "0",
+            "PYTHONDONTWRITEBYTECODE": "",
+        }
+        program = [sys.executable, "-P", __file__, "--run"]
+        # This run also compiles the modules, which would take minutes under valgrind.
+        names = subprocess.check_output([*program, f"{directory}/first"], env=environment, text=True).splitlines()
+        output = Path(directory, "counts")
+        valgrind = ["valgrind", "--tool=callgrind", "--dump-before=getpgrp", f"--callgrind-out-file={output}"]
+        subprocess.run([*valgrind, *program, f"{directory}/second"], env=environment, check=True, capture_output=True)
+        found = {}
+        for position, name in enumerate(names):
+            warm_up = 1 + position * (1 + ROUNDS)
+            dumps = [output.with_suffix(f".{warm_up + 1 + each}").read_text() for each in range(ROUNDS)]
+            totals = [int(re.findall(r"totals: (\d+)", each)[0]) for each in dumps]
+            found[name] = statistics.median(totals) / CALLS_PER_ROUND
+        return found
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
-        case [name, number]:
-            run_commands(name, int(number))
+        case ["--run", place]:
+            asyncio.run(run_cases(place))
         case [other]:
-            for name in ("scalars", "record"):
-                here, there = (count_instructions(each, name) for each in (Path(__file__).parents[1], Path(other)))
-                print(f"{name}: {here:,.0f} here, {there:,.0f} there: {here / there - 1:+.1%}")
+            here, there = (count_instructions(each) for each in (Path(__file__).parents[1], Path(other)))
+            for row, count in here.items():
+                print(f"{row}: {count:,.0f} here, {there[row]:,.0f} there: {count / there[row] - 1:+.1%}")
         case _:
             sys.exit(__doc__)

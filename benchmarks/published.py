@@ -38,7 +38,7 @@ RUNS = (
     # The figures of the README and of docs/reference/performance.md come first.
     PublishedRun("peers", "--rounds 3 --seconds 2", 5.0),  # in shorter runs, ZooKeeper's JVM has little time to warm up
     PublishedRun("commands", "--rounds 3 --seconds 1", 2.25),
-    PublishedRun("machines", "--rounds 3", 4.5),
+    PublishedRun("machines", "--rounds 3", 6.5),
     PublishedRun("locks", "--rounds 3 --seconds 1", 0.75),
     PublishedRun("failover", "--rounds 1", 2.25),  # a round has 20 failovers for each row
     PublishedRun("startup", "--rounds 3", 2.75),

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.cases.host import cache, calls, machines
+from benchmarks.cases.host.machines import FORK, INDEXED, PICKLED
 from benchmarks.harness.peer_servers import ETCD, ZOOKEEPER
 from benchmarks.reporting.charts import grouped_bar_chart
 from benchmarks.reporting.figures import PER_SECOND, Column
@@ -83,15 +84,24 @@ CHART_WORKLOADS: Final = {
 """For the heading of each group of bars, the workload of the benchmark `peers`."""
 
 MACHINES_ROWS: Final = (
-    ("Command, with its share of snapshots", machines.COMMAND_US, "µs", False),
-    ("Query", machines.QUERY_US, "µs", False),
-    ("Longest pause during a snapshot", machines.PAUSE_MS, "ms", False),
-    ("Longest pause, indexed", machines.PAUSE_MS, "ms", True),
-    ("Start from a snapshot", machines.START_MS, "ms", False),
-    ("Start, indexed", machines.START_MS, "ms", True),
-    ("Peak memory of the start", machines.PEAK_MIB, "MiB", False),
+    ("Command, with its share of snapshots", machines.COMMAND_US, "µs", ()),
+    ("Query", machines.QUERY_US, "µs", ()),
+    ("Repeated query, `cached=True`", machines.REPEATED_US, "µs", ()),
+    ("Longest pause during a snapshot", machines.PAUSE_MS, "ms", ()),
+    ("Longest pause, indexed", machines.PAUSE_MS, "ms", (INDEXED,)),
+    ("Longest pause, indexed, with a fork", machines.PAUSE_MS, "ms", (INDEXED, FORK)),
+    ("Longest pause, pickled", machines.PAUSE_MS, "ms", (PICKLED,)),
+    ("Longest pause, pickled, with a fork", machines.PAUSE_MS, "ms", (PICKLED, FORK)),
+    ("Whole snapshot, indexed", machines.SNAPSHOT_MS, "ms", (INDEXED,)),
+    ("Whole snapshot, indexed, with a fork", machines.SNAPSHOT_MS, "ms", (INDEXED, FORK)),
+    ("Peak memory of a snapshot, indexed", machines.SNAPSHOT_MIB, "MiB", (INDEXED,)),
+    ("Peak memory of a snapshot, indexed, with a fork", machines.SNAPSHOT_MIB, "MiB", (INDEXED, FORK)),
+    ("Start from a snapshot", machines.START_MS, "ms", ()),
+    ("Start, indexed", machines.START_MS, "ms", (INDEXED,)),
+    ("Start, pickled", machines.START_MS, "ms", (PICKLED,)),
+    ("Peak memory of the start", machines.PEAK_MIB, "MiB", ()),
 )
-"""The label, the result and the unit of each row, and whether it is that of the indexed shop."""
+"""The label, the result and the unit of each row, and the variant of the shop."""
 
 COMPARISON_HEADER: Final = "| | Copycat | Redis `always` | Redis `everysec` | diskcache |\n|---|---:|---:|---:|---:|\n"
 UNITS: Final = {calls.MEMORY_MIB: "MiB", calls.BYTES_PER_KEY: "bytes"}
@@ -185,8 +195,10 @@ def format_machines_tables(report: Report) -> str:
     tables = []
     for size in machines.SIZES:
         table = f"| {size:,} orders | {' | '.join(systems)} |\n|---|{'---:|' * len(systems)}\n"
-        for label, column, unit, is_indexed in MACHINES_ROWS:
-            cases = [machines.case_name(system, size, is_indexed=is_indexed) for system in systems]
+        for label, column, unit, variant in MACHINES_ROWS:
+            of_peers = (INDEXED,) if INDEXED in variant else ()  # the other variants are options of Copycat
+            cases = [machines.case_name(calls.COPYCAT, size, variant)]
+            cases += [machines.case_name(peer.name, size, of_peers) for peer in machines.PEERS]
             table += format_row(label, unit, [results.get(case, {}).get(column.key) for case in cases])
         tables.append(table)
     return "\n".join(tables)

@@ -28,8 +28,19 @@ PEERS = (
     PeerSystem(REDIS, "redis", "redis-server", ("redis-server",)),
     PeerSystem(SQLITE, "sqlite3", "", ()),
 )
-INDEXED_SYSTEMS = (COPYCAT, PYSYNCOBJ.name)
-"""The systems that store objects. In the others, an index cannot share an object with the orders."""
+INDEXED = "indexed"
+PICKLED = "pickled"
+FORK = "fork=True"
+
+Variant = tuple[str, ...]
+
+PEERS_BY_VARIANT: dict[Variant, tuple[str, ...]] = {
+    (): tuple(peer.name for peer in PEERS),
+    (INDEXED,): (PYSYNCOBJ.name,),  # in the others, an index cannot share an object with the orders
+    (INDEXED, FORK): (),
+    (PICKLED,): (),
+    (PICKLED, FORK): (),
+}
 
 SIZES = (10_000, 100_000)
 TINY_SIZE = 20
@@ -37,6 +48,9 @@ CALLS = 1000
 
 COMMAND_US = Column("command_us", "command µs")
 QUERY_US = Column("query_us", "query µs", 1)
+REPEATED_US = Column("repeated_us", "repeated query µs", 1)
+SNAPSHOT_MS = Column("snapshot_ms", "snapshot ms")
+SNAPSHOT_MIB = Column("snapshot_mib", "snapshot MiB")
 PAUSE_MS = Column("pause_ms", "longest pause ms", 1)
 START_MS = Column("start_ms", "start ms", 1)
 PEAK_MIB = Column("mib", "peak MiB")
@@ -44,7 +58,9 @@ PEAK_MIB = Column("mib", "peak MiB")
 NOTES = (
     "An order has an Enum, a datetime, two nested records and an expiry. A command replaces an order and publishes a "
     "receipt, and a query returns an order. In an indexed shop, a second dict holds some of the same objects. Times "
-    "are the CPU time of all processes involved. The pause is that of a snapshot, and memory is the peak of the start.",
+    "are the CPU time of all processes involved. The pause is that of a snapshot, and the peak is that of the start.",
+    "Copycat's repeated query has `cached=True`. A pickled shop keeps its orders in a container that needs "
+    "`pickle=True`. The time and the peak memory of a snapshot include child processes, and no commands run during it.",
     "Copycat, Redis and SQLite flush each command; PySyncObj does not. PySyncObj and Redis fork to write a snapshot, "
     "and SQLite needs none. Copycat's commands cover a whole snapshot interval, PySyncObj's include a calculated share "
     "of a snapshot, and Redis's include none. PySyncObj's query only reads a local dict. The start and memory of Redis "
@@ -52,21 +68,26 @@ NOTES = (
 )
 
 
-def case_name(system: str, size: int, *, is_indexed: bool = False) -> str:
-    return f"{system}: {size:,} orders{', indexed' if is_indexed else ''}"
+def case_name(system: str, size: int, variant: Variant = ()) -> str:
+    return ", ".join([f"{system}: {size:,} orders", *variant])
 
 
-async def measure(options: Options, system: str, size: int, *, is_indexed: bool) -> Measurements:
+async def measure(options: Options, system: str, size: int, variant: Variant) -> Measurements:
     with tempfile.TemporaryDirectory(prefix="machines-", dir=options.directory) as directory:
         job = partial(
             Job,
             directory=directory,
             size=size,
             calls=options.full_or_tiny(CALLS, 5),
-            is_indexed=is_indexed,
+            is_indexed=INDEXED in variant,
+            is_pickled=PICKLED in variant,
+            forks=FORK in variant,
             until_snapshot=not options.tiny,
         )
-        return await run_shop(system, job(phase="fill")) | await run_shop(system, job(phase="use"))
+        results = await run_shop(system, job(phase="fill"))
+        if FORK in variant:  # the snapshot has the same bytes, so the start is the same
+            return results
+        return results | await run_shop(system, job(phase="use"))
 
 
 async def run_shop(system: str, job: Job) -> Measurements:
@@ -89,26 +110,23 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
     absent = [why for peer in PEERS if (why := peer.skip_reason()) is not None]
     systems = [COPYCAT, *(peer.name for peer in PEERS if peer.skip_reason() is None)]
     cases = [
-        Case(
-            case_name(system, size, is_indexed=is_indexed),
-            partial(measure, options, system, size, is_indexed=is_indexed),
-        )
+        Case(case_name(system, size, variant), partial(measure, options, system, size, variant))
         for size in options.full_or_tiny(SIZES, (TINY_SIZE,))
-        for is_indexed in (False, True)
+        for variant, peers in PEERS_BY_VARIANT.items()
         for system in systems
-        if system in INDEXED_SYSTEMS or not is_indexed
+        if system in (COPYCAT, *peers)
     ]
     yield Plan(cases, notes=[*NOTES, *absent], alternates_order=True)
 
 
-def goal_ratio(column: Column, peer: str, goal: float, *, is_indexed: bool = False) -> Ratio:
+def goal_ratio(column: Column, peer: str, goal: float, variant: Variant = ()) -> Ratio:
     """Return the ratio of Copycat to `peer` in the largest shop, with the highest value that we aim for."""
-    ours = case_name(COPYCAT, SIZES[-1], is_indexed=is_indexed)
+    ours = case_name(COPYCAT, SIZES[-1], variant)
     return Ratio(
         name=f"{ours.removeprefix(f'{COPYCAT}: ')}, {column.heading}: {COPYCAT} / {peer}",
         key=column.key,
         case=ours,
-        baseline_case=case_name(peer, SIZES[-1], is_indexed=is_indexed),
+        baseline_case=case_name(peer, SIZES[-1], variant),
         goal=goal,
     )
 
@@ -116,12 +134,20 @@ def goal_ratio(column: Column, peer: str, goal: float, *, is_indexed: bool = Fal
 BENCHMARK = Benchmark(
     name="machines",
     description="A user's state machine, a shop of orders, compared with PySyncObj, Redis with Lua, and SQLite.",
-    columns=(COMMAND_US, QUERY_US, PAUSE_MS, START_MS, PEAK_MIB),
+    columns=(COMMAND_US, QUERY_US, REPEATED_US, PAUSE_MS, SNAPSHOT_MS, SNAPSHOT_MIB, START_MS, PEAK_MIB),
     chart=ChartSpec(COMMAND_US),
     prepare=prepare,
     ratios=(
         goal_ratio(COMMAND_US, REDIS, 3.0),
         goal_ratio(START_MS, PYSYNCOBJ.name, 1.2),
-        goal_ratio(START_MS, PYSYNCOBJ.name, 1.5, is_indexed=True),
+        goal_ratio(START_MS, PYSYNCOBJ.name, 1.5, (INDEXED,)),
+        goal_ratio(REPEATED_US, REDIS, 0.25),
+        Ratio(
+            name=f"{SIZES[-1]:,} orders, {INDEXED}, {PAUSE_MS.heading}: with / without a fork",
+            key=PAUSE_MS.key,
+            case=case_name(COPYCAT, SIZES[-1], (INDEXED, FORK)),
+            baseline_case=case_name(COPYCAT, SIZES[-1], (INDEXED,)),
+            goal=0.04,
+        ),
     ),
 )

@@ -1,10 +1,12 @@
 """The shop as a state machine of Copycat, in a directory that this process serves."""
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Callable
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import copycat
 import copycat.preload  # otherwise the timed start would include imports
@@ -13,13 +15,16 @@ from benchmarks.workers.shops.workload import (
     Job,
     Order,
     Receipt,
+    Results,
     Status,
     check_restored,
+    children_cpu_ms,
     cpu_ms_since,
     make_order,
     make_receipt,
     order_id,
     peak_mib,
+    peak_mib_until,
     read_job,
     report_and_exit,
 )
@@ -68,6 +73,10 @@ class Shop(StateMachine):
     def find(self, key: str) -> Order:
         return self.orders[key]
 
+    @query(cached=True)
+    def find_cached(self, key: str) -> Order:
+        return self.orders[key]
+
     def store(self, order: Order) -> None:
         if order.id in self.timer_ids and (timer := self.executor.timer(self.timer_ids[order.id])):
             timer.cancel()
@@ -80,11 +89,40 @@ class Shop(StateMachine):
         self.orders[key].status = Status.EXPIRED
 
 
+class OrderBook(dict[str, Order]):
+    """A container that only pickle can store, like those of many libraries."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return OrderBook, (), None, None, iter(self.items())
+
+
+class PickledShop(Shop, pickle=True):
+    """The shop, with its orders in a pickled attribute."""
+
+    orders: OrderBook
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.orders = OrderBook()
+
+
+async def open_shop(job: Job, *, shared: bool) -> tuple[copycat.Copycat, Any]:
+    kind = PickledShop if job.is_pickled else Shop
+    cc = await copycat.open(
+        job.directory,
+        shared=shared,
+        resources=[kind],
+        fork=job.forks,
+        session_timeout=TIMEOUT_SECONDS,
+        timeout=TIMEOUT_SECONDS,
+    )
+    return cc, await cc.create("shop", kind)
+
+
 async def fill(job: Job) -> None:
-    """Fill the shop, and measure the longest command during a snapshot."""
-    cc = await copycat.open(job.directory, resources=[Shop], session_timeout=TIMEOUT_SECONDS, timeout=TIMEOUT_SECONDS)
+    """Fill the shop, and measure the longest command during a snapshot, and the cost of a second snapshot."""
+    cc, shop = await open_shop(job, shared=False)
     assert isinstance(cc, CopycatReplica)
-    shop = await cc.create("shop", Shop)
     for first in range(0, job.size, FILL_BATCH_SIZE):
         await shop.fill(first, job.size, job.is_indexed)
     snapshot = asyncio.create_task(cc.take_snapshot())
@@ -94,33 +132,49 @@ async def fill(job: Job) -> None:
         await shop.place(make_order(0, job.size))
         pause_ms = max(pause_ms, cpu_ms_since(began))
     await snapshot
-    await cc.take_snapshot()  # otherwise the start would also replay the commands above
-    report_and_exit({"pause_ms": pause_ms})
+    await shop.place(make_order(0, job.size))  # without a new entry, there would be no second snapshot
+    report_and_exit({"pause_ms": pause_ms} | await measure_snapshot(cc))
+
+
+async def measure_snapshot(cc: CopycatReplica) -> Results:
+    """Take a snapshot, and return the CPU time and the peak memory of this process and its children."""
+    snapshot = asyncio.create_task(cc.take_snapshot())
+
+    def sample_memory() -> tuple[float, float]:
+        began = time.thread_time()
+        return peak_mib_until(snapshot.done, os.getpid()), (time.thread_time() - began) * 1000
+
+    began = time.process_time()
+    earlier_ms = children_cpu_ms()
+    mib, sampling_ms = await asyncio.to_thread(sample_memory)
+    await snapshot
+    return {"snapshot_ms": cpu_ms_since(began) - sampling_ms + children_cpu_ms() - earlier_ms, "snapshot_mib": mib}
 
 
 async def use(job: Job) -> None:
     """Measure the start, a query, and a command with its share of snapshots."""
     began = time.process_time()
-    cc = await copycat.open(
-        job.directory, shared=True, resources=[Shop], session_timeout=TIMEOUT_SECONDS, timeout=TIMEOUT_SECONDS
-    )
-    shop = await cc.create("shop", Shop)
+    _cc, shop = await open_shop(job, shared=True)
     check_restored(await shop.find(order_id(job.size - 1, job.size)), job.size)
     results = {"start_ms": cpu_ms_since(began), "mib": peak_mib()}
-    if job.is_indexed:
+    if job.is_indexed or job.is_pickled:
         report_and_exit(results)
 
     numbers = count()
 
-    def find() -> Awaitable[Order]:
+    def find() -> Any:
         return shop.find(order_id(next(numbers), job.size))
 
-    def place() -> Awaitable[Receipt]:
+    def find_again() -> Any:
+        return shop.find_cached(order_id(0, job.size))
+
+    def place() -> Any:
         return shop.place(make_order(next(numbers), job.size))
 
-    for call in (find, place):
+    for call in (find_again, find, place):
         await mean_us(call, min(WARM_UP_CALLS, job.calls))
     results["query_us"] = await mean_us(find, job.calls)
+    results["repeated_us"] = await mean_us(find_again, job.calls)
     if job.until_snapshot:
         directory = Path(job.directory)
         await mean_us_until_snapshot(place, directory)  # so that the measurement begins where a snapshot ends

@@ -15,12 +15,14 @@ from benchmarks.workers.shops.workload import (
     Receipt,
     Results,
     check_restored,
+    children_cpu_ms,
     cpu_ms_since,
     make_order,
     make_receipt,
     mean_us,
     order_id,
     peak_mib,
+    peak_mib_until,
     read_job,
     report_and_exit,
 )
@@ -86,11 +88,13 @@ def fill(job: Job) -> Results:
     shop.forceLogCompaction()
     shop.doTick(0)
     pause_ms = cpu_ms_since(began)
-    *_, child = os.wait3(0)  # a forked child writes the snapshot
-    if job.is_indexed:
-        return {"pause_ms": pause_ms}
-    snapshot_us = pause_ms * 1000 + (child.ru_utime + child.ru_stime) * 1e6
-    return {"pause_ms": pause_ms, "command_us": plain_us + snapshot_us / shop.conf.logCompactionMinEntries}
+    earlier_ms = children_cpu_ms()
+    mib = peak_mib_until(lambda: os.waitpid(-1, os.WNOHANG)[0], os.getpid())  # a forked child writes the snapshot
+    snapshot_ms = pause_ms + children_cpu_ms() - earlier_ms
+    results = {"pause_ms": pause_ms, "snapshot_ms": snapshot_ms, "snapshot_mib": mib}
+    if not job.is_indexed:
+        results["command_us"] = plain_us + snapshot_ms * 1000 / shop.conf.logCompactionMinEntries
+    return results
 
 
 def use(job: Job) -> Results:
@@ -101,6 +105,7 @@ def use(job: Job) -> Results:
     results = {"start_ms": cpu_ms_since(began), "mib": peak_mib()}
     if not job.is_indexed:
         results["query_us"] = mean_us(lambda number: shop.orders[order_id(number, job.size)], job.calls)
+        results["repeated_us"] = mean_us(lambda _: shop.orders[order_id(0, job.size)], job.calls)
     return results
 
 

@@ -22,6 +22,7 @@ from benchmarks.workers.shops.workload import (
     mean_us,
     order_id,
     peak_mib,
+    peak_mib_until,
     read_job,
     report_and_exit,
 )
@@ -83,8 +84,9 @@ def fill(job: Job) -> Results:
         began = cpu_seconds(server_id)
         client.bgrewriteaof()
         pause_ms = (cpu_seconds(server_id) - began) * 1000
-        wait_until(lambda: not client.info("persistence")["aof_rewrite_in_progress"])
-    return {"pause_ms": pause_ms}
+        mib = peak_mib_until(lambda: not client.info("persistence")["aof_rewrite_in_progress"], server_id)
+        child_seconds = sum(client.info("cpu")[f"used_cpu_{mode}_children"] for mode in ("user", "sys"))
+    return {"pause_ms": pause_ms, "snapshot_ms": pause_ms + child_seconds * 1000, "snapshot_mib": mib}
 
 
 def use(job: Job) -> Results:
@@ -105,6 +107,7 @@ def use(job: Job) -> Results:
         check_restored(find(job.size - 1), job.size)
         results = {"start_ms": cpu_seconds(server_id) * 1000, "mib": peak_mib(server_id)}
         script = client.register_script(PLACE_SCRIPT)
+        results["repeated_us"] = mean_us(lambda _: find(0), job.calls, clock)
         return results | {"query_us": mean_us(find, job.calls, clock), "command_us": mean_us(place, job.calls, clock)}
 
 

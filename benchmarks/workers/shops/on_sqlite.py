@@ -72,6 +72,7 @@ def use(job: Job) -> Results:
 
     check_restored(find(job.size - 1), job.size)
     results = {"start_ms": cpu_ms_since(began), "mib": peak_mib()}
+    results["repeated_us"] = mean_us(lambda _: find(0), job.calls)
     return results | {"query_us": mean_us(find, job.calls), "command_us": mean_us(place, job.calls)}
 
 

@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -17,6 +18,8 @@ CUSTOMER_COUNT = 5000
 KEY_STRIDE = 7919  # a prime, so that consecutive numbers reach all keys in a scattered order
 RECEIPTS_KEPT = 10_000
 """The number of receipts that the other systems keep, in place of the events that Copycat publishes."""
+
+SAMPLE_SECONDS = 0.03
 
 Results = dict[str, float]
 
@@ -58,7 +61,9 @@ class Job:
         size: The number of orders in the shop. Placing an order replaces one of them, so the size stays the same.
         calls: The number of calls that are timed for one result.
         is_indexed: Whether a second dict holds each customer's latest order. The two dicts then share objects. An
-            indexed shop is measured only for its pause and its start.
+            indexed shop is measured only for its snapshot and its start, and so is a pickled shop.
+        is_pickled: Whether Copycat's orders are in a container that needs `pickle=True`.
+        forks: Copycat's option `fork`.
         until_snapshot: Whether Copycat's commands cover a whole snapshot interval, instead of `calls` commands.
     """
 
@@ -67,6 +72,8 @@ class Job:
     size: int
     calls: int
     is_indexed: bool
+    is_pickled: bool
+    forks: bool
     until_snapshot: bool
 
 
@@ -118,6 +125,31 @@ def peak_mib(process_id: int | None = None) -> float:
     """Return the highest resident memory of a process so far. None means this process."""
     lines = Path(f"/proc/{process_id or 'self'}/status").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1024
+
+
+def total_mib(process_id: int) -> float:
+    """Return the present memory of a process and its children. A page that they share counts once."""
+    total = 0.0
+    with suppress(OSError, IndexError):  # the process has ended
+        # List the children first. A fork just after the parent's reading would otherwise count shared pages twice.
+        lists = [each.read_text() for each in Path(f"/proc/{process_id}/task").glob("*/children")]
+        total = int(Path(f"/proc/{process_id}/smaps_rollup").read_text().split("Pss:")[1].split()[0]) / 1024
+        total += sum(total_mib(int(child)) for each in lists for child in each.split())
+    return total
+
+
+def peak_mib_until(is_done: Callable[[], object], process_id: int) -> float:
+    """Sample the memory of a process and its children until `is_done()`, and return the highest total."""
+    peak = total_mib(process_id)
+    while not is_done():
+        time.sleep(SAMPLE_SECONDS)
+        peak = max(peak, total_mib(process_id))
+    return peak
+
+
+def children_cpu_ms() -> float:
+    """Return the CPU time of the children that this process has reaped."""
+    return sum(os.times()[2:4]) * 1000
 
 
 def report_and_exit(results: Mapping[str, float]) -> NoReturn:
