@@ -5,6 +5,7 @@ import linecache
 import shutil
 import sys
 import types
+from pathlib import Path
 
 import pytest
 
@@ -152,12 +153,19 @@ async def show(directory, cls, **options):
         return await (await cc.create("shop", cls)).show()
 
 
+def copy_as_if_killed(directory, name):
+    def sockets(folder, names):
+        return [each for each in names if Path(folder, each).is_socket()]
+
+    return shutil.copytree(directory, directory.with_name(name), ignore=sockets)
+
+
 @pytest.fixture
 async def killed(tmp_path, no_early_snapshots):
     """Return a directory whose log has a call of `add` that is in no snapshot."""
     async with copycat.open(tmp_path / "stopped", resources=[old := program()]) as cc:
         await (await cc.create("shop", old)).add(100)
-        return shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+        return copy_as_if_killed(tmp_path / "stopped", "killed")
 
 
 @pytest.mark.slow
@@ -165,11 +173,15 @@ async def killed(tmp_path, no_early_snapshots):
 async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
     async with copycat.open(killed, resources=[new := program(HARMFUL)], shared=shared) as cc:
         await (await cc.create("shop", new)).add(100)
+        killed_again = copy_as_if_killed(killed, "killed again")
     assert "the code of Shop.add was edited" in caplog.text
+    assert "SIGKILL" in caplog.text
     assert "repeats the calls made since" in caplog.text
-    assert await show(killed, new, shared=shared) == 450
+    assert await show(killed_again, program(), shared=shared) == 420
 
-    assert await show(killed, program(), shared=shared) == 420
+    caplog.clear()  # the orderly stop protects the data from the next edit
+    assert await show(killed, program({"FEE = 10": "FEE = 99"}), shared=shared) == 450
+    assert "was edited" not in caplog.text
 
 
 @pytest.mark.slow
@@ -188,14 +200,17 @@ async def test_start_is_quiet_unless_it_replays_unversioned_edits(killed, caplog
 
 
 @pytest.mark.slow
-async def test_shared_directory_keeps_an_accepted_edit_when_it_closes(tmp_path, monkeypatch):
-    async with copycat.open(tmp_path, resources=[old := program()], shared=True) as cc:
-        await (await cc.create("shop", old)).add(100)
+async def test_shared_directory_needs_to_accept_an_edit_for_only_one_start(killed, monkeypatch, caplog):
+    stopped = killed.with_name("stopped")
     new = program({"total": "income"})
     monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
-    assert await show(tmp_path, new, shared=True) == 0
+    caplog.set_level("INFO")
+    async with asyncio.timeout(30), copycat.open(stopped, resources=[new], shared=True):
+        while "took a snapshot" not in caplog.text:  # noqa: ASYNC110  # only the log reports it
+            await asyncio.sleep(0.01)
+        accepted = copy_as_if_killed(stopped, "accepted")
     monkeypatch.delenv("COPYCAT_ACCEPT_EDITS")
-    assert await show(tmp_path, new, shared=True) == 0
+    assert await show(accepted, new, shared=True) == 0
 
 
 def run(scenario, members=1):
@@ -205,17 +220,75 @@ def run(scenario, members=1):
     simulate(with_shop, members, resources=[old := program()], options={"observer": None, "check_interval": 600.0})
 
 
-def test_kill_after_a_pause_replays_nothing():
+def totals(cluster):
+    contexts = (each.server.driver.executor.context for each in cluster.nodes.values())
+    return {host.machine.total for each in contexts for host in each.user_defined_hosts.values()}
+
+
+@pytest.mark.parametrize("names", ["a", pytest.param("abc", marks=pytest.mark.slow)])
+def test_kill_after_a_pause_replays_nothing(names):
     async def scenario(cluster, shop):
         for _ in range(3):
             await shop.add(100)
             await asyncio.sleep(3)
-        cluster.releases.upgrade("a", Release.of(program(HARMFUL)))
-        await asyncio.sleep(2)
-        assert await shop.show() == 630
+        for name in names:
+            cluster.releases.upgrade(name, Release.of(program(HARMFUL)))
+        await asyncio.sleep(4)
+        assert totals(cluster) == {630}
         assert EDITED not in problems(cluster, "a")
 
+    run(scenario, len(names))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", [0.3, 3])
+def test_killed_members_repeat_the_same_calls_and_agree(pause):
+    async def scenario(cluster, shop):
+        for name in "abc":
+            for _ in range(round(3 / pause)):
+                await shop.add(100)
+                await asyncio.sleep(pause)
+            cluster.releases.upgrade(name, Release.of(program(HARMFUL)))
+        await asyncio.sleep(4)
+        assert len(totals(cluster)) == 1
+
+    run(scenario, 3)
+
+
+def test_idle_member_takes_no_snapshot():
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        await asyncio.sleep(3)
+        taker = cluster.nodes["a"].server.driver.snapshots.taker
+        index = taker.newest_snapshot_index
+        await shop.show()
+        await asyncio.sleep(30)
+        assert taker.newest_snapshot_index == index > 0
+
     run(scenario)
+
+
+def test_requested_snapshot_shortens_the_log_even_at_the_index_of_an_early_one():
+    async def scenario(cluster, shop):
+        server = cluster.nodes["a"].server
+        regular = await server.take_snapshot()
+        await shop.add(100)
+        taker = server.driver.snapshots.taker
+        await cluster.until(lambda: taker.newest_snapshot_index > regular, 5, "an early snapshot")
+        assert taker.newest_snapshot_index == await server.take_snapshot()
+        await shop.show()
+        assert server.driver.raft.log.base_index == regular
+
+    run(scenario)
+
+
+def test_simulation_of_a_user_takes_no_early_snapshot():
+    async def scenario(cluster):
+        await (await (await cluster.client()).create("shop", cls)).add(100)
+        await asyncio.sleep(5)
+        assert cluster.nodes["a"].server.driver.snapshots.taker.newest_snapshot_index == 0
+
+    simulate(scenario, 1, resources=[cls := program()])
 
 
 @pytest.mark.parametrize("reason", ["none", "code", "field", "accepted", "unrecorded"])
@@ -243,7 +316,7 @@ def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch
             return server.driver.snapshots.taker.newest_snapshot_index > before
 
         assert await takes_early_snapshot() == (reason == "none")
-        assert ("going back to the earlier code" in caplog.text) == bool(changes)
+        assert ("To go back" in caplog.text) == bool(changes)
         await server.take_snapshot()
         assert await takes_early_snapshot()
         assert reason == "accepted" or EDITED not in problems(cluster, "a")
@@ -302,7 +375,7 @@ def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leade
         cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
         await asyncio.sleep(4)
         assert "Shop.add differs" in problems(cluster, first)[EDITED]
-        assert "if it computes something else, write a new version" in problems(cluster, first)[EDITED]
+        assert "if it computes something else, go back, and write a new version" in problems(cluster, first)[EDITED]
 
         await shop.add(100)
         await asyncio.sleep(10)

@@ -30,11 +30,6 @@ from copycat.util.interruptions import is_interruption
 _log = logging.getLogger(__name__)
 
 _READ_BYTES: Final = 1 << 20
-_WAY_BACK: Final = (
-    "Until the next snapshot, going back to the earlier code restores the data, and repeats the calls made since with "
-    "that code, whatever their callers were told. A snapshot comes after an hour by default, after many writes, or "
-    "with a backup"
-)
 
 
 class CodeCheck(Protocol):
@@ -93,9 +88,22 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
 def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
     return (
         f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
-        f"computes something else, {'write a new version' if has_peers else 'their data has changed'}. {_WAY_BACK}, "
-        "but this member takes none early or when it closes"
+        f"computes something else, {'go back, and write a new version' if has_peers else 'their data has changed'}. "
+        f"{describe_way_back()}"
     )
+
+
+def describe_way_back() -> str:
+    """Say how to undo a start with an edited class, and until when that is possible."""
+    text = (
+        "To go back, end all processes that use this directory with SIGKILL, because an orderly stop takes a snapshot, "
+        "and start the earlier code. That restores the data, and repeats the calls made since with that code, whatever "
+        "their callers were told. It works until the next snapshot: after an hour by default, after many writes, or "
+        "with a backup"
+    )
+    if accepts_edits():
+        text += f". Keep {ACCEPT_EDITS_ENV_VAR} set until that snapshot. With it, a shared directory takes one at once"
+    return text
 
 
 def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
@@ -103,18 +111,16 @@ def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
     check = edit_check_of(rehearsed.machines)
     has_warned = check is not None and (check.has_warned or accepts_edits())
     if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
-        remark = f". Keep {ACCEPT_EDITS_ENV_VAR} set until then" if accepts_edits() else ""
-        _log.warning("no early snapshot follows this edit. %s, and when the member closes%s", _WAY_BACK, remark)
+        _log.warning("no early snapshot follows this edit. %s", describe_way_back())
     return has_warned
 
 
-def may_be_undone(machines: Machines, *, has_peers: bool, is_closing: bool) -> bool:
+def may_be_undone(machines: Machines) -> bool:
     """Return whether the user may want to undo this start, which a snapshot would make permanent."""
     if (check := edit_check_of(machines)) is None:
         return False
-    if check.code.replayed_edits or (has_peers and check.code.edited_methods()):
-        return True
-    return not is_closing and (check.has_warned or bool(check.past_misreadings) or check.code.replays_unrecorded_code)
+    has_edited_declarations = check.has_warned or bool(check.past_misreadings)
+    return has_edited_declarations or bool(check.code.replayed_edits) or check.code.replays_unrecorded_code
 
 
 def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
