@@ -1,5 +1,6 @@
 """The invariants of a soak run, and the events that must occur for the run to count as a valid test."""
 
+import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import StrEnum
@@ -37,6 +38,8 @@ class RequiredEvent(StrEnum):
     LEADER_KILLS = "kills of the leader"
     FOLLOWER_KILLS = "kills of a follower"
     CLUSTER_KILLS = "kills of all members"
+    CHILDREN = "child processes left to finish"
+    CHILD_KILLS = "kills of a child process"
     REPLACEMENTS = "members replaced"
 
 
@@ -54,9 +57,13 @@ def missing_events(plan: Plan, counts: Mapping[RequiredEvent, int]) -> dict[Requ
         RequiredEvent.LEADER_KILLS: 3 * plan.kill_interval,
         RequiredEvent.FOLLOWER_KILLS: 3 * plan.kill_interval,
         RequiredEvent.CLUSTER_KILLS: 3 * plan.kill_interval,
+        RequiredEvent.CHILDREN: plan.backup_interval,
+        RequiredEvent.CHILD_KILLS: 2 * plan.kill_interval,
     }
     missing = {}
     for event in RequiredEvent:
+        if sys.platform != "linux" and event in (RequiredEvent.CHILDREN, RequiredEvent.CHILD_KILLS):
+            continue  # members fork only on Linux
         required = max(1, int(REQUIRED_FRACTION * plan.seconds / intervals.get(event, plan.seconds)))
         if counts.get(event, 0) < required:
             missing[event] = required

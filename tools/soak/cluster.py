@@ -7,6 +7,7 @@ import os
 import re
 import ssl
 from collections import Counter
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -72,6 +73,7 @@ class SoakCluster(ChaosServers):
     Attributes:
         peak_mib: The peak resident memory of each member, across restarts. It is empty if there is no /proc.
         snapshots: The number of snapshots that each member has logged.
+        failed_children: The number of child processes whose failure a member has logged.
     """
 
     _status_timeout_s = RESPONSE_TIMEOUT_SECONDS
@@ -90,6 +92,7 @@ class SoakCluster(ChaosServers):
         self.certificates = certificates
         self.peak_mib: dict[str, int] = {}
         self.snapshots: Counter[str] = Counter()
+        self.failed_children = 0
         self._spare = Member(SPARE_MEMBER, LOOPBACK, free_ports(1)[0])
         self._all_addresses = f"{self.addresses},{self._spare}"
         self._etcd_ports = dict(zip([*self.members, SPARE_MEMBER], free_ports(size + 1), strict=True))
@@ -138,10 +141,20 @@ class SoakCluster(ChaosServers):
         for name in self.members:
             lines = self._new_log_lines(name)
             self.snapshots[name] += sum("took a snapshot" in line for line in lines)
+            self.failed_children += sum("the child process for" in line for line in lines)
             check_log(name, lines)
         self.reap_exited()
         if self.unexpected_exits:
             raise SoakError("; ".join(self.unexpected_exits))
+
+    def children(self) -> set[int]:
+        """Return the ids of the processes that the members have forked, and have not yet reaped."""
+        found = set[int]()
+        for name in self.started:
+            with suppress(OSError):  # the member or one of its threads has ended
+                for file in Path(f"/proc/{self.process_id(name)}/task").glob("*/children"):
+                    found.update(map(int, file.read_text().split()))
+        return found
 
     def _measure_memory(self, name: str) -> None:
         try:

@@ -138,7 +138,8 @@ class Load:
         for start in range(0, self._plan.accounts, FILL_BATCH_SIZE):
             stop = min(start + FILL_BATCH_SIZE, self._plan.accounts)
             await self.retry(partial(self._bank.open_accounts, start, stop))
-        await self.retry(partial(access.set_quota, path="shop", size_bytes=1 << 30))
+        for path in ("shop", "bank"):
+            await self.retry(partial(access.set_quota, path=path, size_bytes=1 << 30))
         await self.retry(partial(access.set_quota, path="limited", size_bytes=SMALL_QUOTA_BYTES))
 
         # Later refusals prove something only if the same calls succeed before the revocation.

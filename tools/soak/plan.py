@@ -29,7 +29,8 @@ class Plan:
 
     @property
     def accounts(self) -> int:
-        return self._scaled(200_000)
+        """The size of the user's state machine, which at any scale is large enough for the members to fork."""
+        return max(10_000, self._scaled(200_000))
 
     @property
     def expiring_items(self) -> int:

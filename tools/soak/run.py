@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -41,6 +42,7 @@ CHAOS_WORKLOADS = ("map", "value", "lock", "ledger", "topic")
 """The chaos workloads that run alongside the load. Their histories are checked for linearizability and event order."""
 
 PROGRESS_SECONDS = 60.0
+CHILD_POLL_SECONDS = 0.01
 KILLS = (RequiredEvent.FOLLOWER_KILLS, RequiredEvent.CLUSTER_KILLS, RequiredEvent.LEADER_KILLS)
 
 
@@ -177,6 +179,7 @@ class Soak:
                 group.create_task(self._repeat(what, interval, step))
             group.create_task(self._repeat("a progress line", PROGRESS_SECONDS, self._log_progress))
             group.create_task(self._replace_member())
+            group.create_task(self._kill_children())
             await asyncio.sleep(plan.seconds)
             # On a busy host, a short run may need extra time for its required events. Any event that is still missing
             # afterwards fails the run.
@@ -288,6 +291,27 @@ class Soak:
         await cluster.bring_up(victims)
         await cluster.wait_until_ready()
         self._counts[kind] += 1
+
+    async def _kill_children(self) -> None:
+        """Kill some of the processes in which the members encode their state, and check that no others fail."""
+        cluster = self._cluster
+        seen = set[int]()
+        killed = set[int]()
+        next_kill = 0.0
+        while not await self._stops_within(CHILD_POLL_SECONDS):
+            running = cluster.children() - killed
+            self._counts[RequiredEvent.CHILDREN] += len(seen - running - killed)
+            seen = running
+            # A signal counts only once the member has noticed it, because the child may already have sent everything.
+            self._counts[RequiredEvent.CHILD_KILLS] = cluster.failed_children
+            if cluster.failed_children > len(killed):
+                raise SoakError("a child process has failed although it was not killed")
+            is_due = self._clock.monotonic() >= next_kill and self._should_inject(RequiredEvent.CHILD_KILLS)
+            if running and is_due and self._random.random() < 0.5:  # so that the age of the victim varies
+                killed.add(victim := min(running))
+                with suppress(ProcessLookupError):
+                    os.kill(victim, signal.SIGKILL)
+                next_kill = self._clock.monotonic() + self._plan.kill_interval
 
     async def _replace_member(self) -> None:
         """Add a member after a third of the run, wait until it votes, and then kill and remove the leader."""
