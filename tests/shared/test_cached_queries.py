@@ -1,15 +1,18 @@
 """Tests of `@query(cached=True)`. Mostly in virtual time."""
 
 import asyncio
+import enum
 import time
 from functools import partial
+from random import Random
 from typing import Any
 
 import pytest
 from tools.host_simulator.machine import simulate_machine
 
 from copycat import blocking
-from copycat.errors import ApplicationError, ClosedError, ConfigurationError, UnknownResourceError
+from copycat.errors import ApplicationError, ClosedError, ConfigurationError, SerializationError, UnknownResourceError
+from copycat.io.serializer import Serializer
 from copycat.resource import StateMachine, command, query
 from copycat.resource.determinism import find_suspects
 from copycat.shared import local_reads
@@ -45,6 +48,10 @@ class Flags(StateMachine, name="flags"):
     @query(cached=True)
     def length(self, text: str) -> int:
         return len(text)
+
+    @query(cached=True)
+    def view(self) -> Any:
+        return {"value": self.value}.values()
 
 
 class Upgraded(Flags, name="flags", version=2, upgrades=1):
@@ -122,6 +129,75 @@ def test_result_is_reused_until_a_command_transaction_timer_hook_or_deletion(nam
             await reader.get()
 
     simulate(scenario, name=name)
+
+
+@pytest.mark.slow
+@pytest.mark.nightly_after(2)
+@pytest.mark.parametrize("seed", range(10))
+def test_no_result_is_stale_under_random_commands_timers_pauses_and_kills(seed):
+    """The simulated host compares each local read with the newest state that any process has applied."""
+    chance = Random(seed)
+
+    async def work(cc):
+        flags = await cc.create("flags", Flags)
+        calls = [flags.get, flags.first, lambda: flags.put(chance.randrange(1, 1000)), flags.clear_later]
+        while not is_over:
+            await chance.choices(calls, [50, 50, 2, 1])[0]()
+            await asyncio.sleep(chance.uniform(0, 0.05))
+
+    async def main(machine):
+        nonlocal is_over
+        tasks = {}
+        for name in "abcdefghij":
+            cc = await machine.client(name, resources=[chance.choice([Flags, Flags, Uncached])], timeout=60)
+            tasks[name] = machine.run_on(name, work(cc))
+            await asyncio.sleep(chance.uniform(0, 2))
+            machine.pause(paused := chance.choice(machine.live_processes))
+            await asyncio.sleep(chance.uniform(0, 1.5))
+            machine.resume(paused)
+            if len(machine.live_processes) == 4:
+                machine.kill(chance.choice([paused, machine.serving_process() or paused]))
+        is_over = True
+        await asyncio.gather(*(tasks[name] for name in machine.live_processes))
+        assert not machine.problems
+        assert machine.local_reads.checked_count > 500
+
+    is_over = False
+    simulate_machine(main, seed=seed)
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+RESULTS: list[Any] = [[Color.RED], [], ["red"], [Color.RED], [object()], [Color.RED, None], [1], [Color.RED]]
+
+
+def test_encoding_of_a_result_does_not_depend_on_earlier_results():
+    def define():
+        class Palette(StateMachine):
+            @query
+            def colors(self) -> list[Color]:
+                return []
+
+        return Palette.colors
+
+    def encode(method, result):
+        try:
+            return method.encode_result(Serializer(), result, True)
+        except SerializationError as error:
+            return str(error)
+
+    used = define()
+    assert [encode(used, each) for each in RESULTS] == [encode(define(), each) for each in RESULTS]
+    assert used._returns_enums
+
+
+def test_result_that_needs_a_conversion_is_reused():
+    async def scenario(machine, writer, reader):
+        assert await settle(reader, reader.view) == ([1], True)
+
+    simulate(scenario)
 
 
 def test_query_of_one_process_serves_the_others_with_copies():

@@ -5,7 +5,7 @@ reused, because a caller may have another version of the class. It publishes a r
 neither its commit nor the time, the sessions or the timers, which can change while the resource does not.
 """
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from copycat.raft.protocol.operations import Method, UnboundHandler, cached_query_key
 from copycat.raft.protocol.state_machine import Commit, StateMachine
@@ -28,7 +28,7 @@ def publish_if_cached(host: "MachineHost", method: Method, run: UnboundHandler) 
         if publish is None or context.is_applying or not host.runs_plain_python:
             return run(machine, commit, data, *more)
         names = set[str]()
-        host._context = cast(Any, _ReadRecorder(context, names))  # this covers every reference to the executor
+        host._context = _ReadRecorder(context, names)  # type: ignore[assignment]  # the executor reads through it
         try:
             result = run(machine, _ReadRecorder(commit, names), data, *more)
         finally:
