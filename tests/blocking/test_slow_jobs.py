@@ -185,18 +185,24 @@ def test_exit_does_not_use_up_a_run_of_an_event_loop_on_a_daemon_thread(tmp_path
 
 
 CANCELS_ALL_TASKS = """
-import asyncio, sys
+import asyncio, sys, time
 import copycat
 from tests.coordination.test_job_threads import work
 
 async def main():
     def job(_):
+        for _ in range(int(sys.argv[3])):
+            loop.call_soon_threadsafe(lambda: [each.cancel() for each in asyncio.all_tasks()])
+            time.sleep(0.2)
         loop.call_soon_threadsafe(sys.exit)
         print("started", flush=True)
         sys.stdin.read()
 
     loop = asyncio.get_running_loop()
     async with copycat.open(sys.argv[1], shared=True, session_timeout=2) as cc:
+        if sys.argv[2] == "started":  # the first cancellation leads to `close`, and the later ones interrupt it
+            await cc.start_periodic("job", job, every=0.01, shutdown_timeout=0.01, thread=True)
+            await asyncio.Event().wait()
         await work(cc, sys.argv[2], job)
 
 asyncio.run(main())
@@ -204,15 +210,15 @@ asyncio.run(main())
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["periodic", "queue", "keep"])
-def test_thread_keeps_its_job_after_all_tasks_were_cancelled(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize(("kind", "repeats"), [("periodic", 0), ("queue", 1), ("keep", 2), ("started", 2)])
+def test_thread_keeps_its_job_after_all_tasks_were_cancelled(tmp_path: Path, kind: str, repeats: int) -> None:
     def take_over(seconds: float) -> None:
         if kind == "queue":
             cc.get("job", blocking.DistributedQueue).get(timeout=seconds)
         else:
             cc.get("job", blocking.DistributedLeaderElection).run(repr, timeout=seconds)
 
-    command = [sys.executable, "-c", CANCELS_ALL_TASKS, str(tmp_path), kind]
+    command = [sys.executable, "-c", CANCELS_ALL_TASKS, str(tmp_path), kind, str(repeats)]
     with (
         blocking.open(tmp_path, shared=True) as cc,
         Popen(command, cwd=Path(__file__).parents[2], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker,
@@ -226,11 +232,11 @@ def test_thread_keeps_its_job_after_all_tasks_were_cancelled(tmp_path: Path, kin
 
 
 @contextmanager
-def lock_and_unlock(cc: blocking.Copycat, timeout: float):
-    lock = cc.create("it", blocking.DistributedLock)
-    lock.lock(timeout=timeout)
+def lock_and_unlock(cc: blocking.Copycat, timeout: float, *key: int):
+    lock = cc.create("it", blocking.DistributedLocks if key else blocking.DistributedLock)
+    lock.lock(*key, timeout=timeout)
     yield
-    lock.unlock()
+    lock.unlock(*key)
 
 
 SCOPES = {
@@ -239,6 +245,9 @@ SCOPES = {
     "semaphore": lambda cc, timeout: cc.create("it", blocking.DistributedSemaphore).hold(limit=1, timeout=timeout),
     "election": lambda cc, timeout: cc.create("it", blocking.DistributedLeaderElection).lead(timeout=timeout),
     "unlock": lock_and_unlock,
+    "unlock a key": lambda cc, timeout: lock_and_unlock(cc, timeout, 7),
+    "with": lambda cc, timeout: cc.create("it", blocking.DistributedLock).with_timeout(timeout),
+    "write": lambda cc, timeout: cc.create("it", blocking.DistributedReadWriteLock).write(timeout=timeout),
 }
 
 

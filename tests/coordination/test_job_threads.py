@@ -296,3 +296,17 @@ async def test_failed_jobs_free_their_variables_without_the_cycle_collector(capl
         await (asyncio.to_thread(cc.close) if api == "blocking" else cc.close())
         await asyncio.gather(task, return_exceptions=True)
     assert max(counts) <= 3
+
+
+@pytest.mark.slow
+async def test_timeout_around_close_ends_the_wait_for_a_thread():
+    started, may_return, tasks = Event(), Event(), asyncio.all_tasks()
+    async with copycat.open() as cc:
+        worker = asyncio.create_task(work(cc, "keep", lambda: (started.set(), may_return.wait(30))))
+        await wait(started)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(cc.close(), 0.1)
+        assert not worker.done()
+        may_return.set()
+        await worker
+    assert asyncio.all_tasks() == tasks

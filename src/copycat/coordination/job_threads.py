@@ -6,7 +6,6 @@ keeps its session. Otherwise another process would start the same job beside the
 
 import asyncio
 import logging
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from contextvars import copy_context
@@ -17,7 +16,7 @@ from typing import Any, Final, TypeVar, cast
 from copycat.coordination.claims import Grant
 from copycat.coordination.databases import close_all_connections
 from copycat.coordination.job_checks import check_may_run_on_thread, not_plain_error
-from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, worker_of_thread
+from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, is_exit_forced, worker_of_thread
 from copycat.util.threads import run_in_new_thread
 
 _log = logging.getLogger(__name__)
@@ -71,6 +70,20 @@ class JobThread:
         """Let the job see its grant as lost. The cluster passes the grant on only when the job has returned."""
         self._grant._owner._forfeit(self._grant, "its worker was cancelled")
 
+    def abandon_on_forced_exit(self) -> None:
+        """Call `abandon` if a second Ctrl-C cancels all tasks before the job has returned."""
+
+        def on_done(_: object) -> None:
+            if is_exit_forced():
+                self.abandon()
+            elif not self._call.done():
+                self.abandon_on_forced_exit()
+
+        # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task. It must
+        # therefore have no owner. It cannot fail, and ends with the call.
+        sentinel = self._call.get_loop().create_task(asyncio.wait([self._call]), name="copycat-function")
+        sentinel.add_done_callback(on_done)
+
     def abandon(self) -> None:
         """End the wait, so that the process can exit. The grant lasts until the thread or the session ends."""
         if self._call.done() or self._is_abandoned:
@@ -119,10 +132,7 @@ async def call_in_thread(
     work = partial(call_and_keep_error, errors, partial(_call_job, function, argument))
     call = run_in_new_thread(partial(context.run, work), "copycat-function")
     thread = JobThread(call, grant)
-    # Only code that cancels all tasks, such as the cleanup of `asyncio.run`, can cancel this task. It must therefore
-    # have no owner. It cannot fail, and ends with the call.
-    sentinel = call.get_loop().create_task(asyncio.wait([call]), name="copycat-function")
-    sentinel.add_done_callback(lambda _: thread.abandon() if _is_exit_forced() else None)
+    thread.abandon_on_forced_exit()
     with grant._owner.session.holders.track_job_thread():
         cancellation = await thread.wait(thread.interrupt)
     if cancellation is not None and not keeps_late_result:
@@ -134,13 +144,6 @@ async def call_in_thread(
         result.close()
         raise not_plain_error(function)
     return result
-
-
-def _is_exit_forced() -> bool:
-    """Return whether the event loop runs only to clean up after a second Ctrl-C."""
-    # `asyncio.run` turns the first Ctrl-C into a cancellation, and only afterwards into a KeyboardInterrupt.
-    handled = sys.exception()
-    return isinstance(handled, KeyboardInterrupt) and not isinstance(handled.__context__, asyncio.CancelledError)
 
 
 def call_and_keep_error(errors: list[BaseException], function: Callable[[], A]) -> A | None:
