@@ -132,3 +132,69 @@ assert not used["manual"].connection
 @pytest.mark.long
 def test_idle_worker_closes_its_connection_unless_it_is_in_a_manual_transaction(tmp_path):
     run([sys.executable, "-c", IDLE_WORKER, str(tmp_path / "db")], timeout=40, check=True)
+
+
+MANUAL_TRANSACTIONS = """
+import logging, sys, threading
+from copycat import blocking
+from copycat.blocking import function_threads
+from django.conf import settings
+from django.db import connection, transaction
+
+logging.disable()
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
+function_threads.ITEM_REUSE_SECONDS = 0
+connection.cursor().execute("create table rows (step int)")
+actions = {
+    "begin": lambda: transaction.set_autocommit(False),
+    "write": lambda: connection.cursor().execute("insert into rows values (1)"),
+    "commit": transaction.commit,
+    "fail": lambda: 1 / 0,
+}
+with blocking.open() as cc:
+    jobs = cc.create("jobs", blocking.DistributedQueue)
+    jobs.put_all(sys.argv[2:])
+    work = lambda job: [actions[name]() for name in job.item.split()]
+    threading.Thread(target=lambda: jobs.run(work, attempts=1)).start()
+    jobs.join()
+print(*connection.cursor().execute("select count(*) from rows").fetchone())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("items", "rows"),
+    [
+        (["begin write", "write", "commit"], 2),
+        (["begin write fail", "begin write commit"], 1),
+        (["begin write commit", "write"], 2),
+    ],
+)
+def test_only_the_open_transaction_of_a_successful_job_reaches_the_next_job(tmp_path, items, rows):
+    command = [sys.executable, "-c", MANUAL_TRANSACTIONS, str(tmp_path / "db"), *items]
+    assert int(run(command, capture_output=True, timeout=40, check=True).stdout) == rows
+
+
+GREENLET_WORKER = """
+from gevent import monkey, spawn
+monkey.patch_all()
+import sys
+from copycat import blocking
+from django.conf import settings
+from django.db import connections
+
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}})
+used = []
+with blocking.open() as cc:
+    jobs = cc.create("jobs", blocking.DistributedQueue)
+    jobs.put_all([1, 2])
+    spawn(jobs.run, lambda _: used.append(connections["default"].cursor().db))
+    jobs.join()
+    assert [each.connection for each in used] == [None, None]
+"""
+
+
+@pytest.mark.long
+def test_greenlet_of_an_item_closes_its_connection(tmp_path):
+    pytest.importorskip("gevent")
+    run([sys.executable, "-c", GREENLET_WORKER, str(tmp_path / "db")], timeout=40, check=True)

@@ -20,14 +20,29 @@ ITEM_REUSE_SECONDS: Final = 1.0
 """How long queue items may use a connection beyond CONN_MAX_AGE. Connecting takes ten times as long as a short item."""
 
 
-def close_old_connections(reuse_seconds: float) -> None:
-    """Close this thread's connections that are broken, or older than CONN_MAX_AGE plus `reuse_seconds`."""
+def close_old_connections(reuse_seconds: float, *, has_failed: bool = False) -> None:
+    """Close this thread's connections that are broken, or older than CONN_MAX_AGE plus `reuse_seconds`.
+
+    Args:
+        has_failed: Whether a job has just raised. Its manual transaction is not spared, or a later job would commit it.
+    """
 
     def close_if_old(each: Any) -> None:
-        if not each.autocommit:  # a manual transaction, which Django would roll back
-            if each.errors_occurred and not each.is_usable():
-                each.close()
-        elif each.errors_occurred or each.close_at is None or not 0 <= monotonic() - each.close_at < reuse_seconds:
+        is_reusable = each.close_at is not None and 0 <= monotonic() - each.close_at < reuse_seconds
+        if _is_in_manual_transaction(each):
+            if has_failed or (each.errors_occurred and not each.is_usable()):
+                each.close_if_unusable_or_obsolete()
+        elif each.errors_occurred or not is_reusable:
+            each.close_if_unusable_or_obsolete()
+
+    _for_each_connection(close_if_old)
+
+
+def close_idle_connections() -> None:
+    """Close this thread's old connections, which no item has come to reuse, unless a job manages their transactions."""
+
+    def close_if_old(each: Any) -> None:
+        if not (_has_changed_autocommit(each) or _is_in_manual_transaction(each)):
             each.close_if_unusable_or_obsolete()
 
     _for_each_connection(close_if_old)
@@ -66,6 +81,21 @@ async def close_broken_async_connections(error: BaseException) -> None:
             await sys.modules["asgiref.sync"].sync_to_async(close_broken_connections)()
         except Exception as failure:  # a simulation has no threads
             _log.debug("cannot check Django's database connections: %r", failure)
+
+
+def _has_changed_autocommit(connection: Any) -> bool:
+    return bool(connection.autocommit != connection.settings_dict["AUTOCOMMIT"])
+
+
+def _is_in_manual_transaction(connection: Any) -> bool:
+    """Return whether closing would roll back uncommitted statements. Django does not know that, but some drivers do."""
+    if connection.autocommit:
+        return False
+    if connection.vendor == "sqlite":
+        return bool(connection.connection.in_transaction)
+    if connection.vendor == "postgresql":
+        return bool(connection.connection.info.transaction_status)
+    return _has_changed_autocommit(connection)
 
 
 def _for_each_connection(action: Callable[[Any], object]) -> None:
