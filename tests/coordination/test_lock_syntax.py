@@ -81,10 +81,26 @@ def test_lost_block_that_ends_on_the_pool_thread_of_the_next_holder_releases_not
     assert not plain.locked()
 
 
+def test_block_that_ends_in_another_context_does_not_get_the_loss_of_an_earlier_block(plain):
+    def dependency():
+        with plain as held:
+            yield held
+
+    first, second = dependency(), dependency()
+    lost = Context().run(next, first)
+    plain._wait(plain._awaited._forfeit, lost, "it was paused")
+    plain._wait(lost._force_release)
+    Context().run(next, second)
+    Context().run(next, second, None)
+    assert not plain.locked()
+    with pytest.raises(LockLostError):
+        Context().run(next, first, None)
+
+
 def test_block_cannot_ask_for_its_lock_again_or_release_it(plain):
     with plain:
         for mistake in (plain.__enter__, plain.acquire, plain.release):
-            with pytest.raises(UsageError):
+            with pytest.raises(UsageError, match=r"already holds|through a `with` block"):
                 mistake()
 
 

@@ -189,6 +189,23 @@ def test_only_the_thread_that_waits_for_its_own_lock_is_warned(kind, key, caplog
         with pytest.raises(TimeoutError), cc.create("lock", kind).hold(*key, timeout=0.05):
             pass
         assert caplog.text.count("not reentrant") == 2
+        with pytest.raises(TimeoutError), blocking.hold_all(lock.hold(*key), timeout=0.05):
+            pass
+        assert caplog.text.count("not reentrant") == 3
+
+
+async def test_only_the_task_that_waits_for_its_own_lock_is_warned(lock, caplog, monkeypatch):
+    async def ask():
+        request = lock.acquire()
+        await turns()
+        request.cancel()
+
+    monkeypatch.setattr("copycat.coordination.lock.OWN_LOCK_WARNING_SECONDS", 0)
+    await lock.acquire()
+    await asyncio.create_task(ask())
+    assert "not reentrant" not in caplog.text
+    await ask()
+    assert "not reentrant" in caplog.text
 
 
 def test_pool_thread_unlocks_while_it_handles_the_timeout_of_another_lock():

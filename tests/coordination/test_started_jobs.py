@@ -80,8 +80,8 @@ async def test_error_that_ends_the_worker_is_logged(caplog):
 
 
 def decorated_job(called):
-    def job():
-        called.set()
+    def job(*, event=called):
+        event.set()
 
     return wraps(job)(lambda *given, **named: [job(*given, **named)])
 
@@ -102,3 +102,12 @@ async def test_plain_def_needs_a_thread():
                 await cc.start_periodic("job", function, every=1)
         await cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01, thread=True)
         await wait(called)
+
+
+async def test_refusal_names_the_users_function():
+    def tidy():
+        pass
+
+    async with copycat.open() as cc:
+        with pytest.raises(TypeError, match=r"not <function \S+tidy"):
+            await cc.run_periodic("job", tidy, every=1)

@@ -1,8 +1,16 @@
-"""Refuses a job's function before its first call, so that a mistake uses up no run or queue item."""
+"""Adapts or refuses a job's function before its first call, so that a mistake uses up no run or queue item."""
 
 from collections.abc import Callable
 from functools import partial
-from inspect import Parameter, isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, signature, unwrap
+from inspect import (
+    CO_VARARGS,
+    Parameter,
+    isasyncgenfunction,
+    iscoroutinefunction,
+    isgeneratorfunction,
+    signature,
+    unwrap,
+)
 from types import FunctionType, MethodType
 from typing import Any, Protocol, TypeVar
 
@@ -37,9 +45,10 @@ def adapt_decorated(function: Callable[..., T]) -> Callable[..., T]:
     Only `start_periodic` does this. With the older calls, programs rely on decorators that use the argument themselves.
     """
     inner = unwrap(function, stop=lambda each: not _passes_arguments_on(each))
-    if inner is not function and type(inner) is FunctionType and not signature(inner, follow_wrapped=False).parameters:
-        return IgnoringArgument(function)
-    return function
+    if inner is function or type(inner) is not FunctionType:
+        return function
+    takes_argument = inner.__code__.co_argcount or inner.__code__.co_flags & CO_VARARGS
+    return function if takes_argument else IgnoringArgument(function)
 
 
 def check_not_plain_def(function: object) -> None:

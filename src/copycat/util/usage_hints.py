@@ -128,17 +128,6 @@ def blocking_usage_hints(instead: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def without_supported(cls: type, instead: Mapping[str, str]) -> dict[str, str]:
-    """Return the usage hints, except those for syntax and names that a base class in `copycat.blocking` supports."""
-    bases = [base for base in cls.__mro__[1:] if base.__module__.startswith("copycat.blocking.")]
-    names = {name for base in bases if "_instead" not in vars(base) for name in vars(base)}
-    return {
-        guess: call
-        for guess, call in instead.items()
-        if names.isdisjoint(SPECIAL_METHODS_BY_SYNTAX.get(guess, [guess]))
-    }
-
-
 def prefer_users_mixins(cls: type) -> None:
     """Keep `LATE_METHODS` from hiding the methods of a user's base class that is listed after the built-in resource."""
     for name in LATE_METHODS:
