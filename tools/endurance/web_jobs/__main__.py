@@ -1,8 +1,8 @@
 """Check that no periodic run is skipped, no job overlaps, and no queue item is lost, while workers come and go.
 
-`django` and `fastapi` run four workers of gunicorn or uvicorn under reloads, a request limit, kills, database restarts
-and extra runs. They need PostgreSQL, and psycopg or psycopg2. `releases` stops workers of 0.11 and of this release that
-share one job. The exit status is 1 if a figure is wrong.
+`django` and `fastapi` run four workers of gunicorn or uvicorn under reloads, a request limit, kills, Ctrl-C,
+`sys.exit` on SIGTERM, database restarts and extra runs. They need PostgreSQL, and psycopg or psycopg2. `releases` stops
+workers of 0.11 and of this release that share one job. The exit status is 1 if a figure is wrong.
 """
 
 import os
@@ -40,6 +40,7 @@ SERVER_COMMANDS: Final = {
     "fastapi": "uvicorn {module}:fastapi_site --factory --host 127.0.0.1 --port {port} --workers 4 "
     "--limit-max-requests 30 --timeout-worker-healthcheck 30 --no-access-log",
 }
+ABRUPT_STOPS: Final = {"exits on SIGTERM": signal.SIGTERM, "stops by Ctrl-C": signal.SIGINT}
 FAILURES: Final = ("runs skipped", "overlaps", "items lost", "failed exits")
 """The figures that must be zero. All other figures must be positive, or the campaign has proved too little."""
 
@@ -103,18 +104,23 @@ class Campaign:
         self._cleanup.close()
 
     def _inject_faults(self, server: subprocess.Popen[bytes], database: Database, deadline: float) -> None:
-        for fault in cycle(("reloads", "kills", "database restarts", "kills", "database restarts")):
+        for fault in cycle(("reloads", "kills", "database restarts", *ABRUPT_STOPS, "kills", "database restarts")):
             time.sleep(self._random.uniform(3, 7))
             self._request_run()
             time.sleep(self._random.uniform(3, 7))
             if time.monotonic() >= deadline:
                 return
-            busy_worker = self._wait_for_start(self._random.choice(("report", "orders")))
+            job = "report" if fault in ABRUPT_STOPS else self._random.choice(("report", "orders"))
+            busy_worker = self._wait_for_start(job)
             if fault == "reloads":
                 server.send_signal(signal.SIGHUP)
             elif fault == "kills":
                 with suppress(ProcessLookupError):  # the worker has just been recycled
                     os.kill(busy_worker, signal.SIGKILL)
+            elif fault in ABRUPT_STOPS:
+                (self._directory / sites.STOP_MARKER.format(busy_worker)).touch()
+                with suppress(ProcessLookupError):
+                    os.kill(busy_worker, ABRUPT_STOPS[fault])
             else:
                 database.stop()
                 time.sleep(self._random.uniform(0, 2))

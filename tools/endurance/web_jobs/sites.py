@@ -3,6 +3,8 @@
 import asyncio
 import logging
 import os
+import signal
+import sys
 import time
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -24,13 +26,16 @@ PERIOD_SECONDS: Final = 5
 LONG_JOB_SECONDS: Final = 9
 """Longer than the shutdown timeout, the grace period of `close` and the session timeout together."""
 
+STOP_MARKER: Final = "stop-{}"
+"""The file that marks a worker, by its process id, for an abrupt stop in the middle of a long run."""
+
 OPTIONS: Final[dict[str, Any]] = {"retry": Retry(attempts=8, pause=0.5), "shutdown_timeout": 1}
 
 urlpatterns: list[object] = []
 
 
 def django_site() -> object:
-    """Return the WSGI application, and start the jobs on daemon threads, as the manual does."""
+    """Return the WSGI application, and start the jobs in the background, as the manual does."""
     from django.core.wsgi import get_wsgi_application
     from django.http import HttpResponse
     from django.urls import path
@@ -44,13 +49,14 @@ def django_site() -> object:
     application = get_wsgi_application()
     cc = blocking.open("data", shared=True)
     orders = cc.create("orders", blocking.DistributedQueue[int])
+    cc.start_periodic("report", _report, every=PERIOD_SECONDS, first_run_now=True, **OPTIONS)
     for work in (
-        partial(cc.run_periodic, "report", _report, every=PERIOD_SECONDS, first_run_now=True, **OPTIONS),
         partial(orders.run, _ship, **OPTIONS),
         # An exit gives this daemon thread only a second. If Python froze it, it would keep the journal's file lock.
         partial(cc.create("poll", blocking.DistributedLeaderElection).keep, lambda term: _poll(term, term.wait)),
     ):
         Thread(target=work, daemon=True).start()
+    _handle_sigterm()
     return application
 
 
@@ -63,12 +69,10 @@ def fastapi_site() -> object:
         async with asyncio.TaskGroup() as tasks, copycat.open("data", shared=True) as cc:
             app.state.orders = await cc.create("orders", DistributedQueue[int])
             election = await cc.create("poll", DistributedLeaderElection)
-            tasks.create_task(
-                cc.run_periodic("report", _report, every=PERIOD_SECONDS, first_run_now=True, thread=True, **OPTIONS)
-            )
+            await cc.start_periodic("report", _report, every=PERIOD_SECONDS, first_run_now=True, thread=True, **OPTIONS)
             tasks.create_task(app.state.orders.run(_ship, thread=True, **OPTIONS))
             tasks.create_task(election.keep(_poll, thread=True))
-            await asyncio.sleep(0.1)
+            _handle_sigterm()
             yield
 
     _configure()
@@ -88,10 +92,27 @@ def _configure() -> None:
     settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["127.0.0.1"], DATABASES={"default": database})
 
 
+def _handle_sigterm() -> None:
+    """Let SIGTERM call `sys.exit` if the campaign has marked this worker. Reloads still reach the server's handler."""
+
+    def stop(*arguments: object) -> None:
+        if _is_marked():
+            sys.exit()
+        previous(*arguments)
+
+    previous: Any = signal.signal(signal.SIGTERM, stop)
+
+
+def _is_marked() -> bool:
+    return Path(STOP_MARKER.format(os.getpid())).exists()
+
+
 def _report(run: PeriodicRun) -> None:
     key = round(run.scheduled_at.timestamp() * 1000)
     with Journal(Path()).execute("report", key):
         _work(LONG_JOB_SECONDS if key % (8000 * PERIOD_SECONDS) == 0 else 0.5)
+        if _is_marked():
+            time.sleep(LONG_JOB_SECONDS)
         _store("report", key)
 
 
