@@ -50,8 +50,7 @@ async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
         app.state.shipped = await cc.create("shipped", DistributedMap[str, Order])
         app.state.orders = orders = await cc.create("orders", DistributedQueue[Order])
         tasks.create_task(orders.run(ship, at_once=4, shutdown_timeout=10))
-        tasks.create_task(cc.run_periodic("stock", take_stock, every=2, coalesce=True))
-        await asyncio.sleep(0.1)  # if a task refuses its arguments, the startup fails here
+        await cc.start_periodic("stock", take_stock, every=2, coalesce=True)
         yield  # afterwards, closing `cc` lets the running jobs finish
 
 

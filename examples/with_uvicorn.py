@@ -11,10 +11,10 @@ from contextlib import asynccontextmanager
 from starlette.applications import Starlette
 
 import copycat
-from copycat.coordination import DistributedLeaderElection, Term
+from copycat.coordination import DistributedLeaderElection
 
 
-async def job(term: Term) -> None:
+async def job() -> None:
     while True:  # cancelled when this worker is no longer the leader
         await asyncio.sleep(1)
         print(f"worker {os.getpid()} works", flush=True)
