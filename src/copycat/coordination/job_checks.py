@@ -12,18 +12,11 @@ from inspect import (
     unwrap,
 )
 from types import FunctionType, MethodType
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from copycat.util.tasks import IgnoringArgument, not_async_error
 
 T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
-
-
-class NoParameters(Protocol[T_co]):
-    """Stands for `Callable[[], T]` in a union, where a second Callable would keep mypy from inferring a lambda."""
-
-    def __call__(self) -> T_co: ...
 
 
 def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[Any], T]:
