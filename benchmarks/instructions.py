@@ -11,7 +11,6 @@ import asyncio
 import enum
 import os
 import re
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,7 +25,7 @@ from copycat.raft.protocol.operations import Operation, TypedOperations
 from copycat.resource import StateMachine, command, query
 
 WARM_UP = 150
-ROUNDS = 15  # the median of short rounds leaves out heartbeats and snapshots
+ROUNDS = 15  # the cheapest of many short rounds has no heartbeat and no snapshot
 CALLS_PER_ROUND = 10
 
 
@@ -126,7 +125,7 @@ def count_instructions(checkout: Path) -> dict[str, float]:
             warm_up = 1 + position * (1 + ROUNDS)
             dumps = [output.with_suffix(f".{warm_up + 1 + each}").read_text() for each in range(ROUNDS)]
             totals = [int(re.findall(r"totals: (\d+)", each)[0]) for each in dumps]
-            found[name] = statistics.median(totals) / CALLS_PER_ROUND
+            found[name] = min(totals) / CALLS_PER_ROUND
         return found
 
 
