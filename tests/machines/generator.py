@@ -12,7 +12,8 @@ from random import Random
 from types import ModuleType
 
 IMPORTS = """
-import enum, re
+import enum, io, random, re
+from types import SimpleNamespace
 from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta, timezone
@@ -263,6 +264,43 @@ class Types:
         return [], ""
 
 
+class TypesWithObjects(Types):
+    """Also makes plain classes and the objects of libraries, which need `pickle=True`."""
+
+    def any(self, depth=2, in_model=False):
+        # Only the attributes that are neither arguments nor results have many surprises.
+        if in_model or self.surprise_rate == ARGUMENT_SURPRISE_RATE or self.random.random() < 0.5:
+            return super().any(depth, in_model)
+        return self.object(depth)
+
+    def object(self, depth):
+        kind = self.random.choice(["generator", "buffer", *["plain", "slots", "helper", "list", "namespace"] * depth])
+        if kind == "generator":
+            return Type("random.Random", lambda: f"random.Random({self.random.randrange(9)})", "{}.random()".format)
+        if kind == "buffer":
+            return Type("io.StringIO", lambda: "io.StringIO()", "{}.write('a')".format)
+        item = self.any(depth - 1)
+        name = f"Plain{next(self._numbers)}"
+        constructor = "def __init__(self, item): self.item = item"
+        self.definitions.append(
+            {
+                "plain": f"class {name}:\n    {constructor}",
+                "slots": f"class {name}:\n    __slots__ = ('item',)\n    {constructor}",
+                "list": f"class {name}(list):\n    {constructor}; self.append(item)",
+                "namespace": f"{name} = SimpleNamespace",
+                "helper": f"@dataclass\nclass {name}:\n    item: {item.hint}\n"
+                "    def __post_init__(self): self.dice = random.Random(1)",
+            }[kind]
+        )
+
+        def change(target):
+            if kind == "helper":
+                return f"{target}.dice.random()"
+            return item.change(f"{target}.item") if item.change else f"{target}.item = {item.value()}"
+
+        return Type(name, lambda: f"{name}(item={item.value()})", change)
+
+
 CHANGES = ("method", "parameter", "field", "stream", "method name", "class name")
 """The rows of the table in `change-a-state-machine.md`."""
 
@@ -279,9 +317,10 @@ class Machine:
         calls: The name of each call's method, and the source of its arguments.
     """
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, pickles=False):
         random = Random(seed)
-        self._types = types = Types(random)
+        self.pickles = pickles
+        self._types = types = TypesWithObjects(random) if pickles else Types(random)
         self._annotations = ["calls: int = 0", "fired: list"]
         self._initial = ["self.fired = []"]
         self._methods = []
@@ -290,6 +329,9 @@ class Machine:
             is_public = random.random() < 0.6
             types.surprise_rate = ARGUMENT_SURPRISE_RATE if is_public else 0.25
             self._add_attribute(f"a{number}", types.any(random.choice([1, 2, 2, 3])), is_public, random)
+        if pickles:
+            types.surprise_rate = 0.25
+            self._add_attribute("a9", types.object(2), False, random)
         self.calls = random.sample(self.calls * 2, len(self.calls) * 2)
 
     def _command(self, name, body, parameter="", result="None", argument=""):
@@ -307,7 +349,8 @@ class Machine:
             self._annotations.append(f"index_{name}: dict[int, {kind.hint}]")
             self._initial.append(f"self.index_{name} = {{}}")
             self._command(f"share_{name}", f"self.index_{name}[self.calls] = {own}")
-        if any(each in kind.hint for each in ("Record", "Status", "Key")) and random.random() < 0.5:
+        may_be_argument = is_public or not self.pickles
+        if may_be_argument and any(each in kind.hint for each in ("Record", "Status", "Key")) and random.random() < 0.5:
             self._methods.append(f"def fire_{name}(self, value: {kind.hint}) -> None:\n    self.fired.append(value)")
             self._command(f"schedule_{name}", f"self.executor.schedule(3500, self.fire_{name}, {kind.value()})")
         if is_public:
@@ -336,7 +379,7 @@ class Machine:
         body = "\n".join(members).replace("\n", "\n    ")
         return (
             f"{types}from copycat.resource import EventStream, StateMachine, command\n"
-            f"class {name}(StateMachine, name='Shop'):\n    {body}\nMachine = {name}\n"
+            f"class {name}(StateMachine, name='Shop'{', pickle=True' * self.pickles}):\n    {body}\nMachine = {name}\n"
         )
 
 
@@ -359,13 +402,13 @@ class Draft(Machine):
         forms: The ways of writing that the class uses.
     """
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, pickles=False):
         self._style = Random(f"draft {seed}")
         self._names = self._style.sample(HOOK_NAMES, len(HOOK_NAMES))
         self._inherited = []
         self.forms = set()
         self._is_dataclass = self._choose("class", "class", "class", "@dataclass") == "@dataclass"
-        super().__init__(seed)
+        super().__init__(seed, pickles=pickles)
         self._initial = [*map(self._declare, self._initial)]
 
     def _choose(self, *forms):

@@ -163,6 +163,36 @@ def test_snapshot_that_loses_no_data_succeeds(name):
     cluster.check()
 
 
+@pytest.mark.parametrize("name", LOSSY)
+def test_snapshot_only_warns_if_the_loss_is_accepted(name, monkeypatch):
+    with pytest.raises(SnapshotError, match=r"pickle=True.*COPYCAT_ACCEPT_LOSS=1"):
+        filled(LOSSY[name]).members[0].snapshot()
+    monkeypatch.setenv("COPYCAT_ACCEPT_LOSS", "1")
+    member = filled(LOSSY[name]).members[0]
+
+    member.snapshot()
+
+    assert "is not restored exactly" in member.host.user_state.problems[0]
+
+
+def test_error_names_the_lost_attribute_and_not_a_harmless_helper():
+    with pytest.raises(SnapshotError, match=r"Sheet\.tally is reset.*`Sheet\.tally\.marks` would come back with other"):
+        filled(lambda: [Desk("signer"), LOSSY["changed object of a hook"]()]).members[0].snapshot()
+
+
+def test_class_whose_restore_rebuilds_the_rest_takes_snapshots():
+    class Careful(box(LOSSY["changed object of a hook"], Sheet)):
+        def restore(self, parts):
+            super().restore(parts)
+            self.content.tally.marks.append(2)
+
+    cluster = Members(Careful)
+    cluster.call(Careful.fill())
+    cluster.restart(0, snapshots=True)
+
+    assert cluster.machines[0].content.tally.marks == [1, 2]
+
+
 def test_class_whose_first_state_is_lossy_is_accepted_as_before(caplog):
     class Deck(box(list)):
         def __init__(self):

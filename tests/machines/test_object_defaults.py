@@ -1,8 +1,12 @@
 """A hashable object in the body of a class is stored, or keeps the log."""
 
+import decimal
+import io
+import itertools
 import logging
 import queue
 import re
+from array import array
 from dataclasses import dataclass, field
 from functools import cached_property
 from random import Random
@@ -12,7 +16,7 @@ import msgspec
 import pytest
 
 from copycat.errors import ConfigurationError, SnapshotError
-from copycat.resource import StateMachine, command
+from copycat.resource import StateMachine, command, query
 from tests.machines.members import Members
 
 
@@ -79,7 +83,7 @@ def test_changed_default_keeps_the_log_without_pickle(make, change):
     cluster.members[0].snapshot()
     cluster.call(cls.use())
     assert cluster.machines[0].held is cls.held
-    with pytest.raises(SnapshotError, match=r"write `self\.held = "):
+    with pytest.raises(SnapshotError, match=r"write `self\.held = .*COPYCAT_ACCEPT_LOSS"):
         cluster.members[0].snapshot()
 
 
@@ -112,3 +116,81 @@ def test_constants_are_neither_copied_nor_reported(caplog):
     assert not vars(Quiet())
     Members(Quiet).members[0].snapshot()
     assert "Quiet" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
+        (itertools.count, next),
+        (io.StringIO, lambda it: it.write("a")),
+        (lambda: iter(range(9)), next),
+        (lambda: Route(array("i")), lambda it: it.stops.append(1)),
+    ],
+)
+def test_changed_object_of_a_class_in_c_keeps_the_log_unless_that_is_accepted(make, change, monkeypatch):
+    cluster = Members(cls := holding(make(), change, pickle=False))
+    cluster.members[0].snapshot()
+    cluster.call(cls.use())
+    with pytest.raises(SnapshotError, match="pickle=True"):
+        cluster.members[0].snapshot()
+
+    monkeypatch.setenv("COPYCAT_ACCEPT_LOSS", "1")
+    cluster.restart(0)
+    cluster.members[0].snapshot()
+
+
+def test_decimal_context_that_has_rounded_is_no_data():
+    cluster = Members(cls := holding(decimal.Context(), lambda it: it.divide(1, 3), pickle=False))
+    cluster.call(cls.use())
+    cluster.restart(0, snapshots=True)
+
+    assert cluster.call(cls.use()).startswith("Decimal('0.33")
+
+
+class Ranking:
+    size = 0
+
+    def add(self, score):
+        self.size += 1
+
+    def __len__(self):
+        return self.size
+
+
+def test_unannotated_object_is_reported_and_keeps_the_log_if_the_source_shows_its_change():
+    class Casino(StateMachine):
+        dice = Random(1)
+        wins = Ranking()
+
+        @command
+        def roll(self) -> float:
+            return self.dice.random()
+
+        @command
+        def win(self) -> None:
+            self.wins.add(1)
+
+        @query
+        def best(self) -> int:
+            return len(self.wins)
+
+    cluster = Members(Casino)
+    member = cluster.members[0]
+    cluster.call(Casino.roll())
+    member.host.user_state.inspect(member.host.machine, 10)
+    member.snapshot()
+    (problem,) = member.host.user_state.problems
+    assert re.match(r"Casino\.dice has changed.*pickle=True", problem)
+
+    cluster.call(Casino.win())
+    with pytest.raises(SnapshotError, match=r"write `self\.wins = .*pickle=True"):
+        member.snapshot()
+
+
+HOME = Route()
+
+
+def test_default_that_is_a_copy_of_a_constant_is_reported(caplog):
+    Members(holding(HOME))
+
+    assert "Holder.held starts as a copy of HOME that does not equal it" in caplog.text

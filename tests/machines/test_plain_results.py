@@ -1,13 +1,18 @@
-"""Objects that stand for plain values can be results, wherever members of release 0.12 cannot disagree."""
+"""Objects that stand for plain values can be results, and any other obstacle is named."""
 
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import KeysView
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import Enum, StrEnum
 from typing import Any
 
+import pydantic
 import pytest
 
-from copycat.errors import SerializationError
+from copycat.errors import CopycatError, DecodeError, SerializationError
+from copycat.raft.protocol.levels import Level
 from copycat.resource import StateMachine, command, query
 from copycat.testing import StateMachineHarness
 from tests.machines.members import Members
@@ -18,6 +23,25 @@ Side = Enum("Side", "BUY")
 @dataclass(frozen=True)
 class Label:
     text: str
+
+
+@dataclass
+class Article:
+    side: Side = Side.BUY
+    price: Decimal = None
+
+
+class Summary(pydantic.BaseModel):
+    names: Any
+
+
+class Plain:
+    pass
+
+
+class Matrix:
+    def tolist(self):
+        return []
 
 
 def returning(value, hint=Any, **keywords):
@@ -40,44 +64,78 @@ def returning(value, hint=Any, **keywords):
         ({"a": {1: 2}.values()}, dict[str, list[int]], {"a": [2]}),
         ({Side.BUY: 0}, dict[Side, Decimal], {Side.BUY: Decimal(0)}),
         (Label(StrEnum("Size", "BIG").BIG), Label, Label("big")),
+        (deque([OrderedDict(a={1: 2}.keys())], 3), Any, deque([OrderedDict(a=[1])], 3)),
+        (defaultdict(list, a={1: Label("b")}.values()), dict[str, list[Label]], defaultdict(list, a=[Label("b")])),
+        (Summary(names={"a": 1}.keys()), Summary, Summary(names=["a"])),
     ],
 )
-def test_query_returns_the_plain_value(value, hint, expected):
+def test_operations_return_the_plain_value(value, hint, expected):
     cls = returning(value, hint)
 
     assert repr(StateMachineHarness(cls).query(cls.ask())) == repr(expected)
+    assert repr(Members(cls).call(cls.tell())) == repr(expected)
 
 
-def test_query_returns_scalars_of_numpy():
+def test_operations_return_scalars_of_numpy():
     numpy = pytest.importorskip("numpy")
-    cls = returning([numpy.float32(0.5), numpy.int64(2) > 1])
+    cls = returning([numpy.float32(0.5), numpy.int64(2) > 1, Counter(numpy.array([1, 1]))])
 
-    assert repr(StateMachineHarness(cls).query(cls.ask())) == "[0.5, True]"
-
-
-def test_result_of_a_command_changes_only_if_all_members_have_pickle():
-    old = returning({1: 2}.keys())
-    new = returning({1: 2}.keys(), pickle=True)
-
-    assert Members(new, new).call(new.tell()) == [1]
-    with pytest.raises(SerializationError, match=r"dict_keys .* convert it\. Arguments"):
-        Members(new, old).call(new.tell())
+    assert repr(StateMachineHarness(cls).query(cls.ask())) == "[0.5, True, Counter({1: 2})]"
+    assert repr(Members(cls).call(cls.tell())) == "[0.5, True, Counter({1: 2})]"
 
 
-Stage = Enum("Stage", {"DRAFT": "DR"}, type=str)
+@pytest.mark.parametrize("pickle", [False, True])
+def test_result_of_a_command_changes_only_with_the_feature_level(pickle):
+    cls = returning({1: 2}.keys(), pickle=pickle)
+    cluster = Members(cls, level=Level.PLAIN_RESULTS - 1)
+    with pytest.raises(SerializationError, match=r"^a dict_keys cannot be a value"):
+        cluster.call(cls.tell())
+
+    cluster.raise_level(Level.PLAIN_RESULTS)
+
+    assert cluster.call(cls.tell()) == [1]
 
 
-@dataclass
-class Article:
-    stage: str = Stage.DRAFT
-    price: Decimal = None
+def cycle():
+    found = []
+    found += [found, 1]
+    return found
 
 
-def test_enum_is_not_blamed_for_another_field():
-    class Articles(StateMachine):
-        @command
-        def draft(self):
-            return Article(), True
+@pytest.mark.parametrize(
+    ("value", "hint", "message"),
+    [
+        ([1, {"owner": Label(Plain())}], Any, "`$[1]['owner'].text` is a Plain: return its data as plain values"),
+        ({1: Matrix()}, Any, "`$[...]` is a Matrix: return its `.tolist()`"),
+        (iter([1]), list[int], "`$` is a list_iterator: return `list(...)` of it"),
+        ([{object(), Plain(), 1}], Any, "`$[0]` is a Plain"),
+        ((Article(), True), tuple[Article, bool], "`$[0].price` is None: add `| None`"),
+        ([Enum("Mood", "CALM").CALM], list, "`$[0]` is a Mood: write Mood in its annotation"),
+        (cycle(), Any, "contains itself"),
+        ([bytes(2 << 20)], Any, "the result is too large"),
+    ],
+)
+def test_refused_result_names_its_obstacle_and_the_effect_of_the_call(value, hint, message):
+    harness = StateMachineHarness(cls := returning(value, hint))
 
-    with pytest.raises(SerializationError, match="the value is not Decimal"):
-        Members(Articles).call(Articles.draft())
+    with pytest.raises(CopycatError, match=f"{re.escape(message)}.*The command was applied$") as raised:
+        harness.apply(cls.tell())
+    with pytest.raises(CopycatError, match=f"{re.escape(message)}.*The query has changed nothing$"):
+        harness.query(cls.ask())
+    assert "register" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("value", "hint", "message"),
+    [
+        ([Label(None)], list[Label], "`$[0].text`: add `| None`"),
+        (Label(1), Label, "`$.text`: write the type of that value"),
+        ({"a": 0}, dict[str, Decimal], "`sum(..., Decimal(0))`"),
+        ({1: 2}.keys(), KeysView[int], "write `list[...]`"),
+    ],
+)
+def test_result_that_does_not_match_its_annotation_says_what_to_write(value, hint, message):
+    cls = returning(value, hint)
+
+    with pytest.raises(DecodeError, match=f"{re.escape(message)}.*the command was applied$"):
+        Members(cls).call(cls.tell())

@@ -10,7 +10,7 @@ import inspect
 import linecache
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain
@@ -21,16 +21,16 @@ from typing import Any, Final, NamedTuple
 from copycat.errors import SnapshotError
 from copycat.io.exact.shapes import classes_in
 from copycat.io.exact.writer import describe_unsupported
-from copycat.raft.machine.class_values import CONTAINERS, own_value_advice
+from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own_value_advice, shared_values
 from copycat.raft.machine.tables import state_annotations
 from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
-from copycat.util.class_edits import is_cache_name
+from copycat.util.loss_rules import is_read_as_data
 
 SORT_ADVICE: Final = "write sorted(...)"
-_IGNORE_COMMENT: Final = "# copycat: ignore"
+IGNORE_COMMENT: Final = "# copycat: ignore"
 
 _CLOCK_ADVICE: Final = "read the time from self.executor.time, or the date from self.commit.time"
 _ADVICE_BY_FUNCTION: Final = {
@@ -81,20 +81,35 @@ def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     return _search(cls, tuple((name, type(each)) for name, each in vars(machine).items()))
 
 
-def find_class_data(machine: StateMachine) -> tuple[str, ...]:
-    """Return the attributes of a new state machine's class that its commands change and its operations read."""
+def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
+    """Return the arguments of `ClassValues.watch` for a new state machine."""
     cls: Any = type(machine)
-    names = (each.class_attribute for each in (find_suspects(machine) if machine._infers_state else ()))
-    return tuple(name for name in names if name and not is_cache_name(name) and _is_read(cls, name))
+    if not machine._infers_state:
+        return [], []
+    changed = {each.class_attribute for each in find_suspects(machine)}
+    values = shared_values(machine)
+    objects = [name for name, each in values.items() if is_mutable_object(each) and not name.isupper()]
+    return (
+        [name for name in objects if _is_used_by_commands(cls, name) and _is_read(cls, name)],
+        [name for name in values if name in changed and _is_read(cls, name)],
+    )
+
+
+@lru_cache(maxsize=1024)
+def _is_used_by_commands(machine: Any, name: str) -> bool:
+    with suppress(Exception):  # as in `_search`
+        nodes = (node for each in _Search(machine, ()).reachable_sources(()) for node in ast.walk(each.tree))
+        return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
+    return False
 
 
 @lru_cache(maxsize=1024)
 def _is_read(machine: Any, name: str) -> bool:
-    """Return whether an operation or hook reads an attribute. A function may fill and read a private one as a cache."""
+    """Return whether an operation or hook reads an attribute, other than as a cache."""
     with suppress(Exception):  # as in `_search`
-        for source in _Search(machine, ()).reachable_sources():
-            is_cache = name.startswith("_") and any(name == each for *_, each in _changes(source))
-            if not is_cache and _reads(source.tree, name):
+        for source in _Search(machine, ()).reachable_sources(operation_methods(machine)):
+            is_changed = any(name == each for *_, each in _changes(source))
+            if _reads(source.tree, name) and is_read_as_data(name, is_changed_by_reader=is_changed):
                 return True
     return False
 
@@ -134,10 +149,19 @@ class _Source:
         owner = self.resolve(node.value)
         return inspect.getattr_static(owner, node.attr, None) if issubclass(type(owner), ModuleType | type) else None
 
+    def is_ignored(self, node: ast.expr | ast.stmt) -> bool:
+        """Return whether a line of a node has the comment that silences findings. Of a definition, the head counts."""
+        first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
+        last = node.end_lineno
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            member = node.body[0]
+            last = max(node.lineno, min(each.lineno for each in [member, *getattr(member, "decorator_list", ())]) - 1)
+        return any(IGNORE_COMMENT in each for each in self._lines[first - 1 : last])
+
     def suspect(
         self, node: ast.expr, what: str, advice: str, stored_class: type | None = None, class_attribute: str = ""
     ) -> Iterator[Suspect]:
-        if _IGNORE_COMMENT not in self._lines[node.lineno - 1]:
+        if not self.is_ignored(node):
             yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice, stored_class, class_attribute)
 
 
@@ -175,9 +199,9 @@ class _Search:
                 yield from self._in_function(hook)
         yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
 
-    def reachable_sources(self) -> list[_Source]:
-        """Return the functions that the hooks and all operations, including the queries, may run."""
-        list(chain(self.run(), *map(self._in_function, operation_methods(self._machine))))
+    def reachable_sources(self, further: Iterable[Method]) -> list[_Source]:
+        """Return the functions that the commands, the hooks and `further` operations may run."""
+        list(chain(self.run(), *map(self._in_function, further)))
         return [_Source(each) for each in self._visited if type(each) is FunctionType]
 
     def _is_users(self, code: Any) -> bool:
@@ -308,6 +332,7 @@ class _Search:
             shared = inspect.getattr_static(self._machine, name, None)
             if issubclass(type(shared), Derived | StatePart):
                 continue
+            is_collection = is_mutable_object(shared) and hasattr(type(shared), "__len__")  # such as a SortedList
             is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
             if self._is_undeclared(changed) and not self._machine._pickles:
                 line = (
@@ -319,7 +344,7 @@ class _Search:
             elif owner in classes:
                 advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
                 yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice, None, name)
-            elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
+            elif owner == "self" and not is_own and (issubclass(type(shared), CONTAINERS) or is_collection):
                 advice = own_value_advice(self._machine, name, shared)
                 yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
 
@@ -351,6 +376,29 @@ class _Search:
                     yield from source.suspect(
                         value, f"puts a {cls.__name__} into {root[0]}", describe_unsupported(cls), cls
                     )
+
+
+def is_ignored(cls: type, member: str) -> bool:
+    """Return whether a class declares, assigns or defines a member on a line that ends with IGNORE_COMMENT.
+
+    The member "" stands for the `class` statement itself.
+    """
+    for source in (_Source(base) for base in cls.__mro__ if is_users_module(base.__module__, cls)):
+        for node in ast.walk(source.tree):
+            match node:
+                case ast.ClassDef() if node is source.tree:
+                    names = [""]
+                case ast.FunctionDef(name):
+                    names = [name]
+                case ast.Assign() | ast.AnnAssign():
+                    targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+                    prefix = "" if node in source.tree.body else r"self\."
+                    names = re.findall(rf"{prefix}(\w+)(?![\w\[.])", " ".join(map(ast.unparse, targets)))
+                case _:
+                    continue
+            if member in names and source.is_ignored(node):
+                return True
+    return False
 
 
 def is_users_module(module: str, machine: type) -> bool:

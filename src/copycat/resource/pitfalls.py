@@ -5,6 +5,7 @@ Earlier releases run classes with most of these mistakes, so a finding of this m
 
 import dataclasses
 import inspect
+import linecache
 import logging
 import re
 import sys
@@ -25,9 +26,9 @@ from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
-from copycat.resource.determinism import find_suspects
+from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored
 from copycat.resource.methods import changed_decimal_settings
-from copycat.util.class_edits import with_pickle_advice
+from copycat.util.loss_rules import with_pickle_advice
 
 _log = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
     found: list[str] = []
     for search in (
         _in_class_body(machine),
+        _in_copied_constants(machine),
         _in_attributes(machine, codec),
         _in_signatures(cls, codec),
         _in_hooks(cls),
@@ -60,11 +62,12 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
     ):
         with suppress(Exception):  # advice must never keep a member from starting
             found.extend(search)
-    return [*dict.fromkeys(found)]
+    return [each for each in dict.fromkeys(found) if not _is_silenced(cls, each)]
 
 
 def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[str] = ()) -> None:
     """Log one report of a class's pitfalls and of `others`, unless it is empty or this process has logged it."""
+    others = [each for each in others if not _is_silenced(type(machine), each)]
     if problems := tuple(dict.fromkeys([*others, *find_pitfalls(machine, codec)])):
         _warn_once(type(machine), problems)  # type: ignore[arg-type]  # a class is hashable
 
@@ -81,6 +84,19 @@ def _warn_once(cls: Any, problems: tuple[str, ...]) -> None:
     _log.warning("%s may fail, lose data in a restart, or halt members:\n- %s", cls.__name__, "\n- ".join(problems))
 
 
+def _is_silenced(cls: type[StateMachine], finding: str) -> bool:
+    """Return whether IGNORE_COMMENT is on the `class` statement, or on the declaration of what a finding names."""
+    named = re.findall(r"\b(\w+)\.(\w+)", finding)  # such as "Shop.close" or "Order.paid_on"
+    named += [(owner, name) for name, owner in re.findall(r"attribute '(\w+)' of (\w+)", finding)]
+    named.append((cls.__name__, ""))
+    with suppress(Exception):  # the finding then stays in the report
+        in_module = getattr(sys.modules.get(cls.__module__), "__dict__", {}).values()
+        known = [*in_module, *classes_in(annotations_and_modules(cls)[0]), *reversed(cls.__mro__)]
+        classes = {each.__name__: each for each in known if issubclass(type(each), type)}
+        return any(is_ignored(classes[owner], member) for owner, member in named if owner in classes)
+    return False
+
+
 def _in_class_body(machine: StateMachine) -> Iterator[str]:
     cls: Any = type(machine)
     for name, value in shared_values(machine).items():
@@ -95,7 +111,20 @@ def _in_class_body(machine: StateMachine) -> Iterator[str]:
         ):
             yield (
                 f"{where} is shared by all resources of the class, and changes to it may be lost in a restart: "
-                f"{own_value_advice(cls, name, value)}, or `{name}: ClassVar = ...` if it is a constant"
+                + own_value_advice(cls, name, value, f", or `{name}: ClassVar = ...` if it is a constant")
+            )
+
+
+def _in_copied_constants(machine: StateMachine) -> Iterator[str]:
+    """Find a default such as `tier: Tier = GOLD`, after which `self.tier == GOLD` is false."""
+    cls: Any = type(machine)
+    constants = {id(each): name for name, each in vars(sys.modules[cls.__module__]).items()} if cls._pickles else {}
+    for name, value in annotated_defaults(cls).items():
+        kind: Any = type(value)
+        if id(value) in constants and kind.__eq__ is object.__eq__ and can_change(value):
+            yield (
+                f"{cls.__name__}.{name} starts as a copy of {constants[id(value)]} that does not equal it: make "
+                f"{kind.__name__} an Enum, or give it an __eq__ and compare with =="
             )
 
 
@@ -198,8 +227,12 @@ def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
 def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:
     at_definition = (getattr(each, "_decimal_settings", "") for each in operation_methods(cls))
     settings = next(filter(None, at_definition), changed_decimal_settings())
-    modules = (getattr(sys.modules.get(base.__module__), "__dict__", {}) for base in cls.__mro__)
-    if settings and any("Decimal" in each or "decimal" in each for each in modules):
+    modules = [getattr(sys.modules.get(base.__module__), "__dict__", {}) for base in cls.__mro__]
+    if not settings or not any("Decimal" in each or "decimal" in each for each in modules):
+        return
+    files = [*(each.get("__file__") for each in modules), getattr(sys.modules.get("__main__"), "__file__", None)]
+    lines = (line for file in files if file for line in linecache.getlines(file))
+    if not any(IGNORE_COMMENT in line and re.search(r"[gs]etcontext|\.(prec|rounding)\b", line) for line in lines):
         yield (
             f"{cls.__name__} may compute other results on each member and in tests, because a change of "
             f"decimal.getcontext() applies to one thread: write `with decimal.localcontext({settings}):` in its "

@@ -1,12 +1,10 @@
 """The records that the layers exchange to check an edited state machine class. See `copycat.resource.edits`."""
 
-import re
 from enum import Enum, auto
 from typing import Final
 
 from msgspec import Struct
 
-from copycat.errors import SnapshotError
 from copycat.util.typedefs import TypeHint
 
 ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
@@ -22,10 +20,6 @@ HAS_PEERS: Final = "peers"
 
 CALL: Final = "call "
 """The prefix of the evidence that the log holds calls of a command, as in "call deposit"."""
-
-
-class LossySnapshotError(SnapshotError):
-    """A snapshot could be written, but would lose data. Earlier releases run such a class, so it is not refused."""
 
 
 class Effect(Enum):
@@ -105,13 +99,3 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     methods: dict[str, dict[str, TypeHint]]
     required: dict[str, int]
     pickles: bool = False
-
-
-def with_pickle_advice(owner: str, problem: object) -> str:
-    """Add the general remedy to a report on state that the exact encoding cannot store."""
-    return f"{problem}. To store whatever Python can pickle, write `class {owner}(StateMachine, pickle=True)`"
-
-
-def is_cache_name(name: str) -> bool:
-    """Return whether the name of an attribute calls it a cache. Nothing else tells a cache from data."""
-    return re.search(r"cache|memoi[sz]|(\b|_)(memo|lru)(\b|_)", name.lower()) is not None

@@ -1,7 +1,9 @@
 """A state that cannot be stored is tried ever more seldom, and the attempts leave no files behind."""
 
 import asyncio
+from dataclasses import dataclass
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -77,3 +79,44 @@ def test_retries_start_no_log_files(monkeypatch):
         return counts
 
     assert simulate(scenario, seed=1, members=1, resources=[Shelf]) == [1, 2, 2, 2, 2]
+
+
+@dataclass
+class Jar:
+    def __post_init__(self):
+        self.lid = SimpleNamespace(turns=0)
+
+
+class Pantry(StateMachine):
+    jars: list[Jar] | None = None
+
+    @command
+    def turn(self, turns: int) -> None:
+        self.jars = self.jars or [Jar() for _ in range(300)]
+        self.jars[-1].lid.turns = turns
+
+
+@pytest.mark.slow
+def test_proven_loss_is_shown_and_retried_without_a_capture_until_it_ends(monkeypatch):
+    captures = []
+    capture = snapshots.capture_in_steps
+    monkeypatch.setattr(snapshots, "capture_in_steps", lambda *given: captures.append(1) or capture(*given))
+
+    async def scenario(cluster):
+        pantry = await (await cluster.client()).create("pantry", Pantry)
+        server = cluster.nodes[cluster.leader()].server
+        await pantry.turn(1)
+        with pytest.raises(SnapshotError, match="COPYCAT_ACCEPT_LOSS"):
+            await server.take_snapshot()
+        for _ in range(40):
+            await asyncio.sleep(1)
+            await pantry.turn(1)
+        assert {each.name for each in server.health.problems.current} == {"no_snapshot", "unsafe_state"}
+        assert (len(captures), server.driver.snapshots.taker.newest_snapshot_index) == (1, 0)
+
+        await pantry.turn(0)
+        await asyncio.sleep(50)
+        assert {each.name for each in server.health.problems.current} == {"unsafe_state"}
+        assert len(captures) == 2
+
+    simulate(scenario, seed=1, members=1, resources=[Pantry])

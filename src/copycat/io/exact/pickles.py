@@ -23,7 +23,7 @@ from copy import deepcopy
 from functools import lru_cache, partial
 from hashlib import blake2b
 from io import BytesIO
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
@@ -40,9 +40,9 @@ from copycat.io.exact.writer import (
     Attribute,
     CopyFactory,
     ExactWriter,
-    _is_from_library,
     describe_unsupported,
     is_constant_factory,
+    is_from_library,
 )
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
@@ -120,11 +120,14 @@ class PickleFallback:
                 classes={f"{e.__module__}:{e.__qualname__}": sorted(_initialized_names(e)) for e in pickler.classes},
                 data=output.getvalue(),
             )
+            refers_to_machine = pickler.refers_to_machine
             del pickler, writer, output  # the trial needs as much memory again
+            trial: Iterator[None] = iter(())
             if verifies:
-                yield from self._try_to_restore(part, pickled)
-            data = encode_plain(part)
-            pieces[PICKLE_PART] = (data[start : start + PIECE_BYTES] for start in range(0, len(data), PIECE_BYTES))
+                trial = yield from self._start_trial(part, pickled)
+            if refers_to_machine:  # a key function may read its other attributes, which commands would change
+                yield from trial
+            pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part))
         return pieces, pickled
 
     def find_problems(self, attributes: _Attributes, undeclared: Collection[str], sample_size: int) -> Iterator[str]:
@@ -168,13 +171,21 @@ class PickleFallback:
                 + ("" if isinstance(error, CopycatError) else advice)
             ) from error
 
-    def _try_to_restore(self, part: "_Part", names: list[str]) -> Iterator[None]:
+    def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, Iterator[None]]:
+        """Capture what state checks see of the attributes. Commands may run between the steps that are returned."""
+        expected = {}
+        for name in names:
+            expected[name] = yield from self._capture_comparable(getattr(self._machine, name))
+        return self._try_to_restore(part, expected)
+
+    def _try_to_restore(self, part: "_Part", expected: _Pieces) -> Iterator[None]:
         """Raise SnapshotError unless the pickle can be loaded. Many classes can be pickled, but not unpickled."""
         stand_in = object.__new__(type(self._machine))
-        vars(stand_in).update((name, each) for name, each in vars(self._machine).items() if name not in names)
-        for name, (*_, value) in zip(names, self._load(part, stand_in), strict=True):
+        vars(stand_in).update((name, each) for name, each in vars(self._machine).items() if name not in expected)
+        for name, (*_, value) in zip(expected, self._load(part, stand_in), strict=True):
             object.__setattr__(stand_in, name, value)
-            if (yield from self._digest(getattr(self._machine, name))) != (yield from self._digest(value)):
+            found = yield from self._capture_comparable(value)
+            if (yield from _digest(expected[name])) != (yield from _digest(found)):
                 raise SnapshotError(
                     f"attribute {name!r} of {self._owner} would be unpickled with other data, so a state check would "
                     "halt a restored member: let the __getstate__ of each record keep all of its fields"
@@ -182,14 +193,10 @@ class PickleFallback:
             yield
         vars(stand_in).clear()
 
-    def _digest(self, value: Any) -> Generator[None, None, bytes]:
-        """Hash what state checks see of a value."""
-        digest = blake2b()
+    def _capture_comparable(self, value: Any) -> Generator[None, None, Iterator[bytes]]:
         with suppress(Exception):  # state checks skip such a value
-            for piece in (yield from self._exact.comparable(value)):
-                digest.update(piece)
-                yield
-        return digest.digest()
+            return (yield from self._exact.comparable(value))
+        return iter(())
 
     def _load(self, part: "_Part", machine: Any) -> Iterator[tuple[str, bool, Any]]:
         reader = ExactReader(self._exact._encoding, self._exact._classes, Strictness.STATE, is_exact=True)
@@ -243,6 +250,7 @@ class _Pickler(pickle.Pickler):
     def __init__(self, named: Mapping[str, Any], scopes: Sequence[object], output: _Output) -> None:
         super().__init__(output, _PROTOCOL)
         self.classes: list[type] = []
+        self.refers_to_machine = False
         self._names = {id(each): name for name, each in named.items()}
         self._scopes = scopes
         self._constants: dict[int, tuple[str, object]] = {}  # holds each object, so that its id is not reused
@@ -258,6 +266,7 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in self._names:
+            self.refers_to_machine |= type(value) is not object  # which is only a marker
             return _load_named, (self._names[id(value)],)
         cls = type(value)
         if cls not in self._reducers:
@@ -272,7 +281,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented if reduce is None else reduce(self, value)
 
     def reduce_definition(self, value: Any) -> Any:
-        if _is_nameless(value) and not _is_from_library(value):
+        if _is_nameless(value) and not is_from_library(value):
             keyword = "class" if isinstance(value, type) else "def"
             raise SerializationError(
                 f"{value.__qualname__} has no name that can be imported: define it with `{keyword}` at the top of a "
@@ -360,6 +369,21 @@ class _Unpickler(pickle.Unpickler):
             ) from error
 
 
+def _digest(pieces: Iterator[bytes]) -> Generator[None, None, bytes]:
+    digest = blake2b()
+    with suppress(Exception):  # state checks skip such a value
+        for piece in pieces:
+            digest.update(piece)
+            yield
+    return digest.digest()
+
+
+def _encode_in_pieces(part: _Part) -> Iterator[bytes]:
+    data = encode_plain(part)
+    for start in range(0, len(data), PIECE_BYTES):
+        yield data[start : start + PIECE_BYTES]
+
+
 def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
     if cls is FunctionType or issubclass(cls, type):
         return _Pickler.reduce_definition
@@ -383,7 +407,7 @@ def _find_constants(cls: Any, scopes: Sequence[object]) -> Iterator[tuple[str, o
     Storing only their names would lose what commands change in them, and let an edit rewrite the stored data.
     """
     is_plain = all(getattr(cls, each) is getattr(object, each) for each in ("__eq__", "__reduce__", "__reduce_ex__"))
-    if is_plain and not issubclass(cls, type) and not _is_from_library(cls):
+    if is_plain and not issubclass(cls, type) and not is_from_library(cls):
         for scope in (*scopes, sys.modules.get(cls.__module__, cls), *cls.__mro__):
             for name, held in vars(scope).copy().items():
                 items = held.values() if type(held) is dict else held if type(held) in (list, tuple, set) else [held]
@@ -417,7 +441,7 @@ def _added_names(cls: Any) -> set[str]:
 @lru_cache(maxsize=1024)
 def _initialized_names(cls: Any, *, only_by_user: bool = False) -> set[str]:
     """Return the attributes, other than fields, that each new object of a class gets."""
-    bases = [each for each in cls.__mro__ if not (only_by_user and _is_from_library(each))]
+    bases = [each for each in cls.__mro__ if not (only_by_user and is_from_library(each))]
     if cls not in bases or issubclass(cls, enum.Enum):
         return set()
     if has_fields(cls):

@@ -1,16 +1,25 @@
-"""Replaces the objects in a result that merely stand for plain values, after both encodings have refused it."""
+"""Handles a result that both encodings have refused: replaces what stands for plain values, or names the obstacle.
+
+The failure of a command is replicated state. Its message therefore depends on neither the order of a set nor the name
+of a module, and changes only with a new feature level.
+"""
 
 import enum
-from collections.abc import MappingView
+from collections import ChainMap, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView
+from copy import copy
 from decimal import Decimal
 from itertools import cycle
-from typing import Any
+from typing import Any, Final
 
-from copycat.io.exact.objects import has_fields, record_class
+from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
 from copycat.io.exact.shapes import ANY, Shape
+from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
+
+_DEPTH_MAX: Final = 64  # both encodings refuse a deeper value
 
 
-def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any]) -> Any:
+def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int = 0) -> Any:
     """Return a copy with Python's scalars for numpy's, lists for dict views, and a Decimal for an empty `sum`.
 
     A member of an Enum that extends `str` or `int` becomes its value where the annotation asks for that.
@@ -21,32 +30,91 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any]) -> Any:
     cls: Any = type(value)
     if cls is int and value == 0 and Decimal in shape.members and not shape.allows(int):
         return Decimal(0)
-    if cls.__module__ == "numpy" and getattr(value, "shape", None) == () and value.dtype.kind in "biufU":
-        return value.item()
+    if cls.__module__ == "numpy" and getattr(value, "shape", None) == ():
+        is_in_nanoseconds = value.dtype.kind in "mM" and type(value.item()) is int  # which a datetime cannot hold
+        return value if is_in_nanoseconds else value.item()
     if isinstance(value, enum.Enum):
         return value.value if value == value.value and cls not in shape.members else value
+    if cls in SCALAR_OR_NONE_TYPES or depth > _DEPTH_MAX:
+        return value
     if id(value) not in copies:
         copies[id(value)] = value, value  # a cycle stays as it is, and is refused again
-        copies[id(value)] = value, _copy_contents(value, shape, copies)
+        contents = [to_plain_result(each, inner, copies, depth + 1) for _, each, inner in _contents(value, shape)]
+        copies[id(value)] = value, _with_contents(value, contents)
     return copies[id(value)][1]
 
 
-def _copy_contents(value: Any, shape: Shape, copies: dict[int, Any]) -> Any:
+def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool]) -> str:
+    """Name the innermost part of a refused result that is refused by itself, and say what to write, if possible."""
+    path = "$"
+    visited = set[int]()
+    while id(value) not in visited and len(visited) < _DEPTH_MAX:
+        visited.add(id(value))
+        refused = (part for part in _contents(value, shape) if not is_encodable(*part[1:]))
+        if type(value) in (set, frozenset):
+            found = (find_obstacle(each, inner, is_encodable) for _, each, inner in refused)
+            return min(found, default=_describe_obstacle(value, shape, "$")).replace("`$", f"`{path}", 1)
+        if (part := next(refused, None)) is None:
+            return _describe_obstacle(value, shape, path)
+        step, value, shape = part
+        path += step
+    return ""
+
+
+def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
+    cls = type(value)
+    name = cls.__name__
+    if value is None:
+        return f"`{path}` is None: add `| None` to its annotation"
+    if has_fields(cls) or isinstance(value, enum.Enum):
+        return "" if cls in shape.members else f"`{path}` is a {name}: write {name} in its annotation"
+    if cls in MAPPINGS or cls in SEQUENCES or cls in SCALAR_OR_NONE_TYPES:
+        return "" if shape.allows(cls) else f"`{path}` is a {name}, which its annotation does not allow: correct either"
+    if hasattr(cls, "tolist"):
+        remedy = "return its `.tolist()`"
+    elif isinstance(value, Mapping):
+        remedy = "return `dict(...)` of it"
+    elif isinstance(value, Iterable) and not isinstance(value, str | bytes):
+        remedy = "return `list(...)` of it"
+    else:
+        remedy = "return its data as plain values or in a dataclass"
+    return f"`{path}` is a {name}: {remedy}, and annotate it as such. Results are never pickled, even with pickle=True"
+
+
+def _contents(value: Any, shape: Shape) -> Iterator[tuple[str, Any, Shape]]:
+    """Yield each part of a container or record, with its step in a path and its shape. Keys and values alternate."""
     cls: Any = list if isinstance(value, MappingView) else type(value)
-    if cls is dict:
-        keys, values = shape.items(dict)
+    if cls in MAPPINGS:
+        keys, values = shape.items(cls)
         fields = shape.fields(dict)
-        return {
-            to_plain_result(key, keys, copies): to_plain_result(each, fields.get(key, values), copies)
-            for key, each in value.items()
-        }
-    if cls in (list, tuple, set, frozenset):
-        return cls(to_plain_result(each, inner, copies) for each, inner in zip(value, cycle(shape.items(cls))))
-    if not has_fields(cls) or (kind := record_class(cls)).is_model:
+        for key, each in value.items():
+            yield ".keys()", key, keys
+            yield f"[{key[:60]!a}]" if type(key) is str else "[...]", each, fields.get(key, values)
+    elif cls in SEQUENCES:
+        items = value.maps if cls is ChainMap else value
+        for index, (each, inner) in enumerate(zip(items, cycle(shape.items(cls)))):
+            yield f"[{index}]", each, inner
+    elif has_fields(cls):
+        shapes = shape.fields(cls)
+        for name, stored_name in record_class(cls).stored_names.items():  # members may differ in a renamed field
+            yield f".{stored_name}", getattr(value, name), shapes.get(name, ANY)
+
+
+def _with_contents(value: Any, contents: list[Any]) -> Any:
+    """Return a copy of a container or record that holds `contents` in place of what `_contents` yields."""
+    cls: Any = list if isinstance(value, MappingView) else type(value)
+    if cls in MAPPINGS:
+        entries = dict(zip(contents[::2], contents[1::2], strict=True))
+        return defaultdict(value.default_factory, entries) if cls is defaultdict else cls(entries)
+    if cls is ChainMap:
+        return ChainMap(*contents)
+    if cls in SEQUENCES:
+        return deque(contents, value.maxlen) if cls is deque else cls(contents)
+    if not has_fields(cls):
         return value
-    shapes = shape.fields(cls)
-    plain = {name: to_plain_result(getattr(value, name), shapes.get(name, ANY), copies) for name in kind.stored_names}
+    kind = record_class(cls)
     if kind.is_tuple:
-        return tuple.__new__(cls, plain.values())
-    kind.assign(record := kind.allocate(), kind.other_attributes(value) | plain)
+        return tuple.__new__(cls, contents)
+    record = copy(value) if kind.is_model else kind.allocate()
+    kind.assign(record, kind.other_attributes(value) | dict(zip(kind.stored_names, contents, strict=True)))
     return record

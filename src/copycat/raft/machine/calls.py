@@ -1,15 +1,25 @@
-"""Builds and counts the arguments of calls to users' operations, and verifies what their checks return."""
+"""Builds and counts the arguments of calls to users' operations, and handles what operations and checks return."""
 
 from collections.abc import Callable, Collection
 from dataclasses import fields
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from copycat.errors import UNKNOWN_OPERATION_ERROR_NAME, ConfigurationError, DecodeError, Outcome
-from copycat.raft.machine.failures import MissingCommandError
+from copycat.errors import (
+    UNKNOWN_OPERATION_ERROR_NAME,
+    ConfigurationError,
+    DecodeError,
+    Outcome,
+    SerializationError,
+    TooLargeError,
+)
+from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
+from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import CallArguments, Method, OperationFailure, ValueCodec
 
 if TYPE_CHECKING:
     from copycat.raft.machine.host import MachineHost
+
+V = TypeVar("V")
 
 
 def read_at_level(
@@ -49,6 +59,65 @@ def argument_count_failure(
     which = f"{method.log_name} with {count} arguments" if counts else method.operation_id
     message = f"{host.machine.type_name} has no command {which}"
     return OperationFailure(UNKNOWN_OPERATION_ERROR_NAME, message, Outcome.NOT_APPLIED)
+
+
+def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
+    """Return the arguments that `read` builds without validators, or halt the member if that is impossible."""
+    try:
+        return read()
+    except DecodeError as error:
+        raise MissingCommandError(
+            f"{host.current_description}: the log calls {name!r} at index {host.index} with arguments that were "
+            f"accepted, but this member's class cannot take them: {error}. Start the release that accepts them"
+        ) from error
+
+
+def encode_refused_result(
+    host: "MachineHost", method: Method | None, result: Any, refusal: SerializationError | TooLargeError
+) -> bytes:
+    """Encode a result with plain values in place of numpy's scalars and dict views, or say why that is impossible.
+
+    Args:
+        method: None for an operation class.
+        refusal: The error of the first attempt. Members of release 0.12 store it as the result of a command.
+    """
+    context = host._context
+    codec = host._codec
+    has_level = context.level >= Level.PLAIN_RESULTS or context.is_trial
+    if host.user_state is None or (context.is_applying and not has_level):
+        raise refusal
+    effect = "The command was applied" if context.is_applying else "The query has changed nothing"
+    hint: Any = Any if method is None else method._hints["return"]
+    exact = codec._exact((hint,), () if method is None else method._result_modules)
+    try:
+        if isinstance(refusal, TooLargeError):
+            raise refusal
+        result = exact.to_plain_result(result, hint)
+        if method is None:
+            return codec._encode_result(result)
+        tags_unions = exact.has_union_of_records and host.runs_plain_python
+        return method.encode_result(codec, result, context.records_commands, tags_unions)
+    except TooLargeError as error:
+        raise TooLargeError(f"the result is too large: {error}. {effect}") from error
+    except SerializationError as error:
+        reason = exact.explain_refused_result(result, hint, error)
+        raise SerializationError(f"the result cannot be encoded: {reason}. {effect}") from error
+
+
+def halting_entry_error(host: "MachineHost", error: BaseException, method: str | int) -> HaltingEntryError:
+    """Return the error that halts a member. It names the entry, its caller, and the exception of `method`."""
+    name = host.operation_name(method) if isinstance(method, int) else method
+    session = host._context.caller
+    caller = "as a timer or hook"
+    if session is not None:
+        names = ", ".join(map(repr, filter(None, (session.name, session.user))))
+        caller = f"by session {session.id}" + (f" ({names})" if names else "")
+    return HaltingEntryError(
+        f"the entry at index {host.index} cannot be applied: {type(host.machine).__name__}.{name} of "
+        f"{host.current_description}, called {caller}, raised {type(error).__name__}: "
+        f"{describe_failure(error).message}. "
+        'Do not change what earlier entries do: follow the runbook "A command halts members"'
+    )
 
 
 def build_operation(operation: Any, codec: ValueCodec, data: bytes) -> Any:

@@ -7,15 +7,15 @@ The same goes for a hashable object such as `graph: Graph = Graph()`, in a class
 """
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from itertools import chain, islice
+from itertools import chain, count, islice
 from typing import Any, Final
 
 from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
-from copycat.util.class_edits import is_cache_name
+from copycat.util.loss_rules import is_cache_name, is_decimal_bookkeeping, is_declared_as_data, with_pickle_advice
 
 CONTAINERS: Final = (dict, list, set, deque, bytearray, tuple)
 
@@ -35,16 +35,33 @@ class ClassValues:
         self._class = cls
         self._digest = digest
         self._initial = _initial_forms(cls)
-        self._objects = _data_objects(cls)
+        self._objects = self._data = _data_objects(cls)  # what is compared by its outline, and what keeps the log
         for name, value in shared_values(machine).items():
-            is_watched = issubclass(type(value), CONTAINERS) or type(value).__hash__ is None or name in self._objects
-            if is_watched and name not in self._initial:
-                self._initial[name] = self._form(name, value)
+            if issubclass(type(value), CONTAINERS) or type(value).__hash__ is None or name in self._objects:
+                self._remember(name)
 
-    def changes(self, containers: Container[str] | None = None) -> Iterator[str]:
-        """Yield a report for each value that has changed, or only for `containers` and the objects that hold data."""
-        for name, form in [*self._initial.items()]:
-            is_wanted = containers is None or name in containers or name in self._objects
+    def watch(self, used: Collection[str], changed: Collection[str]) -> None:
+        """Take into account what the source shows of the values that operations read. Call it before any command.
+
+        Args:
+            used: The objects that commands use, and may change through their methods. A change is reported.
+            changed: The values that commands evidently change. A change also keeps the log.
+        """
+        if used or changed:
+            self._data = self._data | {*changed}
+            self._objects = self._objects | {*used}
+        for name in used:
+            self._remember(name)
+
+    def _remember(self, name: str) -> None:
+        key = name, name in self._objects
+        if key not in self._initial:
+            self._initial[key] = self._form(name, _values_in_bodies(self._class)[name])
+
+    def changes(self, *, only_data: bool = False) -> Iterator[str]:
+        """Yield a report for each value that has changed, or only for those whose change keeps the log."""
+        for (name, is_object), form in [*self._initial.items()]:
+            is_wanted = is_object == (name in self._objects) and (name in self._data or not only_data)
             with suppress(Exception):  # users' `__eq__` may raise anything
                 if is_wanted and self._form(name, value := getattr(self._class, name)) != form:
                     yield (
@@ -74,24 +91,31 @@ def shared_values(machine: StateMachine) -> dict[str, Any]:
     return {name: each for name, each in _values_in_bodies(cls).items() if name not in vars(machine)}
 
 
-def own_value_advice(cls: Any, name: str, value: Any) -> str:
+def own_value_advice(cls: Any, name: str, value: Any, alternative: str = "") -> str:
     """Say what to write so that each resource has its own value of a class attribute, and stores it."""
-    if cls._infers_state and (type(value).__hash__ is None or cls._pickles) and not name.isupper():
-        return f"write `{name}: {type(value).__name__} = ...`"
-    return f"write `self.{name} = ...` in __init__"
+    kind: Any = type(value)
+    gets_copy_if_annotated = cls._infers_state and (kind.__hash__ is None or cls._pickles) and not name.isupper()
+    line = f"`{name}: {kind.__name__} = ...`" if gets_copy_if_annotated else f"`self.{name} = ...` in __init__"
+    advice = f"write {line}{alternative}"
+    needs_no_keyword = cls._pickles or (issubclass(kind, CONTAINERS) and kind.__module__ in ("builtins", "collections"))
+    return advice if needs_no_keyword else with_pickle_advice(cls.__name__, advice)
+
+
+def is_mutable_object(value: Any) -> bool:
+    """Return whether a value may hold state, but is no standard container."""
+    return can_change(value) and not issubclass(type(value), CONTAINERS)
 
 
 @lru_cache(maxsize=1024)
-def _data_objects(cls: Any) -> set[str]:
-    """Return the names of the objects that look like state. Their own methods change them, which no scan can see."""
-
-    def is_data(name: str, kind: type) -> bool:
-        if name in annotated_defaults(cls) or issubclass(kind, CONTAINERS):
-            return name in annotated_defaults(cls)
-        return cls._pickles or (hasattr(kind, "__match_args__") and not name.isupper())  # as records have
-
-    values = _values_in_bodies(cls).items() if cls._infers_state else ()
-    return {name for name, each in values if is_data(name, type(each)) and can_change(each) and not is_cache_name(name)}
+def _data_objects(cls: Any) -> frozenset[str]:
+    """Return the names of the objects whose every change keeps the log."""
+    found = set()
+    for name, value in _values_in_bodies(cls).items() if cls._infers_state else ():
+        is_annotated = name in annotated_defaults(cls)
+        is_mutable = can_change(value) if is_annotated else is_mutable_object(value)
+        if is_mutable and is_declared_as_data(name, type(value), is_annotated=is_annotated, pickles=cls._pickles):
+            found.add(name)
+    return frozenset(found)
 
 
 def _outline(value: Any) -> Iterator[object]:
@@ -109,9 +133,22 @@ def _outline(value: Any) -> Iterator[object]:
             found += islice(items, max(0, _OUTLINED_OBJECTS_MAX - len(found)))
         else:
             with suppress(Exception):  # the object need not be picklable
-                state = each.__getstate__()
-                is_dict = type(state) is dict
-                found.append({k: v for k, v in state.items() if not _is_cache(each, str(k))} if is_dict else state)
+                found += _state_of(each)
+
+
+def _state_of(value: Any) -> Iterator[object]:
+    """Yield what pickle would store of an object, which is the only way to see into a class that is written in C."""
+    if type(value) is count:  # Python 3.14 cannot pickle it
+        yield repr(value)
+        return
+    state = value.__getstate__()
+    if state is None and hasattr(value, "__dict__"):  # a cached property may be its first attribute
+        state = {}
+    if type(state) is dict:
+        state = {name: each for name, each in state.items() if not _is_cache(value, str(name))}
+    yield state
+    if state is None and not is_decimal_bookkeeping(value):
+        yield value.__reduce_ex__(4)[1:3]
 
 
 def _is_cache(owner: object, name: str) -> bool:
@@ -131,5 +168,6 @@ def _values_in_bodies(cls: Any) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=1024)
-def _initial_forms(_cls: Any) -> dict[str, object]:
+def _initial_forms(_cls: Any) -> dict[tuple[str, bool], object]:
+    """Return the first form of each value of a class, by its name and whether the form is an outline."""
     return {}

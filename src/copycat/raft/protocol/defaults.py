@@ -5,7 +5,6 @@ from copy import deepcopy
 from dataclasses import MISSING, Field, fields
 from enum import Enum
 from functools import lru_cache
-from logging import Logger, LoggerAdapter
 from numbers import Number
 from types import BuiltinFunctionType, EllipsisType, ModuleType, NoneType
 from typing import Any, ClassVar, Final, get_origin, get_type_hints
@@ -16,7 +15,7 @@ from copycat.util.typedefs import TypeHint
 
 _CLASSES_WITHOUT_STATE: Final = (
     *(NoneType, EllipsisType, str, bytes, Number, range, Enum),
-    *(type, ModuleType, BuiltinFunctionType, Logger, LoggerAdapter),
+    *(type, ModuleType, BuiltinFunctionType),
 )
 _PACKAGES_WITHOUT_STATE: Final = {
     *("datetime", "zoneinfo", "pytz", "dateutil", "uuid", "pathlib", "ipaddress", "re", "struct"),
@@ -48,6 +47,8 @@ def can_change(value: Any) -> bool:
     if cls.__hash__ is None:
         return True
     if cls is object or issubclass(cls, _CLASSES_WITHOUT_STATE) or hasattr(cls, "__get__"):
+        return False
+    if any(each.__module__ == "logging" for each in cls.__mro__):
         return False
     if issubclass(cls, tuple | frozenset):
         return any(map(can_change, value))

@@ -1,0 +1,342 @@
+"""Restores the attributes that the exact encoding does not store exactly, to see whether a snapshot loses data.
+
+A hook such as `__post_init__` may rebuild what the writer omits, so only a restore can tell. A restore and a comparison
+take ten times as long as a capture, and commands must not wait for them. The trial therefore runs while the snapshot is
+written. Each step encodes, restores and compares one *slice* of the live objects, and commands run between the steps.
+Whatever does not fit into a slice is cut, and tried in later slices.
+
+A cut must never fail a snapshot. If the hooks of objects outside a slice could explain a difference, one restore of the
+whole state decides.
+
+Source: docs/decisions/0025-the-exact-encoding.md.
+"""
+
+from collections import ChainMap, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from copycat.io.comparison import Difference, Mismatch, differences
+from copycat.io.exact.objects import (
+    MAPPINGS,
+    SEQUENCES,
+    RecordClass,
+    contents_of,
+    has_fields,
+    has_identity,
+    record_class,
+)
+from copycat.io.exact.reader import ExactReader, Strictness, describe_attribute
+from copycat.io.exact.shapes import ANY, SHARED_PART, KnownClasses, Shape, shape_of
+from copycat.io.exact.writer import Attribute, Capture, CopyFactory, ExactWriter, is_from_library
+from copycat.io.values import ValueEncoding
+from copycat.util import loss_rules
+from copycat.util.typedefs import TypeHint
+
+SLICE_OBJECTS: Final = 200  # records and items of containers; about 5 ms
+RECORD_OBJECTS_MAX: Final = 2000  # in a record with hooks, which may read all of its contents
+CUT_ITEMS: Final = 8  # what a slice keeps of a container that is too large, and of a chain of shared records
+
+_MISMATCHES_WITHOUT_LOSS: Final = (Mismatch.TIME_ZONE, Mismatch.ADDED_ATTRIBUTE, Mismatch.SHARING)
+
+_Attributes = Sequence[tuple[str, Any, TypeHint]]
+_Place = tuple[tuple[type, str], ...]
+"""The class and the name of each attribute that is not a field, on the path to a difference."""
+
+
+class _Loss(NamedTuple):
+    place: _Place
+    text: str
+
+
+class _Column(NamedTuple):
+    """Values that remain to be tried, and whether a record with hooks contains them."""
+
+    values: list[Any]
+    shape: Shape
+    is_below_hooks: bool
+
+
+class _Progress(NamedTuple):
+    """The objects that need not be handled again, however they are reached, by id."""
+
+    cut: dict[int, object]  # their contents are in a column
+    compared: dict[int, object]  # only large containers, and the records of a state that has shared objects
+
+
+class TrialRestore:
+    """Implements `copycat.raft.protocol.exact.LossGuard` for one state machine.
+
+    Args:
+        with_advice: Completes the report of a loss.
+    """
+
+    def __init__(
+        self,
+        encoding: ValueEncoding,
+        classes: KnownClasses,
+        owner: str,
+        factories: Mapping[str, Any],
+        with_advice: Callable[[str], str],
+    ) -> None:
+        self.starts_at_once = True
+        self._encoding = encoding
+        self._classes = classes
+        self._owner = owner
+        self._factories = factories
+        self._with_advice = with_advice
+        self._lossy_attribute = ""  # of the latest trial
+        self._shared_ids: set[int] = set()  # an outdated id only causes a needless reference
+        self._proven_places: set[_Place] = set()
+
+    def start(self, attributes: _Attributes, writer: ExactWriter) -> Iterator[None]:
+        """Return the remaining steps of the trial of the attributes that `writer` has just captured."""
+        self._lossy_attribute = ""
+        self._shared_ids = (writer.shared_ids or set()) if writer.doubts else set()
+        doubtful = [Attribute(*each) for each in attributes if each[0] in writer.doubts]
+        trials = [self._try_attribute(each, attributes) for each in doubtful]
+        for attribute, steps in zip(doubtful, trials, strict=True):
+            if attribute.name in writer.drops:
+                raise self._failure(attribute, writer.drops[attribute.name])
+            if self.starts_at_once:
+                next(steps)
+        return (step for steps in trials for step in steps)
+
+    def repeat_failed_trial(self, attributes: _Attributes) -> Iterator[None]:
+        for each in attributes:
+            if each[0] == self._lossy_attribute:
+                yield from self._try_attribute(Attribute(*each), attributes)
+
+    def _try_attribute(self, attribute: Attribute, attributes: _Attributes) -> Iterator[None]:
+        progress = _Progress({}, {})
+        columns = deque([_Column([attribute.value], shape_of(attribute.hint), is_below_hooks=False)])
+        while columns:
+            column = columns.popleft()
+            left = (each for each in column.values if id(each) not in progress.compared)
+            count = 1  # the size of the values is not known yet
+            while values := [*islice(left, count)]:
+                writer = _SliceWriter(self, progress, CUT_ITEMS, is_below_hooks=column.is_below_hooks)
+                second = _SliceWriter(self, progress, CUT_ITEMS // 2, is_below_hooks=column.is_below_hooks)
+                hint: Any = list[column.shape.hint]  # type: ignore[name-defined]  # built at run time
+                loss = self._find_loss([Attribute(attribute.name, values, hint)], attribute.name, writer, second)
+                if writer.drops:
+                    raise self._failure(attribute, writer.drops[attribute.name])
+                if loss is not None:
+                    self._fail_unless_refuted(loss, attribute, attributes, writer)
+                    yield
+                    return
+                progress.cut.update(writer.progress.cut)
+                progress.compared.update(writer.progress.compared)
+                columns += writer.cut_columns
+                fitting = count * SLICE_OBJECTS // (2 * writer.object_count)
+                # Shared records may fill a slice however few values it has.
+                count = max(fitting, CUT_ITEMS if writer.link_count else 1)
+                yield
+
+    def _fail_unless_refuted(
+        self, loss: _Loss, attribute: Attribute, attributes: _Attributes, writer: "_SliceWriter"
+    ) -> None:
+        """Raise LossySnapshotError, unless a restore of the whole state loses nothing of the attribute."""
+        other_hooks_may_matter = writer.hides_objects_from_hooks or bool(self._shared_ids)
+        if other_hooks_may_matter and loss.place not in self._proven_places:
+            whole = [Attribute(*each) for each in attributes] if self._shared_ids else [attribute]
+            writers = [ExactWriter(self._encoding, self._classes, self._factories, keeps_identity=True) for _ in "12"]
+            if (proven := self._find_loss(whole, attribute.name, *writers)) is None:
+                return
+            loss = proven
+            self._proven_places.add(loss.place)
+        raise self._failure(attribute, loss.text)
+
+    def _find_loss(
+        self, attributes: list[Attribute], name: str, writer: ExactWriter, second_writer: ExactWriter
+    ) -> _Loss | None:
+        """Restore the attributes in one step, and return the first loss of data in the attribute `name`."""
+        try:
+            parts = writer.encode_parts(attributes)
+            if name not in writer.doubts:
+                return None
+            copy = self._restore(attributes, parts)[name]
+        except Exception as error:  # users' hooks may raise anything
+            return _Loss((), f"{writer.doubts.get(name, 'it has changed')}. A trial restore has failed: {error!r}")
+        original = next(each.value for each in attributes if each.name == name)
+        with suppress(Exception):  # so may their `__eq__`, which proves nothing
+            found = [*filter(_loses_data, differences(original, copy))]
+            if isinstance(writer, _SliceWriter):
+                found = [*writer.discount_cuts(found)]
+            if found:
+                # The second writer of a slice cuts elsewhere, which shows what hooks build from a cut container.
+                second_copy = self._restore(attributes, second_writer.encode_parts(attributes))[name]
+                unsteady = {*map(_place_of, differences(copy, second_copy))}
+                for each in found:
+                    if not loss_rules.differs_in_each_restore(_place_of(each), unsteady):
+                        return _describe_loss(each, writer, name)
+        return None
+
+    def _restore(self, attributes: list[Attribute], parts: dict[str, bytes]) -> dict[str, Any]:
+        reader = _QuietReader(
+            self._encoding,
+            self._classes,
+            Strictness.STATE,
+            is_exact=True,
+            factories=self._factories,
+            shared=parts.get(SHARED_PART),
+        )
+        values = {name: reader.read(parts[name], shape_of(hint)) for name, _, hint in attributes}
+        reader.finish()
+        return values
+
+    def _failure(self, attribute: Attribute, loss: str) -> loss_rules.LossySnapshotError:
+        self._lossy_attribute = attribute.name
+        where = describe_attribute(self._owner, attribute.name, attribute.hint)
+        return loss_rules.proven_loss(self._with_advice(f"{where} is not restored exactly: {loss}"))
+
+
+class _QuietReader(ExactReader):
+    def _on_refusal(self, record: Any, refusal: Exception) -> None:
+        """Log nothing, because a cut may be the cause. The comparison finds an attribute that is missing."""
+
+
+class _SliceWriter(ExactWriter):
+    """Writes a list of values up to a limited size. It shortens further containers, and writes further records as None.
+
+    Args:
+        earlier: The progress of the earlier slices.
+        kept_items: How many items of a cut container are written, and how many links to shared records are followed.
+
+    Attributes:
+        cut_columns: What later slices must try.
+        hides_objects_from_hooks: Whether a cut separates a record with hooks from some of its contents.
+    """
+
+    def __init__(self, trial: TrialRestore, earlier: _Progress, kept_items: int, *, is_below_hooks: bool) -> None:
+        super().__init__(trial._encoding, trial._classes, trial._factories, keeps_identity=True)
+        self.shared_ids = trial._shared_ids  # a search would go through the whole state
+        self.progress = _Progress({}, {})
+        self.cut_columns: list[_Column] = []
+        self.object_count = 0
+        self.hides_objects_from_hooks = self._is_below_hooks = is_below_hooks
+        self.link_count = 0
+        self._earlier = earlier
+        self._kept_items = kept_items
+        self._is_in_hooked_record = False
+
+    def discount_cuts(self, found: Iterable[Difference]) -> Iterator[Difference]:
+        """Yield the differences that no cut explains, and postpone what a cut has kept from being compared."""
+        for each in found:
+            is_stored_container = type(each.original) in (*MAPPINGS, *SEQUENCES) and not _place_of(each)
+            if is_stored_container and self.progress.cut:
+                self.progress.compared.clear()
+                if self._cut(each.original):  # a set or a dict, some of whose keys have become None
+                    self.cut_columns.append(_Column([*contents_of([each.original])], ANY, is_below_hooks=True))
+            elif id(each.original) not in self.progress.cut:
+                yield each
+
+    def _has_room(self, count: int) -> bool:
+        return self.object_count + count <= (RECORD_OBJECTS_MAX if self._is_in_hooked_record else SLICE_OBJECTS)
+
+    def _capture_class(self, column: list[Any], cls: Any, shape: Shape, depth: int) -> Capture:
+        # The values of the slice, at depth 1, are never cut, so that the trial ends.
+        if depth > 1 and has_fields(cls) and has_identity(cls):
+            new_ids = {*map(id, column)}.difference(self._numbers)
+            is_link = not new_ids.isdisjoint(self.shared_ids or ())  # it may lead to the whole state
+            self.link_count += is_link
+            if (is_link and self.link_count > self._kept_items) or (
+                new_ids and not self._has_room(len(self._uncaptured))
+            ):
+                self._postpone([*filter(self._cut, column)], shape)
+                return [None] * len(column)
+        return (yield from super()._capture_class(column, cls, shape, depth))
+
+    def _capture_records(self, column: list[Any], kind: RecordClass, shape: Shape, depth: int) -> Capture:
+        self.object_count += len(column)
+        if self.shared_ids:
+            self.progress.compared.update(zip(map(id, column), column, strict=True))
+        was_in_hooked_record = self._is_in_hooked_record
+        self._is_in_hooked_record |= bool(kind.hooks)
+        try:
+            return (yield from super()._capture_records(column, kind, shape, depth))
+        finally:
+            self._is_in_hooked_record = was_in_hooked_record
+
+    def _capture_contents(self, column: list[Any], cls: Any, shape: Shape, depth: int) -> Capture:
+        if depth == 0:
+            self.object_count += len(column[0])
+        elif (cls in MAPPINGS or cls in SEQUENCES) and cls is not ChainMap:  # the maps of a ChainMap are cut instead
+            column = [self._shorten(each, shape) for each in column]
+        return super()._capture_contents(column, cls, shape, depth)
+
+    def _shorten(self, container: Any, shape: Shape) -> Any:
+        """Return a container itself if it fits into the slice, and otherwise its first items."""
+        cls: Any = type(container)
+        shapes = shape.items(cls)
+        is_large = len(container) > SLICE_OBJECTS
+        fits = self._has_room(len(container)) and not (is_large and id(container) in self._earlier.compared)
+        has_fixed_items = (cls is tuple and len(shapes) > 1) or (cls is dict and shape.fields(dict))
+        if fits or has_fixed_items or len(container) <= CUT_ITEMS:
+            self.object_count += len(container)
+            if is_large:
+                self.progress.compared[id(container)] = container
+            return container
+        self.object_count += CUT_ITEMS
+        if self._cut(container):
+            self._postpone(container, shapes[0])
+            self._postpone(container.values() if cls in MAPPINGS else (), shapes[-1])
+        if cls not in MAPPINGS:
+            items = islice(container, self._kept_items)
+            return deque(items, container.maxlen) if cls is deque else cls(items)
+        entries = dict(islice(container.items(), self._kept_items))
+        return defaultdict(container.default_factory, entries) if cls is defaultdict else cls(entries)
+
+    def _cut(self, value: object) -> bool:
+        """Note that a value is not written whole. Return whether no other slice tries its contents."""
+        self.hides_objects_from_hooks |= self._is_in_hooked_record
+        is_new = id(value) not in self.progress.cut and id(value) not in self._earlier.cut
+        self.progress.cut[id(value)] = value
+        return is_new
+
+    def _postpone(self, values: Iterable[Any], shape: Shape) -> None:
+        column = [*values]
+        if not ANY.plain_classes.issuperset(map(type, column)):
+            self.cut_columns.append(_Column(column, shape, self._is_below_hooks or self._is_in_hooked_record))
+
+
+def _loses_data(found: Difference) -> bool:
+    """Return whether a difference between the state and its restored copy is a reason to keep the log."""
+    if found.change in _MISMATCHES_WITHOUT_LOSS or isinstance(found.copy, CopyFactory):
+        return False
+    if found.change is Mismatch.CLASS and loss_rules.equals_its_copy(found.original, found.copy):
+        return False
+    if loss_rules.is_decimal_bookkeeping(found.original):
+        return False
+    place = _place_of(found)
+    is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
+    if place and (found.copy is None or is_unset_in_helper):
+        cls, name = place[-1]
+        is_of_library = not has_fields(cls) and is_from_library(cls)
+        if found.path.endswith(name) and loss_rules.may_be_computed_on_first_use(name, is_of_library=is_of_library):
+            return False
+    for cls, name in place:
+        is_cached_hash = has_fields(cls) and name in record_class(cls).cached_hash_names
+        if is_cached_hash or loss_rules.is_disposable(name, type(found.original)):
+            return False
+    return True
+
+
+def _place_of(found: Difference) -> _Place:
+    return tuple(
+        (cls, name)
+        for cls, name in found.attributes
+        if not (has_fields(cls) and name in record_class(cls).stored_names)
+    )
+
+
+def _describe_loss(found: Difference, writer: ExactWriter, attribute: str) -> _Loss:
+    """Name the omitted attribute that has lost data. The writer's first doubt may concern a harmless helper."""
+    place = _place_of(found)
+    reason = next((writer.omissions[each] for each in place if each in writer.omissions), writer.doubts[attribute])
+    part = f"a {type(found.original).__qualname__}"
+    if place:
+        part = f"`{'.'.join([place[0][0].__name__, *(name for _, name in place)])}`"
+    outcome = found.change.value.format(type(found.copy).__qualname__)
+    return _Loss(place, f"{reason}. A trial restore has shown that {part} {outcome}")

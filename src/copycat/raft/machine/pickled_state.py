@@ -1,0 +1,99 @@
+"""The state of a user's state machine that is declared with `pickle=True`.
+
+No other class ever unpickles, and this class does so only while a member's snapshot is restored.
+
+Source: protocol §7.4; docs/decisions/0025-the-exact-encoding.md.
+"""
+
+from functools import cached_property
+from operator import length_hint
+
+from copycat.errors import SnapshotError
+from copycat.raft.machine.tables import Steps
+from copycat.raft.machine.user_state import Attributes, Pieces, UserState
+from copycat.raft.protocol.exact import PickleCodec
+from copycat.raft.protocol.state_machine import Commit, Derived, StateMachine, StatePart
+from copycat.util.typedefs import TypeHint
+
+
+class PickledState(UserState):
+    """Pickles the attributes that the exact encoding cannot store, and the attributes that commands add."""
+
+    _pickle_failure = ""  # why the latest capture fell back on the exact encoding
+
+    def count(self, machine: StateMachine) -> int:
+        uncounted = (str, bytes, tuple, Derived, StatePart)
+        return sum(length_hint(each) for each in vars(machine).values() if not isinstance(each, uncounted))
+
+    def _capture_objects(
+        self, machine: StateMachine, attributes: Attributes, *, is_stored: bool
+    ) -> Steps[tuple[Pieces, list[str]]]:
+        undeclared = self._undeclared_names(machine)
+        self._pickle_failure = ""
+        try:
+            if is_stored:
+                self._require_keyword_on_all_members()
+            steps = self._pickle_codec(machine).capture(attributes, undeclared, self.stored_name, verifies=is_stored)
+            captured = yield from steps
+        except SnapshotError as error:
+            if undeclared:
+                raise
+            # A state that needs no keyword must not fail because of it, as with an unpicklable helper that hooks build.
+            self._pickle_failure = str(error)
+            return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
+        self.problems = []
+        return captured
+
+    def _with_advice(self, problem: object) -> str:
+        """Say why pickling has failed, which is the problem to solve."""
+        return self._pickle_failure or str(problem)
+
+    def _require_keyword_on_all_members(self) -> None:
+        """Raise SnapshotError unless the log's schema, which all members had, has the keyword."""
+        if not (self._host._context.is_trial or self.exact.allows_pickle(self._host.recorded_schema)):
+            raise SnapshotError(
+                "pickle=True takes effect once all members have the same class among their resources: deploy it"
+            )
+
+    def _find_problems(self, machine: StateMachine, attributes: Attributes, sample_size: int) -> list[str]:
+        return [*self._pickle_codec(machine).find_problems(attributes, self._undeclared_names(machine), sample_size)]
+
+    def _unpickle(self, machine: StateMachine, data: bytes) -> None:
+        owner = self._class.__name__
+        if not self.is_restoring_member:
+            raise SnapshotError(
+                f"the state of {owner} is pickled, because of pickle=True, and only the snapshot of a member is ever "
+                "unpickled: move the data with `copycat backup` and `copycat restore`"
+            )
+        for stored, is_declared, value in self._pickle_codec(machine).restore(data, accepts_edits=self.accepts_edits):
+            if (name := self.present_name(stored)) is None:
+                self.exact.warn_of_dropped_attribute(owner, stored)
+            elif is_declared and name not in self.annotations(machine):
+                self._drop_unknown_attribute(name, b"")
+            else:
+                setattr(machine, name, value)
+
+    def _pickle_codec(self, machine: StateMachine) -> PickleCodec:
+        found = {name: getattr(machine, name) for name in (*vars(machine), *self._host.existing_state_part_names())}
+        helpers = {
+            self.stored_name(name): each
+            for name, each in found.items()
+            if isinstance(each, Derived | StatePart) or each is self._host
+        }
+        return self.exact.with_pickle(machine, self._factories, helpers)
+
+    def _attribute_names(self, machine: StateMachine, kinds: dict[str, TypeHint]) -> list[str]:
+        names = super()._attribute_names(machine, kinds)
+        if not self._codec._is_exact():
+            return names
+        return [name for name in names if name in kinds or isinstance(getattr(machine, name), StatePart)]
+
+    def _undeclared_names(self, machine: StateMachine) -> list[str]:
+        """Return the attributes that are pickled although nothing declares them. State checks ignore them."""
+        kinds = self.annotations(machine)
+        return [
+            name
+            for name in super()._attribute_names(machine, kinds)
+            if name not in kinds and not isinstance(getattr(machine, name), Commit)
+            if not isinstance(getattr(self._class, name, None), cached_property)
+        ]

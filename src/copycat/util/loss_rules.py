@@ -1,0 +1,141 @@
+"""The rules by which the loss guard tells data from what a snapshot may omit.
+
+A snapshot that provably loses data fails, so that the log is kept. But a needless failure stops all compaction and
+backups of a program that works, so whatever these rules excuse causes only a warning. `copycat.io.exact.trial` applies
+them to the attributes of records, and `copycat.raft.machine.class_values` to the values in the body of a class.
+
+Add no rule. Each rule can hide a real loss, and users can say what they mean with `cached_property`, `ClassVar`,
+`pickle=True` or COPYCAT_ACCEPT_LOSS.
+
+Source: docs/decisions/0025-the-exact-encoding.md.
+"""
+
+import re
+from collections.abc import Container
+from decimal import Context, Rounded
+from typing import Any, Final
+
+from copycat.errors import SnapshotError
+
+ACCEPT_LOSS_ENV_VAR: Final = "COPYCAT_ACCEPT_LOSS"
+
+_MODULES_WITHOUT_DATA: Final = ("thread", "threading", "asyncio.locks", "logging")
+
+
+class LossySnapshotError(SnapshotError):
+    """A snapshot could be written, but would lose data. Earlier releases run such a class, so it is not refused."""
+
+
+def proven_loss(problem: str) -> LossySnapshotError:
+    """Return the error that fails a snapshot. `problem` names the loss, and says what to write."""
+    return LossySnapshotError(
+        f"{problem}. The log is kept, so nothing is lost yet. To take snapshots without that data, start the members "
+        f"with {ACCEPT_LOSS_ENV_VAR}=1"
+    )
+
+
+def with_pickle_advice(owner: str, problem: object) -> str:
+    """Add the general remedy to a report on state that the exact encoding cannot store."""
+    return f"{problem}. To store whatever Python can pickle, write `class {owner}(StateMachine, pickle=True)`"
+
+
+# -- all state ---------------------------------------------------------------------------------------------------------
+
+
+def restores_itself(machine: Any) -> bool:
+    """Return whether a state machine's own hooks may store or rebuild what the encoding omits.
+
+    Example: a `restore` that calls `super().restore(parts)`, and then fills the index of each record.
+    """
+    return bool(machine._overrides_hook("snapshot") or machine._overrides_hook("restore"))
+
+
+def is_cache_name(name: str) -> bool:
+    """Return whether the name of an attribute calls it a cache. Nothing else tells a cache from data.
+
+    Example: `self._price_cache = LRUCache(100)`.
+    """
+    return re.search(r"cache|memoi[sz]|(\b|_)(memo|lru)(\b|_)", name.lower()) is not None
+
+
+def is_decimal_bookkeeping(value: object) -> bool:
+    """Return whether a value is a decimal context, or the list in which it notes that it has rounded a result.
+
+    Example: `self.money = decimal.Context(prec=4)`, after a division.
+    """
+    return type(value) is Context or (type(value) is list and any(each is Rounded for each in value))
+
+
+# -- the attributes of a record that are not fields --------------------------------------------------------------------
+
+
+def is_stateless(value: Any) -> bool:
+    """Return whether an object that a hook assigns is as good as a new object. It does not even cause a warning.
+
+    Example: `self.lock = threading.Lock()` in `__post_init__`.
+    """
+    cls = type(value)
+    if cls in (dict, list, tuple):  # such as a table of methods
+        return all(map(callable, value.values() if cls is dict else value))
+    return (
+        isinstance(value, type)
+        or (callable(value) and cls.__module__ in ("builtins", "functools", "operator"))
+        or cls.__module__.lstrip("_") in (*_MODULES_WITHOUT_DATA, "struct", "zoneinfo")
+        or cls is range
+    )
+
+
+def is_disposable(name: str, cls: type) -> bool:
+    """Return whether an attribute with this name and class is a lock, a logger or a cache, whoever has assigned it.
+
+    Example: `order.log = logging.getLogger("orders")` in a command.
+    """
+    return (
+        is_cache_name(name)
+        or cls.__name__ == "_lru_cache_wrapper"
+        or any(each.__module__.lstrip("_") in _MODULES_WITHOUT_DATA for each in cls.__mro__)
+    )
+
+
+def may_be_computed_on_first_use(name: str, *, is_of_library: bool) -> bool:
+    """Return whether an attribute that a restore leaves None or unset may only remember a result.
+
+    Example: `self._parsed = self._parsed or parse(self.text)`.
+    """
+    return name.startswith("_") or is_of_library
+
+
+def equals_its_copy(original: object, copy: object) -> bool:
+    """Return whether an object that comes back with another class still compares equal.
+
+    Example: a member of a `StrEnum` that no annotation names, which comes back as its string.
+    """
+    return (original == copy) is True
+
+
+def differs_in_each_restore(place: tuple[object, ...], places_that_differ: Container[object]) -> bool:
+    """Return whether even two restores differ in an attribute, so that a command need not be the cause.
+
+    Example: `self.jitter = random.Random()` in `__post_init__`.
+    """
+    return bool(place) and place in places_that_differ
+
+
+# -- the values in the body of a state machine's class -----------------------------------------------------------------
+
+
+def is_declared_as_data(name: str, cls: type, *, is_annotated: bool, pickles: bool) -> bool:
+    """Return whether any change of a mutable object is a loss. Its own methods change it, which no scan can see.
+
+    Example: `graph: DiGraph = DiGraph()`. Without an annotation, it takes a record or `pickle=True`.
+    """
+    is_record = hasattr(cls, "__match_args__")
+    return not is_cache_name(name) and (is_annotated or pickles or (is_record and not name.isupper()))
+
+
+def is_read_as_data(name: str, *, is_changed_by_reader: bool) -> bool:
+    """Return whether a method that reads a value shows that the changes of commands to that value matter.
+
+    Example: `return len(self.votes)` does. `return self._squares.setdefault(n, n * n)` only uses a private cache.
+    """
+    return not is_cache_name(name) and not (name.startswith("_") and is_changed_by_reader)
