@@ -22,6 +22,7 @@ from tests.machines.members import Members
 
 import copycat
 from copycat.raft.protocol.operations import Operation, TypedOperations
+from copycat.raft.server import disk, driver
 from copycat.resource import StateMachine, command, query
 
 WARM_UP = 150
@@ -81,6 +82,10 @@ class Shop(StateMachine):
 
 async def run_cases(directory: str) -> None:
     """Print the name of each case, and run it. Valgrind writes its count at each call of `getpgrp`."""
+    # Under valgrind, the member would at random times take the dearer paths for slow disks and slow commands.
+    disk.INLINE_FLUSH_SECONDS_MAX = 60.0
+    disk.FLUSH_STALL_SECONDS = 60.0
+    driver.APPLY_MS_PER_PASS = 60_000
     cluster = Members(Shop)
     typed = TypedOperations(cluster.serializer, "shop")
 
