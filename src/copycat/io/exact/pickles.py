@@ -47,6 +47,7 @@ from copycat.io.exact.writer import (
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART
+from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import TypeHint
 
@@ -105,7 +106,8 @@ class PickleFallback:
             rest = [Attribute(*each) for each in attributes if each[0] not in pickled]
             writer = self._writer()
             if any(type(each.value) not in SCALAR_OR_NONE_TYPES for each in rest):
-                writer.pickled_ids = pickler.memo.copy().keys()
+                with paused_collector():
+                    writer.pickled_ids = pickler.memo.copy().keys()
             try:
                 pieces = yield from writer.write(rest)
                 inexact = {*writer.losses, *writer.doubts}
@@ -159,7 +161,8 @@ class PickleFallback:
 
     def _dump(self, pickler: "_Pickler", name: str) -> None:
         try:
-            pickler.dump_attribute(getattr(self._machine, name))
+            with paused_collector():
+                pickler.dump_attribute(getattr(self._machine, name))
         except _SampleCompleteError:
             pass
         except Exception as error:  # users' `__reduce__` may raise anything
@@ -203,7 +206,8 @@ class PickleFallback:
         unpickler = _Unpickler(part, self._named | {"self": machine}, reader)
         for name, is_declared in part.attributes.items():
             try:
-                value = unpickler.load_attribute()
+                with paused_collector():
+                    value = unpickler.load_attribute()
             except Exception as error:  # users' `__setstate__` may raise anything
                 if isinstance(error, MemoryError) or is_interruption(error):
                     raise

@@ -72,6 +72,11 @@ def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
         ) from error
 
 
+def read_accepted_call(host: "MachineHost", method: Method, data: bytes, verdict: bytes) -> CallArguments:
+    """Like `read_accepted`, for the logged call of a method."""
+    return read_accepted(host, method.log_name, lambda: method.read_exactly(host._codec, data, verdict))
+
+
 def encode_refused_result(
     host: "MachineHost", method: Method | None, result: Any, refusal: SerializationError | TooLargeError
 ) -> bytes:
