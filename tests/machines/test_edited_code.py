@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import copycat
-from copycat.resource.code_digests import code_digest
+from copycat.resource.code_digests import code_digest, implicit_digests, is_edited
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from tests.machines.test_edit_warnings import EDITED, problems
@@ -77,12 +77,17 @@ def program(changes=None, on_disk=None):
     for old, new in (changes or {}).items():
         assert old in text
         text = text.replace(old, new)
+    return load(text, on_disk).Shop
+
+
+def load(text, on_disk=None):
+    """Return a new module whose source can be found."""
     name = f"edited_code_{len(sys.modules)}"
     module = sys.modules[name] = types.ModuleType(name)
     module.__file__ = name
     linecache.cache[name] = 0, None, (text if on_disk is None else on_disk).splitlines(keepends=True), name
     exec(compile(text, name, "exec"), vars(module))
-    return module.Shop
+    return module
 
 
 def digest(cls):
@@ -91,6 +96,14 @@ def digest(cls):
 
 def test_digest_is_the_same_in_every_process_and_python():
     assert digest(program()) == 4054267761
+    cls = program(
+        {
+            "@dataclass": "@dataclass(slots=True)",
+            "self.cents += 0": "assert super() and root",
+            "FEE = 10": "import pathlib; folder = 'a'; root = pathlib.Path(folder)",
+        }
+    )
+    assert implicit_digests(cls, ()) == {"Order.__post_init__": 663885460, "Order.coupon": 523244754}
 
 
 @pytest.mark.parametrize(
@@ -102,6 +115,8 @@ def test_digest_is_the_same_in_every_process_and_python():
         {"return self.total": "return -self.total"},
         {"    cents: int\n": "    cents: int\n    count: int = 0\n"},
         {"FEE = 10": "FEE: int = (10)  # cents"},
+        {"#hook": "\nif __name__:\n    total = cents = price = 1"},
+        {"self.note = f": "self.note: str = f"},
         {"total": "income", "#hook": '__renamed__ = {"total": "income"}'},
         {"ship": "send", "#hook": '__renamed__ = {"ship": "send"}'},
         {"self.cents": "self.amount", "    cents: int\n": '    __renamed__ = {"cents": "amount"}\n    amount: int\n'},
@@ -141,6 +156,41 @@ def test_digest_follows_imported_constants(line):
     modules = [program(changes).__module__ for changes in ({}, {}, HARMFUL)]
     first, same, edited = (digest(program({"FEE = 10": line.format(each)})) for each in modules)
     assert first == same != edited
+
+
+FEES = "class Fees:\n    def of(self, cents): return {}\n"
+
+
+@pytest.mark.parametrize(
+    ("definitions", "members", "fee"),
+    [
+        (FEES.format("?") + "fees = Fees()", "", "fees.of(cents)"),
+        (FEES.format("?") + "fee_of = Fees().of", "", "fee_of(cents)"),
+        (FEES.format("?"), "def __init__(self): self.fees = Fees()", "self.fees.of(cents)"),
+        (FEES.format(0) + "class Low(Fees):\n    def of(self, cents): return ?", "fees: Fees", "self.fees.of(cents)"),
+        ("base = ?\nfee = 2 * base", "", "fee"),
+        ("fees = {}\nfees.update(tea=?)", "", "fees['tea']"),
+        ("fees = {}\nfor each in range(?):\n    fees[0] = each", "", "fees[0]"),
+        ("def of(a, b): return ?\nfee = functools.partial(of, 1)", "", "fee(1)"),
+        ("fee = functools.singledispatch(abs)\n@fee.register\ndef _(cents: int): return ?", "", "fee(1)"),
+        ("", "__FEE = ?", "self.__FEE"),
+        ("", "def __fee(self): return ?", "self.__fee()"),
+        ("", "BASE = ?; DOUBLE = 2 * BASE", "self.DOUBLE"),
+    ],
+    ids=range(12),
+)
+def test_digest_follows_objects_and_variables(definitions, members, fee):
+    changes = {"FEE = 10": definitions, "#hook": members, "+ FEE": f"+ {fee}"}
+    first, same, edited = (digest(program({a: b.replace("?", n) for a, b in changes.items()})) for n in "112")
+    assert first == same != edited
+
+
+def test_bytecode_of_another_python_is_no_edit(monkeypatch):
+    changes = {"return 2": "return 3"}
+    before = digest(program(on_disk=""))
+    assert is_edited(before, digest(program(changes, on_disk="")))
+    monkeypatch.setattr("copycat.resource.code_digests._COMPILER", 990)
+    assert not is_edited(before, digest(program(changes, on_disk="")))
 
 
 def test_digest_ignores_the_values_of_constants():
@@ -190,6 +240,7 @@ async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
     [
         ("stopped", HARMFUL),
         ("killed", {}),
+        ("killed", {'coupon: str = ""': 'coupon: str = ""; count: int = 1'}),
         ("killed", {"total -= 1": "total -= 2"}),
         ("killed", HARMLESS | {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}),
     ],
@@ -213,11 +264,11 @@ async def test_shared_directory_needs_to_accept_an_edit_for_only_one_start(kille
     assert await show(accepted, new, shared=True) == 0
 
 
-def run(scenario, members=1):
+def run(scenario, members=1, draft=None):
     async def with_shop(cluster):
         await scenario(cluster, await (await cluster.client()).create("shop", old))
 
-    simulate(with_shop, members, resources=[old := program()], options={"observer": None, "check_interval": 600.0})
+    simulate(with_shop, members, resources=[old := program(draft)], options={"observer": None, "check_interval": 600.0})
 
 
 def totals(cluster):
@@ -364,6 +415,51 @@ def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, nam
         assert f"the code of {name} " in problems(cluster, "a")[EDITED]
 
     run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("draft", "changes", "name"),
+    [
+        ({}, {'coupon: str = ""': 'coupon: str = "none"'}, "Order.coupon (used by Shop)"),
+        (
+            {"FEE = 10": "import typing\nclass Fees(typing.TypedDict): pass\nFEE = Fees().get(0, 1)"},
+            {"(0, 1)": "(0, 2)"},
+            "Shop.add",
+        ),
+        ({"Order(cents).price": "cents"}, {"cents += 0": "cents += 1"}, "Order.__post_init__ (used by Shop)"),
+        (
+            {"#hook": "def configure(self, executor): executor.schedule(10, self.ship)"},
+            {"total -= 1": "total -= 2"},
+            "Shop.configure",
+        ),
+    ],
+)
+def test_code_that_no_replayed_command_names_is_reported(no_early_snapshots, draft, changes, name):
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        cluster.releases.upgrade("a", Release.of(program(draft | changes)))
+        await asyncio.sleep(3)
+        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+
+    run(scenario, draft=draft)
+
+
+def test_timer_that_fell_due_during_downtime_is_reported(no_early_snapshots):
+    draft = {"schedule(50": "schedule(60_000"}
+
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await cluster.nodes["a"].server.take_snapshot()
+        cluster.crash("a")
+        await asyncio.sleep(100)
+        cluster.start("a")
+        await asyncio.sleep(3)
+        assert totals(cluster) == {-1}
+        cluster.releases.upgrade("a", Release.of(program(draft | {"total -= 1": "total -= 2"})))
+        await asyncio.sleep(3)
+        assert "the code of Shop.ship " in problems(cluster, "a")[EDITED]
+
+    run(scenario, draft=draft)
 
 
 @pytest.mark.slow

@@ -50,6 +50,8 @@ class Model(pydantic.BaseModel):
     name: str
     id: UUID = pydantic.Field(default_factory=uuid4)
 
+SOLD, STOCK, NUMBERS, price_cache = 0, {}, iter(range(9)), {}
+
 class Shop(StateMachine):
     items: list = []
 
@@ -95,6 +97,11 @@ MISTAKES = {
     "seen: ClassVar = []\ncommand def o(self): self.seen.append(1)": "changes self.seen, which is not stored",
     "sold = 0\ncommand def p(self): self.sold += 1": "write `sold: int = ...`",
     "last: int = 0\ncommand def q(self): Shop.last += 1": "changes Shop.last, which is not stored",
+    "command def v(self):\n  global SOLD\n  SOLD += 1": "changes the global SOLD in v, which is not stored",
+    "def take(self): STOCK['tea'][0] -= 1\ncommand def w(self): self.take()": "changes the global STOCK in take",
+    "command def wipe(self): STOCK.clear()": "changes the global STOCK in wipe",
+    "command def number(self): return next(NUMBERS)": "changes the global NUMBERS in number",
+    "command def made(self): Order.made += 1": "changes the global Order.made in made",
     "command def r(self): self.winner = 1": "write `self.winner = ...` in __init__",
     "command def s(self): Shop.size(self)": "write `super().size(...)`",
     "@property\nquery def t(self): pass": "Shop.t is not an operation",
@@ -107,6 +114,9 @@ MISTAKES = {
 }
 
 CORRECT = [
+    "command def a(self, STOCK): STOCK[SOLD] = price_cache[1] = next(iter(STOCK))",
+    "command def a(self): STOCK['tea'] = 1  # copycat: ignore",
+    "query def a(self): STOCK['tea'] = 1",
     "prices = {'tea': 1}\nrows = ({'a': 1},)\nlimit = 3\ncommand def a(self): return self.prices['tea']",
     "log = logging.getLogger('shop')\nEMPTY: ClassVar = {}",
     "command def a(self): self.items.append(repr(type(Plain())))",

@@ -4,7 +4,8 @@ The search follows names: to the user's functions, methods, decorators and const
 none of that code. It may miss an edit, or report a harmless edit, so a digest never refuses a start.
 
 A digest comes from the syntax tree without docstrings and annotations, so it depends neither on the layout nor on the
-release of Python. If the source is missing, or a deployment has already replaced it, the bytecode stands in for it.
+release of Python. If the source is missing, or a deployment has already replaced it, the bytecode stands in for it, and
+the upper bits of the digest identify the compiler.
 
 A constant counts by the source of its assignments, because its value may be a process id or a large table. Without
 source it does not count. A name that `__renamed__` declares counts as its stored name.
@@ -16,97 +17,198 @@ import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial, reduce
 from importlib.util import resolve_name
 from inspect import getattr_static
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from operator import xor
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from copycat.io.exact.shapes import classes_in
+from copycat.io.exact.objects import has_fields, record_class
+from copycat.io.exact.shapes import KnownClasses, classes_in
 from copycat.raft.machine.tables import PLAIN_TYPES
 from copycat.raft.protocol.exact import annotations_and_modules
-from copycat.raft.protocol.operations import Method
+from copycat.raft.protocol.operations import Method, operation_methods
+from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.determinism import definitions_in, is_users_module
 from copycat.util.renames import declared_renames
 
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
 _TABLE_CHARACTERS_MIN: Final = 20_000
+_CHECKSUM_BITS: Final = 32
+_COMPILER: Final = 10 * sys.version_info.minor + sys.flags.optimize
 
 _Renames = frozenset[tuple[str, str]]  # pairs of a present name and a stored name
 
 
 def code_digest(machine: type, functions: list[Any], attributes: Collection[str]) -> int:
     """Return a digest of some methods, and of all that they reach except for the initial values of `attributes`."""
-    return _Search(machine, attributes).digest(functions)
+    return _Search(_scope_of(machine), attributes).digest(functions)
+
+
+def implicit_digests(machine: type, attributes: Collection[str]) -> dict[str, int]:
+    """Return digests of what commands may run without naming it: defaults of fields, special methods and validators.
+
+    Each has a digest of its own, so that a new field or class is no edit.
+    """
+    found: dict[str, set[int]] = {}
+    scope = _scope_of(machine)
+    for cls in scope.classes:
+        for name in () if cls in machine.__mro__ else (*_field_names(cls), *_implicit_methods(cls)):
+            search = _Search(scope, attributes)
+            search.add_member(cls, name)
+            if search.is_started:
+                found.setdefault(f"{cls.__name__}.{name}", set()).add(search.digest([]))
+    # Classes may share a name. With `slots=True`, some releases of Python also keep a copy of the class.
+    return {key: reduce(xor, digests) for key, digests in sorted(found.items())}
+
+
+def is_edited(old: int, new: int) -> bool:
+    """Return whether two digests show an edit. The bytecode of two compilers shows nothing."""
+    compilers = {old >> _CHECKSUM_BITS, new >> _CHECKSUM_BITS} - {0}
+    return old != new and len(compilers) < 2
+
+
+@lru_cache(maxsize=1024)
+def _scope_of(machine: Any) -> "_Scope":
+    """Return the user's classes whose objects a command may meet, although only another method names them."""
+    hints, modules = annotations_and_modules(machine)
+    takes_anything = any(each._argument_modules for each in operation_methods(machine))
+    named = KnownClasses(hints, modules).imported if takes_anything else classes_in(hints)
+    declared = _Scope(machine, [machine, *named])
+    search = _Search(declared, ())
+    members = [each for base in _users_bases(machine, machine) for each in vars(base).items()]
+    search.digest([each for name, each in members if name == "__init__" or not name.endswith("__")])
+    bases = (declared.classes | search.other_classes).difference(machine.__mro__)
+    # `__subclasses__` would depend on what else this process has imported.
+    visible = [each for name in {*modules, *(e.__module__ for e in bases)} for each in _variables_of(name).values()]
+    subclasses = [each for each in visible if issubclass(type(each), type) and _inherits(each, bases)]
+    return _Scope(machine, [machine, *bases, *subclasses])
+
+
+def _inherits(cls: type, bases: set[type]) -> bool:
+    with suppress(TypeError):  # its metaclass is unhashable
+        return not bases.isdisjoint(cls.__mro__) and StateMachine not in cls.__mro__
+    return False
+
+
+class _Scope:
+    """What all searches for one state machine share: the classes in which any attribute may be looked up."""
+
+    def __init__(self, machine: type, classes: list[type]) -> None:
+        self.machine = machine
+        self.classes = {base for each in classes for base in _users_bases(each, machine)}
+        self.renames = frozenset((new, old) for e in self.classes for old, new in declared_renames(e).items() if new)
+        self._bindings: dict[int, _Bindings] = {}
+
+    def bindings_of(self, module: dict[str, Any]) -> "_Bindings":
+        if id(module) not in self._bindings:
+            self._bindings[id(module)] = _bindings(_source(module.get("__file__") or "", module), self.renames)
+        return self._bindings[id(module)]
+
+
+class _Code(NamedTuple):
+    """The text that stands for a function or a statement, and the names of the globals and attributes that it uses."""
+
+    text: str
+    variables: frozenset[str] = frozenset()
+    attributes: frozenset[str] = frozenset()
+    is_bytecode: bool = False
 
 
 class _Search:
     """Collects the texts of the functions and assignments that some methods reach."""
 
-    def __init__(self, machine: type, attributes: Collection[str]) -> None:
-        self._machine = machine
+    def __init__(self, scope: _Scope, attributes: Collection[str]) -> None:
+        self._scope = scope
+        self._machine = scope.machine
         self._attributes = attributes
-        classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
-        self._stored = {new: old for each in classes for old, new in declared_renames(each).items() if new}
-        self._renames = frozenset(self._stored.items())
-        self._texts = set[str]()
-        self._names = set[str]()
-        self._owners: list[Any] = []  # the classes and modules in which any of the names may be looked up
-        self._left: list[tuple[str, Any]] = [("", each) for each in classes]
-        self._seen_values: dict[tuple[str, int], object] = {}
+        self._stored = dict(sorted(scope.renames))
+        self._found = set[_Code]()
+        self._names = set[str]()  # of attributes, which may belong to any of the classes and modules
+        self.other_classes = set[type]()
+        self._modules = set[ModuleType]()
+        self._left: list[Any] = []
+        self._seen_values: dict[int, object] = {}
         self._seen_variables = set[tuple[int, str]]()
 
+    @property
+    def is_started(self) -> bool:
+        return bool(self._found or self._left)
+
     def digest(self, functions: list[Any]) -> int:
-        self._left += [("", each) for each in functions]
+        self._left += functions
         while self._left:
             while self._left:
-                self._add_value(*self._left.pop())
-            for owner in self._owners:
-                for name in self._names.intersection(vars(owner)):
-                    if type(owner) is ModuleType:
-                        self._add_variable(vars(owner), name)
-                    elif self._stored.get(name, name) not in self._attributes or owner not in self._machine.__mro__:
-                        self._add_variable(getattr(sys.modules.get(owner.__module__), "__dict__", {}), name, owner)
-        return crc32(ascii(sorted(self._texts)).encode())
+                self._add_value(self._left.pop())
+            for module in self._modules:
+                for name in self._names.intersection(vars(module)):
+                    self._add_variable(vars(module), name)
+            for cls in (*self._scope.classes, *self.other_classes) if self._names else ():
+                for name in vars(cls).keys() & self._names:
+                    is_state = cls in self._machine.__mro__ and self._stored.get(name, name) in self._attributes
+                    if not is_state and name not in _field_names(cls):
+                        self.add_member(cls, name)
+        compiler = _COMPILER if any(each.is_bytecode for each in self._found) else 0
+        return compiler << _CHECKSUM_BITS | crc32(ascii(sorted({each.text for each in self._found})).encode())
 
-    def _add_value(self, name: str, value: Any) -> None:
-        if (name, id(value)) in self._seen_values:
+    def _add_value(self, value: Any) -> None:
+        if id(value) in self._seen_values:
             return
-        self._seen_values[name, id(value)] = value
+        self._seen_values[id(value)] = value
         machine = self._machine
-        if issubclass(type(value), type):
-            self._owners += [each for each in value.__mro__ if is_users_module(each.__module__, machine)]
-            self._left += _special_methods(value) if name and not issubclass(machine, value) else ()
-        elif type(value) is ModuleType:
-            self._owners += [value] if is_users_module(value.__name__, machine) else []
-        elif type(value) is FunctionType and is_users_module(value.__globals__.get("__name__", ""), machine):
-            self._add_text(value.__globals__, *_describe_function(value, self._renames))
+        kind: Any = type(value)
+        if issubclass(kind, type):
+            self.other_classes.update(bases := _users_bases(value, machine))
+            self._left += [vars(e)[name] for e in bases if e not in machine.__mro__ for name in _implicit_methods(e)]
+        elif kind is ModuleType:
+            if is_users_module(value.__name__, machine):
+                self._modules.add(value)
+        elif kind is FunctionType and is_users_module(value.__globals__.get("__name__", ""), machine):
+            self._add_code(value.__globals__, _describe_function(value, self._scope.renames))
             self._left += _enclosed_values(value)
+        elif issubclass(kind, Method):
+            self._left += [value.function, value.precheck]
+            self._found.update(map(_Code, _namesake_orders(value, machine)))
         else:
-            self._left += [("", each) for each in _wrapped_functions(value)]
+            self._left += _wrapped_functions(value)
 
-    def _add_text(self, module: dict[str, Any], text: str, names: Collection[str]) -> None:
-        self._texts.add(text)
-        self._names.update(names)
-        for name in names:
+    def _add_code(self, module: dict[str, Any], code: _Code) -> None:
+        self._found.add(code)
+        self._names.update(code.attributes)
+        for name in code.variables:
             self._add_variable(module, name)
 
-    def _add_variable(self, module: dict[str, Any], name: str, cls: type | None = None) -> None:
-        """Add a variable of a module, or of one of its classes, with the statements that assign or import it."""
-        variables, key = (module, (id(module), name)) if cls is None else (vars(cls), (id(cls), name))
-        if name not in variables or key in self._seen_variables:
+    def add_member(self, cls: type, name: str) -> None:
+        """Add a method or a variable of a class, with the statements that assign it."""
+        if (id(cls), name) not in self._seen_variables:
+            self._seen_variables.add((id(cls), name))
+            if name not in _field_names(cls):
+                self._left.append(vars(cls).get(name))
+            module = _variables_of(cls.__module__)
+            written = name.replace(f"_{cls.__name__.lstrip('_')}__", "__")
+            for code in self._scope.bindings_of(module).assignments.get(f"{cls.__qualname__}.{written}", ()):
+                text = f"{self._stored.get(name, written)} {code.text}"
+                # The body of a class also sees the variables of that class.
+                self._add_code(module, _Code(text, code.variables, code.attributes | code.variables))
+
+    def _add_variable(self, module: dict[str, Any], name: str) -> None:
+        """Add a variable of a module, with the statements that assign or import it."""
+        if name not in module or (id(module), name) in self._seen_variables:
             return
-        self._seen_variables.add(key)
-        self._left.append((name, variables[name]))
-        bindings = _bindings(_source(module.get("__file__") or "", module), self._renames)
-        for text, names in bindings.assignments.get(name if cls is None else f"{cls.__qualname__}.{name}", ()):
-            # A variable such as `app = create_app()` would lead to the whole program.
-            self._add_text(module, f"{self._stored.get(name, name)} {text}", names if name.isupper() else ())
-        for origin, original in (
-            (*bindings.imports.get(name, ()), *bindings.imports.get("*", ())) if cls is None else ()
-        ):
+        self._seen_variables.add((id(module), name))
+        self._left.append(module[name])
+        bindings = self._scope.bindings_of(module)
+        # A library's object, as in `app = create_app()`, would lead to the whole program.
+        home = str(type(module[name]).__module__)
+        is_standard = home.partition(".")[0] in sys.stdlib_module_names
+        is_data = name.isupper() or is_standard or is_users_module(home, self._machine)
+        for code in bindings.assignments.get(name, ()):
+            text = f"{name} {code.text}"
+            self._add_code(module, code._replace(text=text) if is_data else _Code(text))
+        for origin, original in (*bindings.imports.get(name, ()), *bindings.imports.get("*", ())):
             with suppress(ImportError, KeyError):  # the statement has not run
                 if is_users_module(absolute := resolve_name(origin, module.get("__package__")), self._machine):
                     self._add_variable(vars(sys.modules[absolute]), name if original == "*" else original)
@@ -116,14 +218,14 @@ class _Bindings:
     """The statements of a module that give values to names outside of functions, by qualified name.
 
     Attributes:
-        assignments: The text that stands for each statement, and the names that it uses.
+        assignments: The statements that assign or fill each variable.
         imports: The module of each `from` statement, and the name in that module.
     """
 
     def __init__(self, source: str, renames: _Renames) -> None:
-        self.assignments: dict[str, list[tuple[str, frozenset[str]]]] = {}
+        self.assignments: dict[str, list[_Code]] = {}
         self.imports: dict[str, list[tuple[str, str]]] = {}
-        self._stored = dict(renames)
+        self._stored = dict(sorted(renames))
         with suppress(SyntaxError, ValueError):
             self._add(ast.parse(_TABLE.sub(_shorten_table, source)), "")
 
@@ -134,6 +236,11 @@ class _Bindings:
                     self._add_assignment(prefix, targets, value)
                 case ast.AnnAssign(target, value=ast.expr() as value) | ast.AugAssign(target, value=value):
                     self._add_assignment(prefix, [target], value)
+                case ast.Expr(ast.Call(ast.Attribute(target, "update" | "append" | "extend" | "add")) as call):
+                    self._add_assignment(prefix, [target], call)
+                case ast.For(target, value):
+                    self._add_assignment(prefix, [target], value)
+                    self._add(node, prefix)
                 case ast.ImportFrom(module, aliases, level):
                     for each in aliases:
                         found = self.imports.setdefault(prefix + (each.asname or each.name), [])
@@ -144,11 +251,11 @@ class _Bindings:
                     self._add(node, prefix)
 
     def _add_assignment(self, prefix: str, targets: list[ast.expr], value: ast.expr) -> None:
-        text, names = _syntax(value, self._stored), _names_in([value])
+        code = _describe_syntax([value], self._stored)
         for target in targets:
             for each in target.elts if isinstance(target, ast.Tuple) else [target]:
                 name = ast.unparse(each).partition("[")[0]
-                self.assignments.setdefault(prefix + name, []).append((text, names))
+                self.assignments.setdefault(prefix + name, []).append(code)
 
 
 _bindings = lru_cache(maxsize=64)(_Bindings)
@@ -163,35 +270,57 @@ def _source(file: str, module: dict[str, Any]) -> str:
     return "".join(linecache.getlines(file, module))
 
 
-def _names_in(trees: list[Any]) -> frozenset[str]:
-    nodes = [node for tree in trees if tree is not None for node in ast.walk(tree)]
-    names = [e.id if isinstance(e, ast.Name) else e.attr for e in nodes if isinstance(e, ast.Name | ast.Attribute)]
-    return frozenset(name for name in names if not name.endswith("__"))
+def _variables_of(module: str) -> dict[str, Any]:
+    return getattr(sys.modules.get(module), "__dict__", {})
 
 
-def _special_methods(cls: type) -> Iterator[tuple[str, Any]]:
-    """Yield methods such as `__post_init__`, except for those that Python or a library has generated."""
-    for base in cls.__mro__:
-        for name, each in vars(base).items():
-            is_special = name.endswith("__") and type(each) is FunctionType
-            if is_special and each.__code__.co_qualname.endswith(f"{base.__name__}.{name}"):
-                yield name, each
+@lru_cache(maxsize=4096)
+def _users_bases(cls: Any, machine: Any) -> list[type]:
+    return [each for each in cls.__mro__ if is_users_module(each.__module__, machine)]
 
 
-def _enclosed_values(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+def _field_names(cls: type) -> Collection[str]:
+    return record_class(cls).stored_names if has_fields(cls) else ()
+
+
+def _implicit_methods(cls: type) -> Iterator[str]:
+    """Name validators, and methods such as `__post_init__`, except for those that Python or a library has generated."""
+    decorators = vars(cls).get("__pydantic_decorators__")
+    validators = ("model_post_init", *decorators.field_validators, *decorators.model_validators) if decorators else ()
+    for name, each in vars(cls).items():
+        is_special = name.endswith("__") and type(each) is FunctionType and not name.startswith("__annotate")
+        if name in validators or (is_special and each.__code__.co_qualname.endswith(f"{cls.__name__}.{name}")):
+            yield name
+
+
+def _namesake_orders(method: Method, machine: type) -> Iterator[str]:
+    """Describe the order of the parameters' classes that share a name, which decides how logged arguments are read."""
+    classes = classes_in(method.kinds)
+    for name in {each.__name__ for each in classes}:
+        if len(namesakes := [each for each in classes if each.__name__ == name]) > 1:
+            # The name of a script's module differs between processes.
+            yield ascii([(each.__module__.removeprefix(machine.__module__), each.__qualname__) for each in namesakes])
+
+
+def _enclosed_values(function: FunctionType) -> Iterator[Any]:
+    for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet
-            yield name, cell.cell_contents
+            yield cell.cell_contents
 
 
 def _wrapped_functions(value: Any) -> list[Any]:
-    if type(value) in (dict, list, tuple):  # such as a table of handlers
-        return [each for each in (value.values() if type(value) is dict else value) if type(each) is FunctionType]
-    if type(value) in (staticmethod, classmethod, property):
-        return [value.fget, value.fset] if type(value) is property else [value.__func__]
-    if issubclass(type(value), Method):
-        return [value.function, value.precheck]
-    return [getattr_static(value, name, None) for name in ("__wrapped__", "func")]
+    kind = type(value)
+    if kind in (dict, MappingProxyType, list, tuple):  # such as a table of handlers
+        items = value if kind in (list, tuple) else value.values()
+        return [each for each in items if issubclass(type(each), FunctionType | type)]
+    if kind in (staticmethod, classmethod, MethodType):
+        return [value.__func__]
+    if kind is property:
+        return [value.fget, value.fset]
+    if kind is partial:
+        return [value.func]
+    # The last two belong to `singledispatch` and `singledispatchmethod`.
+    return [getattr_static(value, name, None) for name in ("__wrapped__", "func", "registry", "dispatcher")]
 
 
 def _constant(value: Any) -> str:
@@ -203,17 +332,41 @@ def _constant(value: Any) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _describe_function(function: FunctionType, renames: _Renames) -> tuple[str, frozenset[str]]:
-    """Return the text that stands for a function, and the names of the globals and attributes that it uses."""
+def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
     code = function.__code__
     codes = [*_nested_codes(code)]
     names = frozenset(name for each in codes for name in each.co_names if not name.endswith("__"))
     source = _source(code.co_filename, function.__globals__)
-    if code in _compiled_codes(source):
-        tree: Any = definitions_in(source)[code.co_firstlineno]
-        defaults = _names_in([*tree.args.defaults, *tree.args.kw_defaults])
-        return _syntax([tree.args, tree.body], dict(renames)), names | defaults
-    return ascii([(each.co_code, each.co_names, _constant(each.co_consts)) for each in codes]), names
+    if code not in _compiled_codes(source):
+        text = ascii([(each.co_code, each.co_names, _constant(each.co_consts)) for each in codes])
+        return _Code(text, names, names, is_bytecode=True)
+    tree: Any = definitions_in(source)[code.co_firstlineno]
+    found = _describe_syntax([tree.args, tree.body], dict(sorted(renames)))
+    defaults = _describe_syntax([tree.args.defaults, tree.args.kw_defaults], {}).variables  # may be those of a class
+    mangled = {name for name in names if name.startswith("_") and name[name.find("__", 1) :] in found.attributes}
+    return _Code(found.text, found.variables | defaults, found.attributes | defaults | mangled)
+
+
+def _describe_syntax(trees: list[Any], stored: Mapping[str, str]) -> _Code:
+    """Take the names from the syntax, too. Those in bytecode depend on what the compiler optimizes away."""
+    variables = set[str]()
+    attributes = set[str]()
+    local = set[str]()
+    left = [*trees]
+    for node in left:  # the list grows during the iteration
+        match node:
+            case list():
+                left += node
+            case ast.Name(name, ast.Store()) | ast.arg(name):
+                local.add(name)
+            case ast.Name(name):
+                variables.add(name)
+            case ast.Attribute(value, name) if not name.endswith("__"):
+                attributes.add(name)
+                left.append(value)
+            case ast.AST():
+                left += [each for key, each in ast.iter_fields(node) if key not in _IGNORED_FIELDS]
+    return _Code(_syntax(trees, stored), frozenset(variables - local), frozenset(attributes))
 
 
 @lru_cache(maxsize=8)
@@ -237,6 +390,8 @@ def _syntax(node: Any, stored: Mapping[str, str]) -> str:
             return ""
         case list():
             return "".join(_syntax(each, stored) for each in node)
+        case ast.AnnAssign(target, value=value):
+            return "" if value is None else _syntax(ast.Assign([target], value), stored)
         case ast.JoinedStr(values):
             return "f" + ascii("".join(str(e.value) if type(e) is ast.Constant else _syntax(e, stored) for e in values))
         case ast.Attribute(value, name) | ast.keyword(str(name), value):

@@ -1,7 +1,8 @@
 """Searches the source of a user's state machine for lines that break the rules of replication.
 
 The search starts at the commands and hooks, and follows the user's own methods, functions and record classes. It runs
-none of them. It can miss a cause, or suspect a harmless line, so its findings never refuse a class.
+none of them. It can miss a cause, or suspect a harmless line, so its findings never refuse a class. They refuse
+only one edit: a new field whose default reads the clock or a random number.
 """
 
 import ast
@@ -33,17 +34,17 @@ SORT_ADVICE: Final = "write sorted(...)"
 IGNORE_COMMENT: Final = "# copycat: ignore"
 
 _CLOCK_ADVICE: Final = "read the time from self.executor.time, or the date from self.commit.time"
+_RANDOM_ADVICE: Final = "pass the value as an argument, or number things with self.executor.index"
 _ADVICE_BY_FUNCTION: Final = {
     r"time\.(time|monotonic)(_ns)?|date(time)?\.(now|utcnow|today)|django\.utils\.timezone\.now": _CLOCK_ADVICE,
-    r"uuid\.uuid[1467]|secrets\.(token_|rand).*|(System)?Random\.\w+|(posix|nt)\.urandom": (
-        "pass the value as an argument, or number things with self.executor.index"
-    ),
+    r"uuid\.uuid[1467]|secrets\.(token_|rand).*|(System)?Random\.\w+|(posix|nt)\.urandom": _RANDOM_ADVICE,
     r"_?io\.open|os\.getenv|(posix|nt)\.getpid|_socket\.gethostname|builtins\.hash": "pass the value as an argument",
     r"sys\.exit": "raise an error instead",
 }
 _CLOCK_CALLS: Final = {("strftime", 1), ("localtime", 0), ("gmtime", 0), ("ctime", 0), ("asctime", 0)}
 """The functions of the module `time` that read the clock if they get only so many arguments."""
 
+_LIBRARIES: Final = ("copycat", "attr", "msgspec", "pydantic")  # wherever they are installed
 _HOOKS: Final = ("configure", "register", "expire", "close", "upgrade", "restored_from_backup")
 _MUTATOR: Final = re.compile(
     r"add|clear|discard|insert|remove|setdefault|sort|reverse|rotate|subtract|move_to_end|\w*update|(append|extend|pop)(left|item)?"
@@ -100,6 +101,14 @@ def _is_used_by_commands(machine: Any, name: str) -> bool:
     with suppress(Exception):  # as in `_search`
         nodes = (node for each in _Search(machine, ()).reachable_sources(()) for node in ast.walk(each.tree))
         return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
+    return False
+
+
+def has_varying_default(machine: type, record: type, field: str) -> bool:
+    """Return whether the source gives a field a value from the clock, a random number or the process id."""
+    with suppress(Exception):  # as in `_search`
+        found = _Search(machine, ()).in_default(record, field)
+        return any(each.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in each.finding for each in found)
     return False
 
 
@@ -204,6 +213,19 @@ class _Search:
         list(chain(self.run(), *map(self._in_function, further)))
         return [_Source(each) for each in self._visited if type(each) is FunctionType]
 
+    def in_default(self, record: type, field: str) -> Iterator[Suspect]:
+        """Search the default of a field, and the values that the record's hooks assign to that field."""
+        for source in (_Source(base) for base in record.__mro__ if self._is_users(base)):
+            for statement in source.tree.body:
+                is_hook = getattr(statement, "name", "").endswith(("post_init", "post_init__"))
+                for node in ast.walk(statement) if is_hook else [statement]:
+                    match node:
+                        case ast.AnnAssign(target, value=ast.expr() as value) | ast.Assign([target], value):
+                            if ast.unparse(target).removeprefix("self.") == field:
+                                yield from self._in_code(source, value)
+            if any(getattr(getattr(each, "target", None), "id", "") == field for each in source.tree.body):
+                return  # this class overrides the defaults of its bases
+
     def _is_users(self, code: Any) -> bool:
         return code is not StateMachine and is_users_module(code.__module__, self._machine)
 
@@ -215,6 +237,7 @@ class _Search:
             for statement in [source.tree] if isinstance(source.tree, ast.Lambda) else source.tree.body:
                 yield from self._in_code(source, statement)
             yield from self._set_iterations(source)
+            yield from self._changed_globals(source)
             if function in self._methods and function.__name__ != "__init__":
                 yield from self._lost_changes(source)
                 yield from self._stored_objects(source)
@@ -348,6 +371,31 @@ class _Search:
                 advice = own_value_advice(self._machine, name, shared)
                 yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
 
+    def _changed_globals(self, source: _Source) -> Iterator[Suspect]:
+        """Search a function for changes to variables of modules, which a replay repeats, but no snapshot holds."""
+        nodes = [*ast.walk(source.tree)]
+        declared = {name for each in nodes if isinstance(each, ast.Global) for name in each.names}
+        found: list[ast.expr] = []
+        for node in nodes:
+            match node:
+                case ast.Name(name, ast.Store()) if name in declared:
+                    found.append(node)
+                case ast.Call(ast.Name("next"), [counter, *_]) if source.resolve(counter) is not None:
+                    found.append(counter)
+        for changed in _changed_expressions(source):
+            while isinstance(changed, ast.Subscript):
+                changed = changed.value
+            owner = source.resolve(changed.value) if isinstance(changed, ast.Attribute) else None
+            if any(owner is each for each in self._machine.__mro__):  # see `_lost_changes`
+                continue
+            is_assigned = isinstance(changed, ast.Attribute) and isinstance(changed.ctx, ast.Store)
+            if (is_assigned and owner is not None) or issubclass(type(source.resolve(changed)), CONTAINERS):
+                found.append(changed)
+        for each in found:
+            if not is_cache_name(name := ast.unparse(each)):
+                what = f"changes the global {name} in {getattr(source.tree, 'name', 'a lambda')}, which is not stored"
+                yield from source.suspect(each, what, f"keep it in an attribute of {self._machine.__name__}")
+
     def _is_undeclared(self, changed: ast.expr) -> bool:
         """Return whether a target is an attribute of the machine whose assignment would make snapshots fail."""
         name = _assigned_attribute(changed)
@@ -405,7 +453,7 @@ def is_users_module(module: str, machine: type) -> bool:
     """Return whether a module is in the package of a state machine, or else in no library."""
     package = str(module).partition(".")[0]
     file = getattr(sys.modules.get(module), "__file__", None) or ""
-    is_library = package == "copycat" or package in sys.stdlib_module_names or "-packages" in file
+    is_library = package in _LIBRARIES or package in sys.stdlib_module_names or "-packages" in file
     return package == machine.__module__.partition(".")[0] or not is_library
 
 
@@ -421,20 +469,22 @@ def _function_of(member: Any) -> Any:
 
 def _changes(source: _Source) -> Iterator[tuple[ast.expr, str, str]]:
     """Yield each expression that a function changes, with its start: "self" and "votes" for `self.votes[name]`."""
-    for node in ast.walk(source.tree):
-        match node:
-            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
-                changed: ast.expr = node
-            case ast.Call(function, [first, *_]) if _MUTATING_FUNCTION.fullmatch(ast.unparse(function)):
-                changed = first
-            case ast.Call(ast.Attribute(owner, name)) if _MUTATOR.fullmatch(name):
-                changed = owner
-            case _:
-                continue
+    for changed in _changed_expressions(source):
         text = ast.unparse(changed)
         # A call may have returned a copy, unless it only computes a key.
         if (root := _ROOT.match(text)) and "(" not in re.sub(r"\[.*\]", "", text[root.end() :]):
             yield changed, root[1], root[2]
+
+
+def _changed_expressions(source: _Source) -> Iterator[ast.expr]:
+    for node in ast.walk(source.tree):
+        match node:
+            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                yield node
+            case ast.Call(function, [first, *_]) if _MUTATING_FUNCTION.fullmatch(ast.unparse(function)):
+                yield first
+            case ast.Call(ast.Attribute(owner, name)) if _MUTATOR.fullmatch(name):
+                yield owner
 
 
 def _reads(node: ast.AST, name: str) -> bool:

@@ -4,6 +4,7 @@ The log records the digests of a class's methods as the schema of a second type,
 real schema thus stays that of release 0.12, which ignores the schemas of types that it lacks.
 """
 
+import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -17,21 +18,34 @@ from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.protocol.entries import BlockKind, Capability, ItemKind, iterate_items, recorded_schemas, unpack_types
 from copycat.raft.protocol.operations import Command, operation_methods
 from copycat.raft.protocol.wire import decode_operations
-from copycat.resource.operations import CATALOG, TOGETHER
+from copycat.resource.operations import CATALOG, CREATE, TOGETHER
 from copycat.util.class_edits import CODE_SUFFIX, Declarations
+from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
+
+_log = logging.getLogger(__name__)
 
 _HOOKS: Final = ("register", "expire", "close")
 _UNRECORDED: Final = "?"  # stands for the name of a method whose earlier code is unknown
 
 
 class _Digests(msgspec.Struct, kw_only=True, frozen=True):
-    """The digests of the commands by operation id, of the session hooks, and of the methods that timers could call."""
+    """The digests of one class.
+
+    Attributes:
+        commands: By operation id.
+        hooks: Of the session hooks together.
+        configure: Of that hook, which may start timers in a new resource.
+        methods: Of the methods that timers could call, by stored name.
+        implicit: See `implicit_digests`.
+    """
 
     version: int
     commands: dict[int, int] = {}
     hooks: int = 0
+    configure: int = 0
     methods: dict[str, int] = {}
+    implicit: dict[str, int] = {}
 
 
 class _Edits(msgspec.Struct, kw_only=True, frozen=True):
@@ -39,6 +53,7 @@ class _Edits(msgspec.Struct, kw_only=True, frozen=True):
 
     commands: dict[int, str]
     hooks: list[str]
+    configure: list[str]
     methods: dict[str, str]
 
 
@@ -62,25 +77,27 @@ class CodeCheck:
         """Name the commands and hooks of existing resources whose code is not the code that all members last had."""
         edits = self._compare(self._context.schemas)
         used = [edits[key] for key in edits if self._targets(key)]
-        return sorted(name for each in used for name in (*each.commands.values(), *each.hooks))
+        return sorted({name for each in used for name in (*each.commands.values(), *each.hooks, *each.configure)})
 
     def note_replay(self, blocks: Iterable[Block]) -> None:
         """Find the edited or unrecorded methods that the blocks after this replica's state may call."""
         found = set[str]()
-        type_names = [name.encode() for name, _ in self._own]
         edits = self._possible_edits(self._context.recorded_capabilities)
         timers = self._first_due_times(edits)
+        downtime_ms = self._context.downtime_ms  # timers run on the log time plus all downtime
         for block in blocks:
-            found.update(name for name, due in timers.items() if due <= block.time)
-            is_relevant = block.kind == BlockKind.ITEMS and (edits or any(each in block.body for each in type_names))
-            for kind, *_, blob in iterate_items(block.body) if is_relevant else ():
+            for kind, _, _, number, _, blob in iterate_items(block.body) if block.kind == BlockKind.ITEMS else ():
                 if kind == ItemKind.TYPES:
                     edits = self._possible_edits(unpack_types(blob))
                     timers = self._first_due_times(edits)
+                elif kind == ItemKind.DOWNTIME:
+                    downtime_ms += number
                 elif kind == ItemKind.COMMANDS and edits:
                     found.update(self._called_commands(blob, edits))
                 elif kind in (ItemKind.REGISTER, ItemKind.UNREGISTER, ItemKind.EXPIRE):
                     found.update(name for each in edits.values() for name in each.hooks)
+            if timers:
+                found.update(name for name, due in timers.items() if due <= block.time + downtime_ms)
         self.replayed_edits = sorted(found - {_UNRECORDED})
         self.replays_unrecorded_code = _UNRECORDED in found
 
@@ -90,21 +107,25 @@ class CodeCheck:
         found = self._compare(recorded)
         for key, own in self._own.items():
             if key in capabilities and not recorded.get(_code_key(key)):
-                cls: Any = self._declared[key].cls
-                found[key] = _Edits(
-                    commands=dict.fromkeys(own.commands, _UNRECORDED),
-                    hooks=[_UNRECORDED] if any(map(cls._overrides_hook, _HOOKS)) else [],
-                    methods=dict.fromkeys(own.methods, _UNRECORDED),
-                )
+                found[key] = _all_methods(self._declared[key].cls, own, _UNRECORDED)
         return found
 
     def _called_commands(self, blob: bytes, edits: Mapping[Capability, _Edits]) -> Iterator[str]:
+        hosts = self._context.user_defined_hosts
         with suppress(CopycatError, TypeError, ValueError):  # a malformed command has failed on every member
             for target, _, operation_id, *arguments in decode_operations(blob):
                 if (target, operation_id) == (CATALOG, TOGETHER) and arguments:
                     yield from self._called_commands(arguments[0], edits)
-                # The id is a hash of the method's name, so the type of the target hardly matters.
-                yield from (each.commands[operation_id] for each in edits.values() if operation_id in each.commands)
+                elif (target, operation_id) == (CATALOG, CREATE):
+                    path, name, version, *_ = arguments
+                    edited = edits[name, version].configure if (name, version) in edits else []
+                    if edited and all(each.path != path for each in hosts.values()):
+                        yield from edited
+                # The type of a resource that the log creates is not known yet.
+                for key, each in edits.items():
+                    may_match = target not in hosts or type(hosts[target].machine) is self._declared[key].cls
+                    if may_match and operation_id in each.commands:
+                        yield each.commands[operation_id]
 
     def _first_due_times(self, edits: Mapping[Capability, _Edits]) -> dict[str, int]:
         """Return when each edited method is first due. The digest of a command covers the timers that it starts."""
@@ -126,14 +147,46 @@ class CodeCheck:
             text = recorded.get(_code_key(key))
             old = msgspec.json.decode(text, type=_Digests) if text else new
             if old != new and old.version == new.version:  # a new version promises to repeat old calls as before
-                cls: Any = self._declared[key].cls
-                names = {each.operation_id: f"{cls.__name__}.{each.name}" for each in operation_methods(cls)}
-                found[key] = _Edits(
-                    commands={n: names[n] for n, each in new.commands.items() if old.commands.get(n, each) != each},
-                    hooks=[f"a session hook of {cls.__name__}"] if old.hooks != new.hooks else [],
-                    methods={n: f"{cls.__name__}.{n}" for n, e in new.methods.items() if old.methods.get(n, e) != e},
-                )
+                found[key] = _find_edits(self._declared[key].cls, old, new)
         return found
+
+
+def _find_edits(cls: Any, old: _Digests, new: _Digests) -> _Edits:
+    from copycat.resource.code_digests import is_edited  # as in `_digests`
+
+    def edited_keys(before: Mapping[Any, int], after: Mapping[Any, int]) -> list[Any]:
+        return [key for key, each in after.items() if is_edited(before.get(key, each), each)]
+
+    names = {each.operation_id: f"{cls.__name__}.{each.name}" for each in operation_methods(cls)}
+    found = _Edits(
+        commands={number: names[number] for number in edited_keys(old.commands, new.commands)},
+        hooks=[f"a session hook of {cls.__name__}"] if is_edited(old.hooks, new.hooks) else [],
+        configure=[f"{cls.__name__}.configure"] if is_edited(old.configure, new.configure) else [],
+        methods={name: f"{cls.__name__}.{name}" for name in edited_keys(old.methods, new.methods)},
+    )
+    if not (implicit := edited_keys(old.implicit, new.implicit)):
+        return found
+    others = _all_methods(cls, new, f"{' and '.join(implicit)} (used by {cls.__name__})")
+    return _Edits(
+        commands=others.commands | found.commands,
+        hooks=found.hooks or others.hooks,
+        configure=found.configure or others.configure,
+        methods=others.methods | found.methods,
+    )
+
+
+def _all_methods(cls: Any, digests: _Digests, name: str) -> _Edits:
+    """Count all methods of a class as edited, under one name."""
+    return _Edits(
+        commands=dict.fromkeys(digests.commands, name),
+        hooks=[name] if _own_hooks(cls, *_HOOKS) else [],
+        configure=[name] if _own_hooks(cls, "configure") else [],
+        methods=dict.fromkeys(digests.methods, name),
+    )
+
+
+def _own_hooks(cls: Any, *names: str) -> list[Any]:
+    return [getattr(cls, name) for name in names if cls._overrides_hook(name)]
 
 
 def _code_key(key: Capability) -> Capability:
@@ -142,19 +195,25 @@ def _code_key(key: Capability) -> Capability:
 
 @lru_cache(maxsize=1024)
 def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...]) -> _Digests:
-    from copycat.resource.code_digests import code_digest  # only programs with classes of their own load `ast`
+    # Only programs with classes of their own load `ast`.
+    from copycat.resource.code_digests import code_digest, implicit_digests
 
     commands: dict[int, list[Any]] = {}
     for each in operation_methods(cls):
         if issubclass(each.operation, Command):
             commands.setdefault(each.operation_id, []).append(each)
-    hooks = [getattr(cls, name) for name in _HOOKS if cls._overrides_hook(name)]
     renames = declared_renames(cls)
-    with suppress(Exception):  # advice must never keep a member from starting
+    try:
         return _Digests(
             version=cls.latest_version,
             commands={number: code_digest(cls, each, attributes) for number, each in sorted(commands.items())},
-            hooks=code_digest(cls, hooks, attributes),
+            hooks=code_digest(cls, _own_hooks(cls, *_HOOKS), attributes),
+            configure=code_digest(cls, _own_hooks(cls, "configure"), attributes),
+            implicit=implicit_digests(cls, attributes),
             methods={n: code_digest(cls, [getattr(cls, renames.get(n) or n)], attributes) for n in methods},
         )
-    return _Digests(version=0)
+    except Exception as error:  # advice must never keep a member from starting
+        if is_interruption(error):
+            raise
+        _log.warning("the code of %s cannot be examined, so edits may go unnoticed: %r", cls.__name__, error)
+        return _Digests(version=0)
