@@ -12,10 +12,8 @@ from tests.machines.members import Members
 from tests.machines.test_edits import program, work
 
 PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "change-a-state-machine.md"
-TABLE = {
-    edit: rest
-    for edit, *rest in re.findall(r"(?m)^\| (.+?) \| (.+?) \| (.+) \|$", PAGE.read_text(encoding="utf-8"))[1:]
-}
+CELLS = re.findall(r"(?m)^\| (.+?) \| (?:(.+?) \| )?(.+) \|$", PAGE.read_text(encoding="utf-8"))
+TABLE = {edit: rest for edit, *rest in CELLS if edit != "Edit"}  # the second table has no column "Write"
 
 
 class Row(NamedTuple):
@@ -30,6 +28,7 @@ def remedied(name, remedy):
     return EDITS[name]._replace(remedy=remedy)
 
 
+GIFT = "class Gift(Order): __eq__ = lambda a, b: vars(a) == vars(b)"
 VERSION_2 = {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}
 ROWS = {
     "Add a method": Row(Edit({"#machine": "@command\n    def ping(self) -> None: ..."})),
@@ -40,7 +39,9 @@ ROWS = {
         ),
         False,
     ),
-    "Add a parameter": Row(EDITS["parameter added"], False),
+    "Add a parameter": Row(
+        Edit({"rebate: int": "rebate: int, tip: int"}, "a default", {"tip: int": "tip: int = 0"}), False
+    ),
     "Rename a parameter": Row(EDITS["parameter renamed"], False),
     "Move a parameter": Row(remedied("parameters reordered", {"rebate: int, price": "price: int, rebate"})),
     "Validate an argument more or less strictly": Row(
@@ -54,7 +55,21 @@ ROWS = {
     ),
     "Rename a method that timers call": Row(EDITS["timer renamed"]),
     "Add a parameter to a method that timers call": Row(EDITS["timer parameter required"]),
-    "Add a field to a record": Row(EDITS["field added"]),
+    "Add a field to a record": Row(
+        Edit(
+            {
+                "#record": "id: Any = field(default_factory=uuid4)",
+                "import UUID": "import UUID, uuid4",
+                "import dataclass": "import dataclass, field",
+            },
+            "constant default",
+            {"field(default_factory=uuid4)": "None"},
+        )
+    ),
+    "Remove a class from a union, or a subclass": Row(
+        Edit({GIFT: "#gone", "Gift": "Order"}, "put it back", {"#gone": GIFT}),
+        draft={"#classes": GIFT, "return Order(": "return Gift("},
+    ),
     "Rename a field": Row(EDITS["field renamed"]),
     "Remove a field": Row(remedied("field removed", {"#record": '__renamed__ = {"count": None}'})),
     "Replace a field by another": Row(
@@ -125,7 +140,7 @@ def test_edit_has_the_outcome_in_its_row(name, caplog):
         assert edit.drops in warnings
 
     steps = draft, edit.changes, edit.remedy or {}
-    for code in re.findall("`(.+?)`", write):
+    for code in re.findall("`(.+?)`", write.partition(". ")[0]):
         assert code.replace("\\", "") in source(*steps, KINDS["dataclass"])
     for number in range(2):
         cluster.restart(number, program(*steps, spelling=after).Shop, snapshots="orderly stop" in write)

@@ -37,6 +37,8 @@ def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
 
 def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     """Return what the class of a new state machine declares. Only an object shows what `__init__` assigns."""
+    from copycat.resource.determinism import has_varying_default  # most programs have no classes of their own
+
     cls: Any = type(machine)
     interface = find_interface(cls)
     attributes = {}
@@ -58,6 +60,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
         methods={name: parameters for name, parameters, _ in methods},
         required={name: count for name, _, count in methods},
         pickles=cls._pickles,
+        has_varying_default=lambda record, field: has_varying_default(cls, record, field),
     )
 
 

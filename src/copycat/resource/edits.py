@@ -43,7 +43,7 @@ _HARMFUL: Final = (Effect.MISREAD, Effect.LOST_FIELD)
 _SAMPLE_OBJECTS_MAX: Final = 10_000  # a member that serves spends only some milliseconds on looking for evidence
 _SAMPLE_TIMERS_MAX: Final = 20  # of each method and resource
 # The key of a class tag in MessagePack, the two forms of a text's length, and the bytes that start with that text.
-_CLASS_TAG: Final = re.compile(rb"\xa6\$class(?:([\xa0-\xbf])|\xd9(.))(?=(.{1,255}))", re.DOTALL)
+_CLASS_TAG: Final = re.compile(rb"(?:\xa6\$class|\xa5\$base)(?:([\xa0-\xbf])|\xd9(.))(?=(.{1,255}))", re.DOTALL)
 
 TimerCalls = Mapping[str, Collection[int]]
 """The numbers of arguments that pending timers pass, by the stored name of their method."""
@@ -62,7 +62,10 @@ class EditCheck(Derived):
         self._context = context
         self._codec = codec
         self._declared = declared
-        self.schemas = {key: self._exact(key).schema(each) for key, each in declared.items()}
+        self.schemas: dict[Capability, str] = {}
+        for key, each in declared.items():
+            with _logging_errors(each.cls):
+                self.schemas[key] = self._exact(key).schema(each)
         self.code = CodeCheck(context, declared)
         self.past_misreadings: list[str] = []
         self.has_warned = False
@@ -121,8 +124,7 @@ class EditCheck(Derived):
         facts = self._logged_facts.setdefault(host.target, set())
         facts.add(f"{CALL}{_log_names(self._declared[_type_of(host)].cls).get(operation_id)}")
         # The state does not show an object from which the command has only copied a field.
-        for short, long, rest in _CLASS_TAG.findall(data):
-            facts.add(f"tag {rest[: ord(long) if long else ord(short) - 0xA0].decode(errors='replace')}")
+        facts.update(_tags_in(data))
 
     def misreadings(self, *, has_peers: bool, is_thorough: bool = False) -> list[str]:
         """Say, for each type that has resources, why its class misreads them.
@@ -248,6 +250,9 @@ class EditCheck(Derived):
                     hints = self._declared[key].methods.get(method, {}).values()
                     with suppress(DecodeError):
                         for timer in islice(timers, objects_max // 100):
+                            if isinstance(timer.arguments, TypedArguments):  # decoding hides a class that is gone
+                                encoded, places = timer.arguments
+                                facts.update(fact for place in places for fact in _tags_in(encoded[place]))
                             yield from zip(state.decode_timer_arguments(method, timer.arguments), cycle(hints))
 
         with _logging_errors(self._declared[key].cls):
@@ -317,6 +322,12 @@ def warn_of_edited_import(cls: type[StateMachine], codec: ValueCodec, schema: st
     with _logging_errors(cls):
         for host, state in _with_states([MachineHost(CATALOG, cls(), context, codec, cls.type_name)]):
             EditCheck(context, codec, {key: find_declarations(host.machine, state)}).warn_of_schema(key, schema)
+
+
+def _tags_in(data: bytes) -> Iterator[str]:
+    """Yield a fact for each class that an exact encoding names."""
+    for short, long, rest in _CLASS_TAG.findall(data):
+        yield f"tag {rest[: ord(long) if long else ord(short) - 0xA0].decode(errors='replace')}"
 
 
 def _type_of(host: MachineHost) -> Capability:

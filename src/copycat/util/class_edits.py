@@ -1,5 +1,6 @@
 """The records that the layers exchange to check an edited state machine class. See `copycat.resource.edits`."""
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -85,6 +86,7 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
         methods: The parameters of each method that a timer could call.
         required: How many parameters without a default each of these methods has.
         pickles: Whether the class has `pickle=True`.
+        has_varying_default: Returns whether the source gives a record's field another value in each process.
     """
 
     cls: type
@@ -99,3 +101,4 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     methods: dict[str, dict[str, TypeHint]]
     required: dict[str, int]
     pickles: bool = False
+    has_varying_default: Callable[[type, str], bool] | None = None

@@ -6,7 +6,7 @@ no data. Where the schema does not show that data may be affected, a finding nam
 """
 
 import enum
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
 
-from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
+from copycat.io.exact.objects import MAPPINGS, SEQUENCES, contents_of, has_fields, objects_in, record_class
 from copycat.io.exact.reader import describe_hint
 from copycat.io.exact.schema import (
     ANNOTATIONS_MAX,
@@ -29,7 +29,7 @@ from copycat.io.exact.schema import (
     standard_container,
     untagged_form,
 )
-from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of
+from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of, short_name
 from copycat.io.exact.stored_names import unknown_keys
 from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
 from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding, InitialValue
@@ -288,9 +288,16 @@ class EditFinder:
             elif old.is_scalar:
                 if not was_any:
                     self._compare_scalar(old, names, shape, place)
+            elif not was_any and self._is_removed(old, alternatives, shape, place):
+                text = f"{place.text} holds {old.name} objects, but no longer names that class"
+                facts = [f"tag {old.name}"]
+                if self._classes.find(old.name) is None:  # otherwise such objects may be in another place
+                    facts.append(f"class {old.name}")
+                self._add(Effect.MISREAD, f"{text}: put it back until none is left", facts)
             elif not (old.fields or old.values or old.untagged):
                 continue
             elif (cls := self._reading_class(old, names, shape, place)) is not None:
+                self._warn_of_new_twin(old, alternatives, shape, place)
                 inner = place
                 if was_any and cls not in shape.members:  # the class may merely be in the module
                     inner = _Place(place.text, frozenset({f"tag {old.name}", f"tag {self._classes.name_of(cls)}"}))
@@ -298,6 +305,33 @@ class EditFinder:
                     self._compare_enum(old, cls, inner)
                 else:
                     self._compare_record(old, cls, shape, inner)
+
+    def _is_removed(self, old: Alternative, alternatives: list[Alternative], shape: Shape, place: _Place) -> bool:
+        """Return whether a member of a union or a subclass is gone, so that another class would read its objects."""
+        allowed = {*shape.members, *self._classes.subclasses(shape)}
+        now = Counter(each.__name__ for each in allowed if has_fields(each) or issubclass(each, enum.Enum))
+        before = Counter(each.name for each in alternatives)
+        if object in allowed or not now or now - before or now[old.name] == before[old.name]:  # it may be renamed
+            return False
+        if old.values and not any(issubclass(each, enum.Enum) for each in allowed):  # its values remain as scalars
+            return False
+        # A snapshot finds any known class by its tag, but a call finds only the classes that its parameters allow.
+        same = self._classes.find(old.name)
+        return same is None or now[old.name] > 0 or bool(place.call and has_fields(same) and not shape.allows(same))
+
+    def _warn_of_new_twin(self, old: Alternative, alternatives: list[Alternative], shape: Shape, place: _Place) -> None:
+        """Report a second class that has the name of a recorded class, and could also read its objects."""
+        twins = [
+            each
+            for each in filter(shape.allows, self._classes.namesakes.get(old.name, ()))
+            if not (has_fields(each) and unknown_keys(record_class(each), old.fields))
+        ]
+        if len(twins) > sum(short_name(each.name) == old.name for each in alternatives):
+            self._add(
+                Effect.INTENDED,
+                f"{place.text} now allows several classes named {old.name}, and may read stored objects as the wrong "
+                "one: give the new class another name",
+            )
 
     def _compare_new_annotation(self, shape: Shape, place: _Place) -> None:
         """Report how an annotation changes the replayed arguments of a parameter that allowed anything."""
@@ -428,13 +462,7 @@ class EditFinder:
             new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
             if old.values and old.untagged and not new:  # the stored values remain as plain scalars
                 self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
-            if old.untagged and old.fields and not new and same is None and any(map(has_fields, shape.members)):
-                self._add(
-                    Effect.MISREAD,
-                    f"{place.text} holds {old.name} objects, but that class is gone: put it back until none is left",
-                    [f"class {old.name}", f"tag {old.name}"],
-                )
-            elif old.untagged and not new:
+            if old.untagged and not new:
                 hint = describe_hint(shape.hint)
                 self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
             return min(new, key=distance, default=None) if old.untagged else None
@@ -462,7 +490,7 @@ class EditFinder:
                     advice = f"write {cls.__name__} = {old.name} if you have renamed it"
                     self._add(Effect.MISREAD, f"{text}, and {advice}", [f"tag {old.name}"])
                 return cls
-        self._add(Effect.UNREADABLE, text, [f"tag {old.name}"])
+        self._add(Effect.MISREAD if len(fits) == 1 else Effect.UNREADABLE, text, [f"tag {old.name}"])
         return None
 
     def _compare_record(self, old: Alternative, cls: type, shape: Shape, place: _Place) -> None:
@@ -483,12 +511,12 @@ class EditFinder:
             if (number := old.fields.get(keys[name])) is None:
                 if _is_required(cls, name):
                     self._add(Effect.UNREADABLE, f"{inner.text} is new: give that field a default", [inner.holder])
-                elif _has_varying_default(cls, name):
+                elif _has_varying_default(cls, name, self._declared):
                     self._add(
                         Effect.MISREAD,
                         f"{inner.text} is new, and each process would invent another value for the stored objects: "
                         "give that field a constant default, such as None",
-                        [inner.holder],
+                        [inner.holder, f"class {owner}", *([CALL + place.call] if place.call else [])],
                     )
                 continue
             self._left.append((number, each, inner))
@@ -506,10 +534,13 @@ class EditFinder:
             read = None
             with suppress(Exception):  # a user's `_missing_` may raise anything
                 read = cls(value)
+            if read is not None and members.get(name) is read:
+                continue
             aliases = [members.get(each) for each, other in old.values.items() if other == value]
-            if read is not None and members.get(name, read) is not read and _is_shorthand(name, old.values, cls):
-                text = f"{cls.__name__}.{name} has another value, but stored values remain {read!r}"
-                self._add(Effect.INTENDED, text, place.evidence)
+            if _is_shorthand(name, old.values, cls):  # the members that it stands for decide
+                if read is not None and members.get(name, read) is not read:
+                    text = f"{cls.__name__}.{name} has another value, but stored values remain {read!r}"
+                    self._add(Effect.INTENDED, text, place.evidence)
             elif members[name] is not read if name in members else read in members.values() and read not in aliases:
                 wrong.append(f"{name} = {value!r}")
             elif read is None:
@@ -549,7 +580,8 @@ def find_evidence(
             facts.add(f"class {cls.__name__}")
             inner = [(getattr(value, name, None), each) for name, each in shape.fields(cls).items()]
         elif isinstance(value, enum.Enum):
-            facts.add(f"member {cls.__name__}.{value.name}")
+            parts = [value, *value] if isinstance(value, enum.Flag) else [value]
+            facts.update(f"member {cls.__name__}.{each.name}" for each in parts)
         elif pickles and not (callable(value) or str(cls.__module__).startswith("copycat.")):
             inner = zip(get_referents(value), cycle([shape_of(Any)]))
         if object in shape.members and (has_fields(cls) or isinstance(value, enum.Enum)):
@@ -612,12 +644,19 @@ def _is_required(cls: type, name: str) -> bool:
     return False
 
 
-def _has_varying_default(cls: type, name: str) -> bool:
+def _has_varying_default(cls: type, name: str, declared: Declarations) -> bool:
+    """Ask the source, which shows `date.today` and `id = uuid4()`, and then the factory, which may be a library's."""
+    if declared.has_varying_default is not None and declared.has_varying_default(cls, name):
+        return True
     with suppress(Exception):  # a default factory may need the record
         first, *others = (record_class(cls).default(name, None) for _ in range(_DEFAULT_SAMPLES))
-        is_scalar = type(first) in SCALAR_OR_NONE_TYPES or type(first) in EXTENSION_ENCODERS
-        return is_scalar and any(repr(each) != repr(first) for each in others)
+        return any(_scalars_in(each) != _scalars_in(first) for each in others)
     return False
+
+
+def _scalars_in(value: Any) -> list[str]:
+    parts = [value, *(part for each in objects_in(value) for part in contents_of([each]))]
+    return [repr(each) for each in parts if type(each) in SCALAR_OR_NONE_TYPES or type(each) in EXTENSION_ENCODERS]
 
 
 def _describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:

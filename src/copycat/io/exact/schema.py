@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
-from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of, text_form
+from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of, short_name, text_form
 from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
 from copycat.io.registry import RESERVED_IDS, TypeRegistry, is_copycat_serializable
 from copycat.util.class_edits import Declarations, InitialValue
@@ -157,13 +157,10 @@ def recorded_attributes(schema: str) -> Mapping[str, InitialValue | None]:
 
 
 @lru_cache(maxsize=64)
-def union_siblings(schema: str) -> Mapping[object, set[str]]:
-    """Return the classes that a schema has in one union with each class. None of them is a new name of that class."""
-    found: dict[object, set[str]] = {}
-    for alternatives in decode_schema(schema).annotations if schema else ():
-        for name in (names := {each.name for each in alternatives if each.untagged}):
-            found.setdefault(name, set()).update(names)
-    return found
+def recorded_classes(schema: str) -> frozenset[str]:
+    """Return the short names of the classes in a schema. None of them is the new name of another one."""
+    annotations = decode_schema(schema).annotations if schema else ()
+    return frozenset(short_name(each.name) for alternatives in annotations for each in alternatives)
 
 
 def needs_tags(schema: str, name: str, hint: TypeHint) -> bool:

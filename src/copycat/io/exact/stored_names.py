@@ -5,21 +5,25 @@ import logging
 from collections.abc import Callable, Collection
 from functools import lru_cache
 from itertools import cycle
-from types import NoneType
 from typing import Any
 
 from copycat.io.exact.objects import RecordClass, has_fields, record_class
 from copycat.io.exact.shapes import ANY, Shape, shape_of
-from copycat.io.records import is_root_model
+from copycat.io.records import has_renames, is_pydantic_class, is_root_model
 from copycat.io.registry import type_name
+from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger(__name__)
 
 
-def with_present_names(value: Any, hint: TypeHint) -> Any:
-    """Return a value that was decoded without a type, with the keys that msgspec and pydantic expect for `hint`."""
-    return _map_records(value, shape_of(hint), lambda kind, form: _rekey(form, kind.present_keys))
+def with_present_names(value: Any, hint: TypeHint, *, beside_dicts: bool) -> Any:
+    """Return a value that was decoded without a type, with the keys that msgspec and pydantic expect for `hint`.
+
+    Args:
+        beside_dicts: Whether to include the models in unions that also allow a dict.
+    """
+    return _map_records(value, shape_of(hint), lambda kind, form: _rekey(form, kind.present_keys), beside_dicts)
 
 
 def with_stored_names(value: Any, hint: TypeHint) -> Any:
@@ -59,34 +63,49 @@ def _rekey(form: dict[Any, Any], keys: dict[str, str]) -> dict[Any, Any]:
     return {keys.get(key, key): each for key, each in form.items()}
 
 
-def _map_records(value: Any, shape: Shape, change: Callable[[RecordClass, dict[Any, Any]], Any]) -> Any:
+def _map_records(
+    value: Any, shape: Shape, change: Callable[[RecordClass, dict[Any, Any]], Any], beside_dicts: bool = False
+) -> Any:
     stored = type(value)
     if stored not in (dict, list, tuple) or shape is ANY or not (candidates := shape.candidates(stored)):
         return value
     cls = candidates[0] if len(candidates) == 1 else min(candidates, key=lambda each: misfit(each, value))
-    if cls is dict:
-        cls = _renamed_model_beside_dict(value, shape) or dict
+    for model in renamed_models_beside_dict(shape) if beside_dicts and cls is dict else ():
+        renamed = _map_records(value, shape_of(model), change, beside_dicts)
+        if not misfit(model, value)[0] and _is_validated_as(model, renamed, shape):
+            return renamed
     if is_root_model(cls):
-        return _map_records(value, shape.fields(cls)["root"], change)
+        return _map_records(value, shape.fields(cls)["root"], change, beside_dicts)
     kind = record_class(cls) if has_fields(cls) else None
     if stored is not dict:
         shapes = [*[ANY] * len(kind.tag), *shape.fields(cls).values(), ANY] if kind else shape.items(cls)
-        return stored(_map_records(*each, change) for each in zip(value, cycle(shapes)))
+        return stored(_map_records(*each, change, beside_dicts) for each in zip(value, cycle(shapes)))
     fields = {kind.key_in(value, n): each for n, each in shape.fields(cls).items()} if kind else shape.fields(dict)
     other = ANY if kind else shape.items(cls)[1]
-    form = {key: _map_records(each, fields.get(key, other), change) for key, each in value.items()}
+    form = {key: _map_records(each, fields.get(key, other), change, beside_dicts) for key, each in value.items()}
     return change(kind, form) if kind else form
 
 
-def _renamed_model_beside_dict(form: dict[Any, Any], shape: Shape) -> type | None:
-    """Return the model with renamed fields in a union such as `Price | dict[str, str]`, if `form` is no such dict."""
-    cls: type
-    for cls in filter(has_fields, shape.members):
-        if record_class(cls).present_keys and not misfit(cls, form)[0]:
-            allowed = shape.items(dict)[1].members.keys()
-            if allowed <= {str, NoneType} and not allowed >= set(map(type, form.values())):
-                return cls
-    return None
+def renamed_models_beside_dict(shape: Shape) -> list[type]:
+    """Return the pydantic models with renamed fields in a union such as `Price | dict[str, str]`."""
+    return [each for each in shape.members if is_pydantic_class(each) and has_renames(each) and shape.allows(dict)]
+
+
+def _is_validated_as(model: type, form: Any, union: Shape) -> bool:
+    """Return whether pydantic prefers `model` to the other members of a union, as it did before the rename."""
+    try:
+        return isinstance(_adapter(union).validate_python(form), model)
+    except Exception as error:  # validators may raise anything
+        if is_interruption(error):
+            raise
+        return False
+
+
+@lru_cache(maxsize=1024)
+def _adapter(shape: Shape) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(shape.hint)
 
 
 def misfit(cls: Any, form: Any) -> tuple[int, int]:
