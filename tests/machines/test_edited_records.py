@@ -202,6 +202,17 @@ def test_cell_that_runs_again_keeps_its_records():
         assert cluster.machines[0].items == [notebook.Order(5)]
 
 
+def test_record_keeps_its_class_if_only_its_own_cell_runs_again(caplog):
+    notebook = load(shop(RECORD.format("Order"), "Any", "[item, Order(7)]").replace("add(self)", "add(self, item)"))
+    cluster = Members(notebook.Shop)
+    for _ in range(2):
+        cluster.call(notebook.Shop.add(notebook.Order(5)))
+        exec(RECORD.format("Order"), vars(notebook))
+    cluster.restart(0, snapshots=True)
+    assert repr(cluster.machines[0].items) == repr([[notebook.Order(5), notebook.Order(7)]] * 2)
+    assert caplog.messages == []
+
+
 def priced_shop(other, *, is_renamed=True):
     field = "__renamed__ = {'cents': 'amount'}; amount" if is_renamed else "cents"
     models = f"class Price(BaseModel):\n    {field}: int = 0\nclass Order(BaseModel):\n    price: Price | {other}"
