@@ -110,9 +110,11 @@ def _is_marked() -> bool:
 def _report(run: PeriodicRun) -> None:
     key = round(run.scheduled_at.timestamp() * 1000)
     with Journal(Path()).execute("report", key):
-        _work(LONG_JOB_SECONDS if key % (8000 * PERIOD_SECONDS) == 0 else 0.5)
-        if _is_marked():
-            time.sleep(LONG_JOB_SECONDS)
+        try:
+            _work(LONG_JOB_SECONDS if key % (8000 * PERIOD_SECONDS) == 0 else 0.5)
+        finally:  # the exit may have disabled the thread pool
+            if _is_marked():
+                time.sleep(LONG_JOB_SECONDS)
         _store("report", key)
 
 
