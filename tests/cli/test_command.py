@@ -24,7 +24,7 @@ from copycat.cli.command import (
     replace_python_names_with_flags,
     resolve_settings,
 )
-from copycat.cli.main import NAMES, load
+from copycat.cli.main import NAMES, load, main
 from copycat.errors import InvariantError, NoLeaderError
 from copycat.util.options import Range
 
@@ -233,6 +233,33 @@ def test_setting_outside_a_toml_table_is_ignored_with_a_warning(
     options = resolved("--config", str(file))
     assert (options.election_timeout, options.insecure) == (500, True)
     assert "election-timeout is ignored there: write [server] above it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("header", "name", "advice"),
+    [
+        ("[Server]", "Server", "did you mean [server]?"),
+        ("[SERVER]", "SERVER", "did you mean [server]?"),
+        ("[[servers]]", "servers", "did you mean [server]?"),
+        ("[tool.copycat.server]", "tool", "this command reads [server]"),
+    ],
+)
+def test_table_that_names_no_command_is_ignored_with_a_warning(
+    header: str, name: str, advice: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "copycat.toml"
+    file.write_text(f"{header}\nelection-timeout = 300\n")
+    assert resolved("--config", str(file)).election_timeout == 500
+    assert capsys.readouterr().err == f"{file}: [{name}] is ignored, because there is no such command: {advice}\n"
+
+
+@pytest.mark.slow
+def test_tables_of_other_commands_cause_no_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "copycat.toml"
+    file.write_text("".join(f"[{name}]\n" for name in (*NAMES, "backups")))
+    assert main(["completion", "bash", "--config", str(file)]) == 0
+    [warning] = capsys.readouterr().err.splitlines()
+    assert warning.endswith("did you mean [backup]?")
 
 
 def test_error_for_a_missing_required_setting_lists_its_possible_sources() -> None:

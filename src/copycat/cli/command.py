@@ -13,7 +13,7 @@ import os
 import re
 import sys
 from argparse import ArgumentParser, Namespace
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from math import ceil, inf, nan
@@ -36,7 +36,7 @@ from copycat.errors import (
     SessionExpiredError,
     TransportError,
 )
-from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, parse_quantity
+from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, parse_boolean, parse_quantity
 
 # -- settings ----------------------------------------------------------------------------------------------------------
 
@@ -52,9 +52,6 @@ ENCODINGS_BY_BOM = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-
-_TRUE_WORDS = {"1", "true", "yes", "on"}
-_FALSE_WORDS = {"0", "false", "no", "off", ""}
 
 
 class SettingError(ConfigurationError):
@@ -102,7 +99,7 @@ class Setting(Struct, frozen=True, kw_only=True):
         """
         try:
             if self.is_switch:
-                return _parse_boolean(strip_bom_and_line_breaks(given))
+                return parse_boolean(strip_bom_and_line_breaks(given))
             if isinstance(given, dict):
                 raise ValueError("expected a string, not a table")
             text = (
@@ -139,9 +136,18 @@ def add_flags(parser: ArgumentParser, settings: Sequence[Setting]) -> None:
 
 
 def resolve_settings(
-    settings: Sequence[Setting], options: Namespace, *, command: str, prefix: str, environment: Mapping[str, str]
+    settings: Sequence[Setting],
+    options: Namespace,
+    *,
+    command: str,
+    prefix: str,
+    environment: Mapping[str, str],
+    other_commands: Collection[str] = (),
 ) -> None:
     """Store the final value of every setting in `options`, which initially holds the parsed flags.
+
+    Args:
+        other_commands: The subcommands whose tables the configuration file may also have.
 
     Raises:
         SettingError: If a value is invalid, the configuration file has an unknown key, or a required setting is
@@ -149,7 +155,7 @@ def resolve_settings(
     """
     environment = {name.removeprefix(BYTE_ORDER_MARK): value for name, value in environment.items()}
     file = strip_bom_and_line_breaks(options.config or environment.get(CONFIG_FILE_ENV_VAR) or "")
-    table = read_config_table(Path(file), command, settings) if file else {}
+    table = read_config_table(Path(file), command, settings, other_commands) if file else {}
     for setting in settings:
         variable = setting.variable(prefix)
         sources = (
@@ -208,8 +214,10 @@ def _format_match_as_flag(found: re.Match[str]) -> str:
     return f"--{name.replace('_', '-')}" + (f" {found['value']}" if found["value"] else "")
 
 
-def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> dict[str, Any]:
-    """Read the subcommand's table from a TOML configuration file.
+def read_config_table(
+    file: Path, command: str, settings: Sequence[Setting], other_commands: Collection[str]
+) -> dict[str, Any]:
+    """Read the subcommand's table from a TOML configuration file, and warn of the parts that no subcommand reads.
 
     Returns:
         The values by attribute name. The result is empty if the file has no such table.
@@ -232,16 +240,34 @@ def read_config_table(file: Path, command: str, settings: Sequence[Setting]) -> 
     if not isinstance(table, dict):
         raise SettingError(f"{file}: {command} is a value, not a table; write [{command}]")
     known = {setting.attribute_name for setting in settings}
-    misplaced = [name for name, value in content.items() if name.replace("-", "_") in known and type(value) is not dict]
-    # Only warn: such keys were always ignored, and a server with such a file must still start after an upgrade.
-    if misplaced:
-        print(f"{file}: {', '.join(misplaced)} is ignored there: write [{command}] above it", file=sys.stderr)
+    # Only warn: these parts were always ignored, and a server with such a file must still start after an upgrade.
+    for warning in _describe_ignored_parts(content, command, known, {command, *other_commands}):
+        print(f"{file}: {warning}", file=sys.stderr)
     found = {name.replace("-", "_"): value for name, value in table.items()}
     unknown = sorted(set(found) - known)
     if unknown:
         valid_names = ", ".join(setting.name for setting in settings)
         raise SettingError(f"{file} [{command}]: there is no setting {', '.join(unknown)}; it takes {valid_names}")
     return found
+
+
+def _describe_ignored_parts(
+    content: Mapping[str, object], command: str, attribute_names: Collection[str], commands: Collection[str]
+) -> Iterator[str]:
+    """Yield a warning for each table that names no subcommand, and one for the settings outside all tables."""
+    from difflib import get_close_matches
+
+    misplaced = []
+    for name, value in content.items():
+        is_table = isinstance(value, dict) or (isinstance(value, list) and dict in map(type, value))
+        if is_table and name not in commands:
+            likely = get_close_matches(name.lower(), commands, 1)
+            advice = f"did you mean [{likely[0]}]?" if likely else f"this command reads [{command}]"
+            yield f"[{name}] is ignored, because there is no such command: {advice}"
+        elif not is_table and name.replace("-", "_") in attribute_names:
+            misplaced.append(name)
+    if misplaced:
+        yield f"{', '.join(misplaced)} is ignored there: write [{command}] above it"
 
 
 def strip_bom_and_line_breaks(given: object) -> str:
@@ -408,14 +434,6 @@ def make_choice_parser(*names: str) -> Callable[[str], str]:
         return text.lower()
 
     return read
-
-
-def _parse_boolean(text: str) -> bool:
-    if text.lower() in _TRUE_WORDS:
-        return True
-    if text.lower() in _FALSE_WORDS:
-        return False
-    raise ValueError(f"{text!r} is neither yes nor no")
 
 
 # -- logging -----------------------------------------------------------------------------------------------------------
