@@ -42,3 +42,33 @@ async def test_process_that_takes_over_uses_its_settings_from_before_open(tmp_pa
             assert await handle.in_command() == 9
             await first.close()
             assert [await handle.in_command(), await handle.in_query()] == [9, 9]
+
+
+class Shares(StateMachine):
+    def __init__(self) -> None:
+        self.count = 1
+        self.share = decimal.Decimal(1)
+
+    @command
+    def split(self, count: int) -> None:
+        self.restore([count])
+
+    @query
+    def read(self) -> str:
+        return str(self.share)
+
+    def snapshot(self) -> list[int]:
+        return [self.count]
+
+    def restore(self, parts: Any) -> None:
+        [self.count] = parts
+        self.share = decimal.Decimal(1) / self.count
+
+
+async def test_restore_on_a_worker_thread_uses_the_settings_from_before_open(tmp_path, monkeypatch):
+    monkeypatch.setattr("copycat.raft.server.server.LARGE_STATE_BYTES", 0)
+    with decimal.localcontext(prec=4):
+        async with copycat.open(tmp_path, resources=[Shares]) as cc:
+            await (await cc.create("shares", Shares)).split(3)
+        async with copycat.open(tmp_path, resources=[Shares]) as cc:
+            assert await (await cc.create("shares", Shares)).read() == "0.3333"
