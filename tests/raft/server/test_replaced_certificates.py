@@ -357,3 +357,40 @@ async def test_abandoned_replacement_leaves_the_certificates_of_the_original_val
         await cluster.restart()
         cluster.assert_all_are_connected()
         assert await cluster.admitting(spare) == {*cluster.members}
+
+
+@pytest.mark.slow
+@virtual
+async def test_certificate_of_a_removed_replacement_cannot_claim_the_next_id():
+    async with Cluster() as cluster:
+        await cluster.join("d.2", issue("d"))
+        await cluster.remove("d.2")
+        hello = encode_hello(replace(cluster.server("b").identity.hello(), member_id="d.3"))
+        with pytest.raises(HandshakeError, match="was removed, and its certificate with it"):
+            await cluster.network.transport("d.2").connect(cluster.members["a"].endpoint, hello, lambda *_: None)
+
+
+@pytest.mark.slow
+@virtual
+async def test_numbered_members_keep_sharing_a_certificate_after_one_was_removed():
+    async with Cluster() as cluster:
+        shared = issue("node")
+        for name in ("node.1", "node.2"):
+            await cluster.join(name, shared)
+        await cluster.remove("node.1")
+        await cluster.join("node.3", shared)
+        await cluster.restart()
+        cluster.assert_all_are_connected()
+
+
+@pytest.mark.slow
+@virtual
+async def test_replacement_that_was_removed_below_the_feature_level_stays_refused():
+    async with Cluster(level_max=int(Level.REPLACED_CERTIFICATES - 1)) as cluster:
+        lost = issue("d")
+        await cluster.join("d.2", lost)
+        await cluster.remove("d.2")
+        del cluster._options["level_max"]
+        await cluster.restart()
+        await cluster.join("d.3", issue("d.3"))
+        assert not await cluster.admitting(lost)

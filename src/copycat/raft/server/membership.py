@@ -548,12 +548,8 @@ def _with_removal_time(before: Configuration, after: Configuration, now: int) ->
     names = [each for each in after.removed if each in ids]
     for added in {each.id for each in after.all_members} - ids:
         predecessor = Principal(Role.MEMBER, added.rpartition(".")[0], "")
-        if (
-            predecessor.name in after.removed
-            and predecessor.is_member(added)
-            and not any(map(predecessor.is_member, ids))
-        ):
-            names.append(predecessor.name)
+        if predecessor.is_member(added) and not any(map(predecessor.is_member, ids)):
+            names += filter(predecessor.is_member, after.removed)
     return after.with_removal_times(dict.fromkeys(names, now) | after.removal_times) if now else after
 
 
