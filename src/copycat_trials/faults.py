@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 
 from copycat.errors import CopycatError
+from copycat.raft.machine.executor import Outcome
 from copycat.raft.machine.tables import Steps
 from copycat.raft.protocol.members import Change
 from copycat.raft.server.driver import Driver
@@ -116,6 +117,91 @@ def start_long_scan(cluster: SimulatedCluster, members: tuple[str, ...], seconds
         # A member of an earlier release has other internals.
         if node.host is not None and node.server is not None and isinstance(node.server.driver, Driver):
             node.host.start(start(node.host, node.server.driver), name=f"{node.name}-scan")
+
+
+DRIVER_POLL_SECONDS = 0.001
+
+
+def _slow_down_applying(cluster: SimulatedCluster, member: str, seconds: float, is_slow: Callable[[int], bool]) -> None:
+    """Make a member's current process take `seconds` for each block whose last index `is_slow`, until it is healed."""
+    host = cluster.nodes[member].host
+    server = cluster.nodes[member].server
+    healings = cluster.healings
+    if host is None or server is None:
+        return
+    driver = server.driver
+    if driver is None:  # the member is still starting
+        cluster.later(DRIVER_POLL_SECONDS, _slow_down_applying, cluster, member, seconds, is_slow)
+    elif isinstance(driver, Driver):  # a member of an earlier release has other internals
+        deliver = driver.requests.deliver_outcomes
+
+        def deliver_late(outcomes: list[Outcome]) -> None:
+            if cluster.healings == healings and is_slow(driver.executor.applied_index):
+                cluster.faults["slowly applied block"] += 1
+                host.block(seconds)
+            deliver(outcomes)
+
+        driver.requests.deliver_outcomes = deliver_late  # type: ignore[method-assign]  # of one object
+
+
+def _last_log_index(cluster: SimulatedCluster) -> int:
+    drivers = (server.driver for node in cluster.nodes.values() for server in node.servers)
+    return max((each.raft.log.last_index for each in drivers if isinstance(each, Driver)), default=0)
+
+
+def _draw_slow_commands(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:
+    election = picker.cluster.config.election_timeout_ms / 1000
+    return {
+        "entries": float(picker.rng.randint(1, 6)),
+        "seconds": picker.seconds(0.2 * election, 2 * election),
+        "member": picker.member(),
+        "factor": picker.seconds(0.5, 2),
+    }
+
+
+def _slow_down_commands(cluster: SimulatedCluster, entries: float, seconds: float, member: str, factor: float) -> None:
+    """Make each block that ends within the next `entries` take `seconds`, or `factor` times as long on `member`."""
+    last = _last_log_index(cluster)
+    cluster.note("slow commands", entries, seconds)
+    for name in cluster.nodes:
+        own_seconds = seconds * factor if name == member else seconds
+        _slow_down_applying(cluster, name, own_seconds, lambda index: last < index <= last + entries)
+
+
+def _draw_slow_replay(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:
+    election = picker.cluster.config.election_timeout_ms / 1000
+    return {
+        "member": picker.rng.choice(picker.cluster.there()),
+        "seconds": picker.seconds(0.02, picker.rng.choice((0.3, 1.5)) * election),
+        "length": picker.seconds(2 * election, 10 * election),
+        "kind": picker.rng.choice(("stays", "killed", "stopped", "isolated")),
+    }
+
+
+def _restart_with_slow_replay(cluster: SimulatedCluster, member: str, seconds: float, length: float, kind: str) -> None:
+    """Restart a member, and make it take `seconds` for each block that it replays within `length` seconds.
+
+    Args:
+        kind: What happens to the leader after a third of that time: it "stays", or is "killed", "stopped" or "isolated"
+            for the rest.
+    """
+    last = _last_log_index(cluster)
+    until = cluster.now + length
+    cluster.note("slow replay", member, seconds)
+    cluster.crash(member)
+    cluster.revive(member)
+    _slow_down_applying(cluster, member, seconds, lambda index: index <= last and cluster.now < until)
+
+    def remove_leader() -> None:
+        leader = cluster.leader()
+        if kind == "killed":
+            cluster.later(until - cluster.now, _kill(cluster, (leader,)))
+        elif kind == "stopped":
+            cluster.later(until - cluster.now, _stop_member_gracefully(cluster, leader))
+        elif kind == "isolated":
+            cluster.later(until - cluster.now, cluster.isolate(leader))
+
+    cluster.later(length / 3, remove_leader)
 
 
 # -- the network -------------------------------------------------------------------------------------------------------
@@ -826,6 +912,8 @@ FAULTS: dict[str, Fault] = {
     "forget": Fault(draw=_draw_data_loss_arguments, begin=_lose_acknowledged_data, has_duration=False),
     "late-snapshot": Fault(draw=_draw_delayed_snapshot, begin=_delay_snapshot, has_duration=False),
     "long-scan": Fault(draw=_draw_long_scan, begin=start_long_scan, has_duration=False),
+    "slow-commands": Fault(draw=_draw_slow_commands, begin=_slow_down_commands, has_duration=False),
+    "slow-replay": Fault(draw=_draw_slow_replay, begin=_restart_with_slow_replay, has_duration=False),
     "renew": Fault(draw=_draw_member, begin=_erase_directory_during_bootstrap),
     **{
         f"{hindrance}-for-good": Fault(

@@ -57,7 +57,11 @@ LONG_SCAN_SEED_FRACTION = 0.12
 """The fraction of seeds with long scans. Half of them are dedicated to the sessions of a scanning leader."""
 FINAL_SCAN_SECONDS = 6.0  # longer than the default session timeout
 
-SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget", "long-scan")
+SLOW_APPLY_FAULTS = ("slow-commands", "slow-replay")
+SLOW_APPLY_SEED_FRACTION = 0.2
+"""The fraction of seeds that add SLOW_APPLY_FAULTS to their other faults."""
+
+SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget", "long-scan", *SLOW_APPLY_FAULTS)
 GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
 """The faults that may start at any time, and any number of times."""
 
@@ -200,6 +204,8 @@ class Settings:
         if drawn.election_timeout_ms == RaftConfig().election_timeout_ms and not drawn.mixed:
             drawn = replace(drawn, disk_stall=DISK_STALL_SECONDS)
         drawn = drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
+        if Random(f"{seed}/applying").random() < SLOW_APPLY_SEED_FRACTION:
+            drawn = drawn.with_slow_applying()
         rng = Random(f"{seed}/scanning")
         return drawn.with_long_scans(rng) if rng.random() < LONG_SCAN_SEED_FRACTION else drawn
 
@@ -315,6 +321,15 @@ class Settings:
             faults=DATA_LOSS_FAULTS,
             work=("map", "reads"),
         )
+
+    def with_slow_applying(self) -> "Settings":
+        """Return a copy of the settings that adds slow commands and slow replays to the other faults.
+
+        Seeds with data loss get neither, because a member that is busy or has restarted may not detect the loss.
+        """
+        if "forget" in self.faults:
+            return self
+        return replace(self, faults=self.faults + SLOW_APPLY_FAULTS * (1 + len(self.faults) // 10))
 
     def with_long_scans(self, rng: Random) -> "Settings":
         """Return a copy of the settings that adds long scans to the other faults, or is dedicated to them."""

@@ -24,7 +24,7 @@ SLOW_COMMAND_ID = 1
 COUNT_QUERY_ID = 2
 COMMAND_DURATION_MS = (200, 1500)
 RELATIVE_CALL_RATE = 0.1  # relative to other workloads, because each call blocks all members
-COOLDOWN_SECONDS = 2.0  # a member that stalls again too soon may conclude that it is isolated
+COOLDOWN_SECONDS = 2.0  # lets the other workloads make progress
 
 
 class SlowMachine(StateMachine, name="copycat.testing.slow", version=1):
