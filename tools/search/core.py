@@ -340,7 +340,8 @@ TIMESTAMP_AGE_MS_MAX = 501
 """An age just above the election timeout. Older timestamps no longer affect behaviour, so they compare as equal."""
 IGNORED_FIELDS = {
     "stall_ended_ms", "config", "defer_to_newer_logs_until_ms", "effects", "flow", "log_time", "now", "random",
-    "read_membership", "size", "time", "log_time_updated_ms", "leader_commit_index",
+    "read_membership", "size", "time", "log_time_updated_ms", "leader_commit_index", "stall_grace_began_ms",
+    "apply_backlog_ms", "backlog_paused_until_ms",
 }  # fmt: skip
 """The fields that `fingerprint` ignores because they barely affect behaviour, such as estimates of link speed."""
 _FIELDS_BY_CLASS: dict[type, list[str]] = {}

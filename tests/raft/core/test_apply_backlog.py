@@ -2,8 +2,8 @@
 
 import pytest
 
-from copycat.raft.core.events import LeadershipTransferRequested
-from copycat.raft.protocol.messages import TimeoutNow
+from copycat.raft.core.events import LeadershipTransferRequested, Unreachable
+from copycat.raft.protocol.messages import PreVoteRequest, TimeoutNow
 from tests.raft.core.member import Member, append_to, blocks_of, messages, ready
 
 
@@ -63,3 +63,37 @@ def test_leader_keeps_its_transferee_if_the_other_voter_is_silent():
     leader.step(after=100)
     leader.answer("b")
     assert transferees(leader.step(after=100)) == ["b"]
+
+
+@pytest.mark.parametrize("has_responded_late", [False, True])
+def test_leader_prefers_the_transferee_that_responds_first(has_responded_late):
+    leader = ready()
+    leader.step(after=100)
+    leader.answer("c")
+    leader.step(after=40)
+    if has_responded_late:
+        leader.answer("b")
+    assert transferees(leader.step(LeadershipTransferRequested(None))) == ["c"]
+
+
+@pytest.mark.parametrize(
+    ("backlog_ms", "last_index", "pauses"), [(9_000, 500, True), (400, 500, False), (9_000, 7, False)]
+)
+def test_granted_pre_vote_pauses_a_long_backlog_for_one_election_timeout(backlog_ms, last_index, pauses):
+    member = replaying(backlog_ms)
+    member.step(Unreachable("b", is_connection_refused=True), after=400)
+    member.hear("c", PreVoteRequest(term=2, last_index=last_index, last_term=1))
+    assert member.raft.is_backlog_paused == pauses
+    member.step(after=500)
+    assert not member.raft.is_backlog_paused
+
+
+def test_leader_without_responses_steps_down_only_after_its_last_slow_command():
+    leader = ready()
+    for took_ms in (300, 1_500, 700):
+        leader.raft.on_slow_apply(leader.now + took_ms, took_ms)
+        leader.step(after=took_ms)
+        assert leader.raft.is_leader
+    for _ in range(14):
+        leader.step(after=100)
+    assert not leader.raft.is_leader

@@ -26,6 +26,10 @@ def on_pre_vote_request(raft: Raft, member: str, request: PreVoteRequest) -> Non
     free = raft.now >= raft.election_backoff_until_ms or raft.vote == member or raft.vote in raft.dead_members
     granted = can_vote_for(raft, request) and free and request.term > raft.term and accepts_election(raft, member)
     raft.send(member, PreVoteResponse(term=raft.term, proposed_term=request.term, granted=granted))
+    if granted:
+        raft.pause_backlog()
+    elif type(raft.role) is follower.Follower and request.term > raft.term and can_vote_for(raft, request):
+        follower.defer_to_candidate_after_start(raft, raft.role)
     if granted and type(raft.role) is candidate.Candidate and raft.role.is_pre_vote and member < raft.member_id:
         # When two pre-votes cross, the member with the higher id withdraws, so that the two do not split the vote.
         raft.become(follower.create_role(raft))
@@ -49,6 +53,7 @@ def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
     if type(raft.role) is not follower.Follower:
         raft.become(follower.create_role(raft))  # this member had only reached the pre-vote phase
     raft.set_vote(member)
+    raft.pause_backlog()
     raft.reset_election_timer()
     raft.send_granted_vote()
 
