@@ -43,12 +43,18 @@ class Aloof:
     __reduce__ = __hash__ = None
 
 
+class Step(Tally):
+    def __call__(self):
+        self.marks.append(1)
+
+
 HELPERS = {
     "signer": lambda: hmac.new(b"key", digestmod="sha256"),
     "decoder": json.JSONDecoder,
     "matcher": lambda: difflib.SequenceMatcher(None, "a", "b"),
     "context": decimal.Context,
     "jitter": random.Random,
+    "steps": lambda: [Step()],
     "aloof": Aloof,
     "namespace": lambda: SimpleNamespace(winner=None),
     "tally": lambda: after(Tally(), lambda each: vars(each).update(_sum=None, winner=None, token=random.random())),
@@ -118,6 +124,7 @@ LOSSY = {
     "data beside what proves nothing": lambda: [Desk("signer"), used("tally", lambda each: each.marks.append(1))],
     "public attribute that was None": lambda: used("tally", lambda each: setattr(each, "winner", "ann")),
     "namespace": lambda: used("namespace", lambda each: setattr(each, "winner", "ann")),
+    "callable object in a table": lambda: used("steps", lambda steps: steps[0]()),
     "added object": lambda: noted(dice=random.Random(1)),
     "added object after a lock": lambda: [noted(lock=threading.Lock()), noted(memory=Tally())],
     "added private object": lambda: noted(_dice=random.Random(1)),
@@ -172,7 +179,8 @@ def test_snapshot_only_warns_if_the_loss_is_accepted(name, monkeypatch):
 
     member.snapshot()
 
-    assert "is not restored exactly" in member.host.user_state.problems[0]
+    is_shown_only_by_a_trial = name in ("generator as a base", "callable object in a table")
+    assert bool(member.host.user_state.problems) != is_shown_only_by_a_trial
 
 
 def test_error_names_the_lost_attribute_and_not_a_harmless_helper():

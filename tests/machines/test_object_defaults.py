@@ -194,3 +194,26 @@ def test_default_that_is_a_copy_of_a_constant_is_reported(caplog):
     Members(holding(HOME))
 
     assert "Holder.held starts as a copy of HOME that does not equal it" in caplog.text
+
+
+@pytest.mark.parametrize("is_annotated", [False, True])
+def test_generator_whose_changes_cannot_be_seen_is_reported_at_the_start(is_annotated, caplog):
+    Members(holding((each for each in "ab"), is_annotated=is_annotated, pickle=False))
+
+    assert re.search(r"Holder\.held is shared by all resources.*pickle=True", caplog.text)
+
+
+def test_changed_object_in_a_container_of_the_class_keeps_the_log():
+    class League(StateMachine):
+        rankings = (Ranking(), Ranking())
+
+        @command
+        def win(self) -> int:
+            self.rankings[1].size += 1
+            return self.rankings[1].size
+
+    cluster = Members(League)
+    cluster.members[0].snapshot()
+    cluster.call(League.win())
+    with pytest.raises(SnapshotError, match=r"League\.rankings has changed"):
+        cluster.members[0].snapshot()

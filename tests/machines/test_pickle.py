@@ -111,6 +111,11 @@ STATES = {
         "self.held, self.held.is_closed",
         "class Votes(collections.Counter):\n    def close(self): self.is_closed = True",
     ),
+    "attribute of such a subclass that a command assigns": (
+        "self.held = Votes('aab'); self.held.is_closed = True",
+        "self.held.is_closed",
+        "class Votes(collections.Counter):\n    is_closed = False",
+    ),
     "records of all kinds": (
         "self.held = Crate(A(1), M(), S(1), N(1))",
         "self.held.goods, self.held.goods[1].model_fields_set",

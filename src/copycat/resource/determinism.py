@@ -22,7 +22,13 @@ from typing import Any, Final, NamedTuple
 from copycat.errors import SnapshotError
 from copycat.io.exact.shapes import classes_in
 from copycat.io.exact.writer import describe_unsupported
-from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own_value_advice, shared_values
+from copycat.raft.machine.class_values import (
+    CONTAINERS,
+    has_mutable_object,
+    is_mutable_object,
+    own_value_advice,
+    shared_values,
+)
 from copycat.raft.machine.tables import state_annotations
 from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
@@ -89,7 +95,7 @@ def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
         return [], []
     changed = {each.class_attribute for each in find_suspects(machine)}
     values = shared_values(machine)
-    objects = [name for name, each in values.items() if is_mutable_object(each) and not name.isupper()]
+    objects = [name for name, each in values.items() if has_mutable_object(each) and not name.isupper()]
     return (
         [name for name in objects if _is_used_by_commands(cls, name) and _is_read(cls, name)],
         [name for name in values if name in changed and _is_read(cls, name)],

@@ -19,7 +19,7 @@ from typing import Any, Final
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.exact.shapes import classes_in, shape_of
 from copycat.io.records import is_record
-from copycat.raft.machine.class_values import CONTAINERS, own_value_advice, shared_values
+from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own_value_advice, shared_values
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
 from copycat.raft.protocol.defaults import annotated_defaults, can_change
@@ -28,7 +28,7 @@ from copycat.raft.protocol.operations import Method, ValueCodec, operation_metho
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
 from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored
 from copycat.resource.methods import changed_decimal_settings
-from copycat.util.loss_rules import with_pickle_advice
+from copycat.util.loss_rules import is_cache_name, with_pickle_advice
 
 _log = logging.getLogger(__name__)
 
@@ -138,6 +138,9 @@ def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
     kind: Any = type(value)
     if issubclass(kind, CONTAINERS) and kind.__hash__ is None:
         return not value or (is_annotated and not name.isupper())
+    looks_like_data = is_annotated or hasattr(kind, "__len__") or hasattr(kind, "__next__")
+    if looks_like_data and is_mutable_object(value) and not is_record(kind):  # such as `graph = DiGraph()`
+        return not (name.isupper() or is_cache_name(name))
     if name.isupper() or not (is_record(kind) or (is_annotated and issubclass(kind, tuple))):
         return False
     try:

@@ -439,7 +439,9 @@ def _added_names(cls: Any) -> set[str]:
     base = next(each for each in cls.__mro__ if vars(each).keys() & _PICKLING_METHODS)
     subclasses = cls.__mro__[: cls.__mro__.index(base)] if base is not object else ()
     bodies = [vars(each) for each in subclasses if _package(each.__module__) != _package(base.__module__)]
-    return _assigned_names([each for body in bodies for each in body.values() if type(each) is FunctionType])
+    methods = [each for body in bodies for each in body.values() if type(each) is FunctionType]
+    with_default = {name for body in bodies for name, each in body.items() if type(each) in SCALAR_OR_NONE_TYPES}
+    return _assigned_names(methods) | {name for name in with_default if not name.startswith("__")}
 
 
 @lru_cache(maxsize=1024)

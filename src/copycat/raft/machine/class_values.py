@@ -20,6 +20,7 @@ from copycat.util.loss_rules import is_cache_name, is_decimal_bookkeeping, is_de
 CONTAINERS: Final = (dict, list, set, deque, bytearray, tuple)
 
 _DIGESTED_ITEMS_MAX: Final = 1000  # a member inspects its classes with each check of its health
+_SAMPLED_ITEMS: Final = 8
 _OUTLINED_OBJECTS_MAX: Final = 5000
 
 
@@ -35,10 +36,10 @@ class ClassValues:
         self._class = cls
         self._digest = digest
         self._initial = _initial_forms(cls)
-        self._objects = self._data = _data_objects(cls)  # what is compared by its outline, and what keeps the log
+        self._data = _data_objects(cls)  # the values whose change keeps the log
         for name, value in shared_values(machine).items():
-            if issubclass(type(value), CONTAINERS) or type(value).__hash__ is None or name in self._objects:
-                self._remember(name)
+            if issubclass(type(value), CONTAINERS) or type(value).__hash__ is None or name in self._data:
+                self._remember(name, is_outline=name in self._data)
 
     def watch(self, used: Collection[str], changed: Collection[str]) -> None:
         """Take into account what the source shows of the values that operations read. Call it before any command.
@@ -47,33 +48,34 @@ class ClassValues:
             used: The objects that commands use, and may change through their methods. A change is reported.
             changed: The values that commands evidently change. A change also keeps the log.
         """
-        if used or changed:
+        if changed:
             self._data = self._data | {*changed}
-            self._objects = self._objects | {*used}
         for name in used:
-            self._remember(name)
+            self._remember(name, is_outline=True)
 
-    def _remember(self, name: str) -> None:
-        key = name, name in self._objects
-        if key not in self._initial:
-            self._initial[key] = self._form(name, _values_in_bodies(self._class)[name])
+    def _remember(self, name: str, *, is_outline: bool) -> None:
+        if (name, is_outline) not in self._initial:
+            self._initial[name, is_outline] = self._form(_values_in_bodies(self._class)[name], is_outline)
 
     def changes(self, *, only_data: bool = False) -> Iterator[str]:
         """Yield a report for each value that has changed, or only for those whose change keeps the log."""
-        for (name, is_object), form in [*self._initial.items()]:
-            is_wanted = is_object == (name in self._objects) and (name in self._data or not only_data)
+        changed = {}
+        for (name, is_outline), form in [*self._initial.items()]:
+            is_wanted = name in self._data or not only_data
             with suppress(Exception):  # users' `__eq__` may raise anything
-                if is_wanted and self._form(name, value := getattr(self._class, name)) != form:
-                    yield (
-                        f"{self._class.__name__}.{name} has changed, but belongs to the class, so a restart may lose "
-                        f"the change: {own_value_advice(self._class, name, value)}"
-                    )
+                if is_wanted and self._form(value := getattr(self._class, name), is_outline) != form:
+                    changed[name] = value
+        for name, value in changed.items():
+            yield (
+                f"{self._class.__name__}.{name} has changed, but belongs to the class, so a restart may lose the "
+                f"change: {own_value_advice(self._class, name, value)}"
+            )
 
-    def _form(self, name: str, value: Any) -> tuple[list[Any], bytes]:
+    def _form(self, value: Any, is_outline: bool) -> tuple[list[Any], bytes]:
         """Return all items of a container, and a digest that also covers the contents of the first items."""
         items = [value]
         with suppress(Exception):  # the value need not be storable
-            if name in self._objects:
+            if is_outline:
                 return [*_outline(value)], b""
             # Merely reading a defaultdict adds items. A function is not called, because it may count its calls.
             if isinstance(value, defaultdict) and isinstance(value.default_factory, type):
@@ -104,6 +106,16 @@ def own_value_advice(cls: Any, name: str, value: Any, alternative: str = "") -> 
 def is_mutable_object(value: Any) -> bool:
     """Return whether a value may hold state, but is no standard container."""
     return can_change(value) and not issubclass(type(value), CONTAINERS)
+
+
+def has_mutable_object(value: Any) -> bool:
+    """Return whether a value satisfies `is_mutable_object`, or is a container in which an early item does."""
+    if not issubclass(type(value), CONTAINERS):
+        return can_change(value)
+    if isinstance(value, defaultdict):  # merely reading it would change its outline
+        return False
+    items = value.values() if isinstance(value, dict) else value
+    return any(map(is_mutable_object, islice(items, _SAMPLED_ITEMS)))
 
 
 @lru_cache(maxsize=1024)
@@ -141,8 +153,9 @@ def _state_of(value: Any) -> Iterator[object]:
     if type(value) is count:  # Python 3.14 cannot pickle it
         yield repr(value)
         return
+    has_dict = hasattr(value, "__dict__")  # this creates the dict of a class in C, whose state would show that later
     state = value.__getstate__()
-    if state is None and hasattr(value, "__dict__"):  # a cached property may be its first attribute
+    if state is None and has_dict:  # a cached property may be its first attribute
         state = {}
     if type(state) is dict:
         state = {name: each for name, each in state.items() if not _is_cache(value, str(name))}

@@ -44,7 +44,7 @@ def annotated_defaults(cls: Any) -> dict[str, Any]:
 def can_change(value: Any) -> bool:
     """Return whether a value may hold state. Being hashable does not tell, because every plain object is."""
     cls: Any = type(value)
-    if cls.__hash__ is None:
+    if cls.__hash__ is None or cls.__name__ == "rruleset":  # the other objects of dateutil are constants
         return True
     if cls is object or issubclass(cls, _CLASSES_WITHOUT_STATE) or hasattr(cls, "__get__"):
         return False
