@@ -1,6 +1,7 @@
 """Hatch hooks that generate the project description for the package index, and add the runbooks to the wheel.
 
-The description is the README. Its links to repository files would be broken on the index, so only their text is kept.
+The description is the README, with instructions to install from the index. Relative links would be broken there, so
+they point to the release's tag in the `Source` repository of `[project.urls]`. Without that URL, they become text.
 """
 
 import re
@@ -10,9 +11,22 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 from hatchling.metadata.plugin.interface import MetadataHookInterface
 
-CODE_OR_LINK = re.compile(r"```.*?```|\[([^\]]+)\]\((?!\w+:)[^)\s]+\)", re.DOTALL)
+CODE_OR_LINK = re.compile(r"```.*?```|\[([^\]]+)\]\((?!\w+:)([^)\s]+)\)", re.DOTALL)
+# The first sentence of the section states the requirements, which also apply to an installation from the index.
+INSTALLATION_SECTION = re.compile(r"^(## Install it\n\n.*?\.)\s.*?(?=^## )", re.DOTALL | re.MULTILINE)
+DOCUMENTATION_TABLE = re.compile(r"^## Documentation\n\n(\|.*\n)+\n", re.MULTILINE)
+INDEX_INSTALLATION = """
+
+```sh
+pip install copycat-raft   # `copycat` is an unrelated package
+copycat demo               # starts three servers, kills them, and counts lost writes
+```
+
+`pip install "copycat-raft[all]"` adds [the extras](docs/ways-to-run.md#installation), such as the console.
+
+"""
 SOURCE_ARCHIVE_NOTE = """
-The files and pages named here are in the source archive.
+The manual is in the folder `docs` of the source archive.
 """
 
 
@@ -21,12 +35,35 @@ def strip_relative_links(text: str) -> str:
     return CODE_OR_LINK.sub(lambda found: found[1] or found[0], text)
 
 
+def index_description(readme: str, source_url: str | None, version: str) -> str:
+    """Return the README as the package index should show it.
+
+    Args:
+        source_url: The address of the repository on GitHub, or None if it has no address.
+    """
+    text = INSTALLATION_SECTION.sub(lambda found: found[1] + INDEX_INSTALLATION, readme)
+    if source_url is None:
+        return strip_relative_links(DOCUMENTATION_TABLE.sub("", text)) + SOURCE_ARCHIVE_NOTE
+    files_url = f"{source_url.rstrip('/').removesuffix('.git')}/blob/v{version}"
+
+    def absolute_link(found: re.Match[str]) -> str:
+        label, target = found.groups()
+        if label is None:  # a code block
+            return found[0]
+        if target.startswith("#"):
+            target = f"README.md{target}"
+        return f"[{label}]({files_url}/{target})"
+
+    return CODE_OR_LINK.sub(absolute_link, text)
+
+
 class ReadmeHook(MetadataHookInterface):
     """The metadata hook that supplies the dynamic `readme` field of pyproject.toml."""
 
     def update(self, metadata: dict[str, Any]) -> None:
-        text = (Path(self.root) / "README.md").read_text(encoding="utf-8")
-        metadata["readme"] = {"content-type": "text/markdown", "text": strip_relative_links(text) + SOURCE_ARCHIVE_NOTE}
+        readme = (Path(self.root) / "README.md").read_text(encoding="utf-8")
+        text = index_description(readme, metadata.get("urls", {}).get("Source"), metadata["version"])
+        metadata["readme"] = {"content-type": "text/markdown", "text": text}
 
 
 class RunbooksHook(BuildHookInterface):  # type: ignore[type-arg]  # so that any version of hatchling can load it

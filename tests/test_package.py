@@ -2,10 +2,12 @@
 
 import re
 import shutil
+import tomllib
 from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
+from hatch_build import index_description
 from hatchling.builders.sdist import SdistBuilder
 from hatchling.builders.wheel import WheelBuilder
 
@@ -13,6 +15,15 @@ import copycat
 
 ROOT = Path(__file__).parent.parent
 TARGETS = re.compile(r"\]\(\s*([^)\s]+)")
+LINK_SYNTAX = re.compile(r"\]\([^)]*\)|\[")
+
+
+def describe(urls: dict[str, str]) -> str:
+    """Return the description that a build writes if `[project.urls]` is `urls`."""
+    config = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    config["project"]["urls"] = urls
+    text: str = WheelBuilder(str(ROOT), config=config).metadata.core.readme
+    return text
 
 
 @pytest.fixture(scope="module")
@@ -32,10 +43,44 @@ def test_package_description_has_only_absolute_links(description: str) -> None:
     assert [target for target in targets if not re.match("https?://", target)] == []
 
 
-def test_package_description_matches_readme(description: str) -> None:
-    readme = re.sub(r"\]\([^)]*\)|\[", "", (ROOT / "README.md").read_text("utf-8"))
+def test_package_description_matches_readme_except_for_installation_and_documentation(description: str) -> None:
+    readme = LINK_SYNTAX.sub("", (ROOT / "README.md").read_text("utf-8"))
 
-    assert re.sub(r"\]\([^)]*\)|\[", "", description).startswith(readme)
+    changed = [each for each in readme.split("\n## ") if each not in LINK_SYNTAX.sub("", description)]
+
+    assert {each.partition("\n")[0] for each in changed} - {"Documentation"} == {"Install it"}
+
+
+def test_package_description_installs_from_the_index(description: str) -> None:
+    assert re.findall(r"pip install ([^\s`]+)", description) == ["copycat-raft", '"copycat-raft[all]"']
+    assert "needs Python 3.11 or later" in description
+    assert "not on PyPI" not in description
+
+
+def test_package_description_without_source_url_omits_the_table_of_pages() -> None:
+    text = describe(urls={})
+
+    assert "## Documentation" not in text
+    assert "All pages" not in text
+    assert "Apache License" in text
+
+
+@pytest.mark.parametrize("suffix", ["", "/", ".git"])
+def test_package_description_with_source_url_links_to_the_files_of_its_tag(suffix: str) -> None:
+    text = describe(urls={"Source": f"https://example.org/copycat{suffix}"})
+
+    files_url = f"https://example.org/copycat/blob/v{copycat.__version__}/"
+    assert f"| [Tutorial]({files_url}docs/tutorial.md) |" in text
+    assert "[Raft](https://raft.github.io)" in text
+    assert all(target.startswith("https://") for target in TARGETS.findall(text))
+
+
+def test_links_to_sections_become_absolute_and_code_is_unchanged() -> None:
+    code = "```python\nhandlers[name](event)\n```"
+
+    text = index_description(f"[Limits](#limits)\n{code}", "https://example.org/copycat", "2.1.0")
+
+    assert text == f"[Limits](https://example.org/copycat/blob/v2.1.0/README.md#limits)\n{code}"
 
 
 def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
