@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from tools.site import look
-from tools.site.build import LINK, ROOT, SiteSources
+from tools.site.build import LINK, ROOT, SiteSources, unescape_pipes_in_tables
 from tools.site.menu import MENU, MOVED_PAGES
 
 from tests.site.test_search import needs_site
@@ -26,6 +26,14 @@ def test_every_link_points_to_an_existing_page_or_image(tmp_path: Path) -> None:
         if "`````" not in page.read_text(encoding="utf-8") and not (page.parent / found[1]).exists()
     }
     assert missing == set()
+
+
+def test_pipes_are_unescaped_only_in_the_code_of_tables() -> None:
+    outside_tables = "Run `grep 'a\\|b'`.\n\n```\n| `a\\|b` |\n```\n\n"
+
+    text = unescape_pipes_in_tables(outside_tables + r"| `int \| None` \| `A\|B\|C` | works |")
+
+    assert text == outside_tables + r"| `int | None` \| `A|B|C` | works |"
 
 
 def test_menu_and_docs_index_have_the_same_five_groups() -> None:

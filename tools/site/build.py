@@ -51,6 +51,8 @@ PALETTE: Final = [
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
 REFERENCE_ENTRY: Final = re.compile(r"^- (?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)", re.MULTILINE)
+CODE_BLOCK_OR_TABLE_ROW: Final = re.compile(r"^ *```(?s:.*?)^ *```|^(?P<row> *\|.*)", re.MULTILINE)
+CODE_SPAN: Final = re.compile(r"(`+).+?\1")
 IMAGE_SUFFIXES: Final = {".png", ".svg"}
 LANGUAGES: Final = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini", ".md": "markdown"}
 
@@ -89,7 +91,8 @@ class SiteSources:
         for source in sorted(
             [*map(Path, SITE_PATHS), *(each.relative_to(ROOT) for each in (ROOT / "docs").rglob("*.md"))]
         ):
-            page, text = site_path_of(source.as_posix()), self._rewrite_links(source.as_posix())
+            page = site_path_of(source.as_posix())
+            text = unescape_pipes_in_tables(self._rewrite_links(source.as_posix()))
             self._write(page, link_names_to_api_pages(text) if page == "reference/python.md" else text)
         for name in DOCUMENTED:
             self._write(f"api/{name}.md", api_page(name))
@@ -184,6 +187,17 @@ class SiteSources:
 def site_path_of(source: str) -> str:
     """Return the site path of a Markdown page, given its path in the repository."""
     return SITE_PATHS.get(source, source.removeprefix("docs/"))
+
+
+def unescape_pipes_in_tables(text: str) -> str:
+    """Remove the backslash before each pipe in the code of a table. GitHub needs it, but the site would print it."""
+
+    def unescape(found: re.Match[str]) -> str:
+        if found["row"] is None:
+            return found[0]
+        return CODE_SPAN.sub(lambda code: code[0].replace(r"\|", "|"), found["row"])
+
+    return CODE_BLOCK_OR_TABLE_ROW.sub(unescape, text)
 
 
 def api_page(module: str) -> str:
