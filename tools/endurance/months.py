@@ -2,8 +2,11 @@
 
 Run it with `python -m tools.endurance.months`. Each order creates, uses and deletes a lock, a map and a queue.
 Meanwhile entries expire, clients connect and disconnect, snapshots and backups are taken, and the members are restarted
-in turn. `--share 0.1` does a tenth of the work in a tenth of the time. The exit status is 1 if any metric is more than
-10 % higher in the last tenth of the run than in the second tenth.
+in turn. `--share 0.25` does a quarter of the work in a quarter of the time. The exit status is 1 if a metric is more
+than 10 % higher in the last tenth of the run than in the second tenth, or if the run is too short to compare them.
+
+The duration of a restart under load is shown but not checked: it varies threefold, with the length of the log since the
+member's last snapshot and with the wait for the leader. The check uses the CPU time of starts from a new snapshot.
 
 A restart frees any memory that a member has leaked outside its state. One client runs throughout, and is measured too.
 """
@@ -13,6 +16,7 @@ import logging
 import os
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -33,11 +37,14 @@ from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import CopycatError
-from copycat.testing.processes import LocalCluster
+from copycat.testing.processes import ClusterError, LocalCluster
+from copycat.util.system.commands import cpu_seconds
 
 ORDERS = 300_000
 BACKUPS = 500
 RESTARTS = 100
+STARTS_PER_RESTART = 16  # the measured starts that follow each restart under load
+STARTS_MIN = 400  # 40 for each median: if starts vary by 8 %, the ratio of two medians then varies by about 2 %
 RUN_SECONDS = 2 * 60 * 60
 ORDERS_PER_BATCH = 25  # concurrent orders per client
 SNAPSHOT_LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
@@ -46,11 +53,13 @@ SAMPLES = 100
 GROWTH_RATIO_MAX = 1.1
 MEBIBYTE = 1 << 20
 
+RESTART_DURATION = "restart under load"
+START_CPU = "CPU time of a start"
 PANELS = {
     "memory, MiB": ("memory of a member", "memory of a client"),
     "files": ("files of a member", "descriptors of a member", "descriptors of a client"),
     "a put, ms": ("median of a put",),
-    "a restart, s": ("restart",),
+    "a restart, s": (RESTART_DURATION, START_CPU),
 }
 PANEL_HEIGHT = 90
 PANEL_STEP = 130
@@ -82,6 +91,7 @@ class Shop:
         self._orders = orders
         self._snapshot_indexes: dict[str, int] = {}  # the index of each member's newest snapshot
         self._progress = asyncio.Condition()
+        self._workload = asyncio.Lock()  # held during a batch of orders, and to pause the orders
 
     async def run(self) -> None:
         """Process all orders, while taking backups and restarting members.
@@ -106,16 +116,17 @@ class Shop:
         probe = await self._client.create("probe", DistributedMap[int, int])
         for first in range(0, self._orders, ORDERS_PER_BATCH):
             await asyncio.sleep(began + first * RUN_SECONDS / ORDERS - time.monotonic())
-            for _ in range(3):
-                asked = time.perf_counter()
-                await probe.put(0, first)
-                puts.append(time.perf_counter() - asked)
-            if first // ORDERS_PER_BATCH % 2:
-                await process_orders(self._client, first, PersistenceMode.PERSISTENT)
-            else:
-                async with CopycatClient(self._cluster.addresses) as client:
-                    await process_orders(client, first, PersistenceMode.EPHEMERAL)
-                self.counts["clients"] += 1
+            async with self._workload:
+                for _ in range(3):
+                    asked = time.perf_counter()
+                    await probe.put(0, first)
+                    puts.append(time.perf_counter() - asked)
+                if first // ORDERS_PER_BATCH % 2:
+                    await process_orders(self._client, first, PersistenceMode.PERSISTENT)
+                else:
+                    async with CopycatClient(self._cluster.addresses) as client:
+                        await process_orders(client, first, PersistenceMode.EPHEMERAL)
+                    self.counts["clients"] += 1
             async with self._progress:
                 self.counts["orders"] += ORDERS_PER_BATCH
                 self._progress.notify_all()
@@ -137,7 +148,23 @@ class Shop:
             self.counts["backups"] += 1
             await self._count_snapshots()
             if self.counts["backups"] % (BACKUPS // RESTARTS) == 2:
-                await self._restart(names[self.counts["restarts"] % len(names)])
+                name = names[self.counts["restarts"] % len(names)]
+                self._record_sample(RESTART_DURATION, await self._restart(name))
+                self.counts["restarts"] += 1
+                await self._measure_starts(name)
+
+    async def _measure_starts(self, name: str) -> None:
+        """Pause the orders, and record the CPU time of several starts of a member from a new snapshot."""
+        cluster = self._cluster
+        async with self._workload:
+            # A backup makes the leader take a snapshot.
+            await asyncio.to_thread(transfer_leadership, cluster, name)
+            await self._client.backup(cluster.directory / "backup", force=True)
+            for _ in range(STARTS_PER_RESTART):
+                await self._restart(name)
+                seconds = cpu_seconds(cluster.process_id(name))
+                if seconds is not None:
+                    self._record_sample(START_CPU, seconds)
 
     async def _count_snapshots(self) -> None:
         for name, answer in (await self._cluster.query_statuses()).items():
@@ -145,8 +172,12 @@ class Shop:
                 self._snapshot_indexes[name] = answer["snapshot_index"]
                 self.counts["snapshots"] += 1
 
-    async def _restart(self, name: str) -> None:
-        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership."""
+    async def _restart(self, name: str) -> float:
+        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership.
+
+        Returns:
+            The seconds from the member's start until it has caught up.
+        """
         cluster = self._cluster
         process_id = self._cluster.process_id(name)
         index = max(answer.get("commit_index", 0) for answer in (await cluster.query_statuses()).values())
@@ -156,8 +187,7 @@ class Shop:
         began = time.perf_counter()
         cluster.start([name])
         await wait_for_index(cluster, name, index)
-        self._record_sample("restart", time.perf_counter() - began)
-        self.counts["restarts"] += 1
+        return time.perf_counter() - began
 
     def _sample_resource_use(self) -> None:
         """Record memory use and file counts. Use the median over the members, because one of them may be restarting."""
@@ -203,6 +233,14 @@ async def process_orders(client: CopycatClient, first: int, mode: PersistenceMod
         await asyncio.gather(*(client.delete(each.path) for each in (lock, lines, steps)))
 
     await asyncio.gather(*map(order, range(first, first + ORDERS_PER_BATCH)))
+
+
+def transfer_leadership(cluster: LocalCluster, name: str) -> None:
+    """Make the member `name` the leader, or raise `ClusterError`."""
+    command = [sys.executable, "-m", "copycat", "member", "transfer", name, "--members", cluster.addresses]
+    done = subprocess.run(command, env=cluster.environment(name), capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ClusterError(f"{name} did not become the leader: {done.stderr.strip()}")
 
 
 def count_descriptors(process_id: int) -> int:
@@ -252,11 +290,24 @@ def check_growth(curves: Curves, orders: int) -> tuple[str, list[str]]:
     """Return a Markdown table of each metric's early and late values, and the names of the metrics that have grown."""
     found = {name: early_and_late_medians(curve, orders) for name, curve in curves.items() if curve}
     rows = [
-        [name, format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
+        [name, str(len(curves[name])), format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
         for name, (early, late) in found.items()
     ]
     grown = [name for name, (early, late) in found.items() if late > GROWTH_RATIO_MAX * early]
-    return markdown_table(["", "after a tenth", "at the end", "ratio"], rows), grown
+    if RESTART_DURATION in grown:  # the module's docstring says why it is not checked
+        grown.remove(RESTART_DURATION)
+    return markdown_table(["", "samples", "after a tenth", "at the end", "ratio"], rows), grown
+
+
+def failure_reason(curves: Curves, grown: Sequence[str]) -> str | None:
+    """Return why the run has failed, or None if it has passed."""
+    starts = len(curves[START_CPU])
+    if starts < STARTS_MIN:
+        share_min = STARTS_MIN / (RESTARTS * STARTS_PER_RESTART)
+        return f"Too short to check: {starts} of {STARTS_MIN} starts were measured. Use --share {share_min:g} or more."
+    if grown:
+        return f"Grown: {', '.join(grown)}."
+    return None
 
 
 async def run_shop(orders: int, directory: Path) -> Shop:
@@ -276,7 +327,8 @@ async def run_shop(orders: int, directory: Path) -> Shop:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the simulation, and return the exit status.
 
-    The status is 0 if no metric has grown, 1 if a metric has grown or a call failed, and 2 for wrong usage.
+    The status is 0 if no metric has grown, and 2 for wrong usage. It is 1 if a metric has grown, a call failed, or the
+    run was too short.
     """
     parser = ArgumentParser(prog="python -m tools.endurance.months", description=__doc__)
     parser.add_argument(
@@ -300,8 +352,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     title = f"{counts}, in {(time.monotonic() - began) / 60:.0f} minutes"
     (given.out / "months.svg").write_text(draw(title, shop.curves, orders), encoding="utf-8")
     table, grown = check_growth(shop.curves, orders)
-    print(f"{title}\n\n{table}\n\n{'Grown: ' + ', '.join(grown) if grown else 'Nothing has grown'}.")
-    return 1 if grown else 0
+    reason = failure_reason(shop.curves, grown)
+    print(f"{title}\n\n{table}\n\nThe {RESTART_DURATION} is not checked. {reason or 'No other metric has grown.'}")
+    return 1 if reason else 0
 
 
 if __name__ == "__main__":
