@@ -14,6 +14,7 @@ def test_metrics_that_grow_more_than_10_percent_after_warm_up_are_reported() -> 
     curves = {
         "warms up": [(at, min(at, 100.0)) for at in orders],
         "has a peak": [(at, 500.0 if at == 990 else 100.0) for at in orders],
+        "alternates": [(at, 8.0 if at // 60 % 2 == 0 and at < 980 else 9.0) for at in orders],
         "creeps": [(at, 100 + at / 100) for at in orders],
         "grows": [(at, 100 + at / 50) for at in orders],
         "was not measured": [],

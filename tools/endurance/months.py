@@ -44,7 +44,7 @@ ORDERS = 300_000
 BACKUPS = 500
 RESTARTS = 100
 STARTS_PER_RESTART = 16  # the measured starts that follow each restart under load
-STARTS_MIN = 400  # 40 for each median: if starts vary by 8 %, the ratio of two medians then varies by about 2 %
+STARTS_MIN = 400  # 40 for each tenth: if starts vary by 8 %, the ratio of two tenths then varies by about 2 %
 RUN_SECONDS = 2 * 60 * 60
 ORDERS_PER_BATCH = 25  # concurrent orders per client
 SNAPSHOT_LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
@@ -251,14 +251,23 @@ def count_descriptors(process_id: int) -> int:
         return 0
 
 
-def early_and_late_medians(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
-    """Return a metric's median over the second tenth of the run, and over the last tenth.
+def early_and_late_means(curve: Sequence[tuple[int, float]], orders: int) -> tuple[float, float]:
+    """Return a metric's trimmed mean over the second tenth of the run, and over the last tenth.
 
-    Each median uses at least three samples if possible, even if a tenth of the run has fewer.
+    Each mean uses at least three samples if possible, even if a tenth of the run has fewer.
     """
     count = max(3, len(curve) // 10)
     later = [value for at, value in curve if at > orders / 10] or [curve[-1][1]]
-    return statistics.median(later[:count]), statistics.median(later[-count:])
+    return trimmed_mean(later[:count]), trimmed_mean(later[-count:])
+
+
+def trimmed_mean(values: Sequence[float]) -> float:
+    """Return the mean without the lowest and the highest fifth of the values.
+
+    A median would also ignore peaks, but it jumps by over 10 % if a member alternates between eight and nine files.
+    """
+    trimmed = round(len(values) / 5)
+    return statistics.fmean(sorted(values)[trimmed : len(values) - trimmed])
 
 
 def draw(title: str, curves: Curves, orders: int) -> str:
@@ -288,7 +297,7 @@ def draw(title: str, curves: Curves, orders: int) -> str:
 
 def check_growth(curves: Curves, orders: int) -> tuple[str, list[str]]:
     """Return a Markdown table of each metric's early and late values, and the names of the metrics that have grown."""
-    found = {name: early_and_late_medians(curve, orders) for name, curve in curves.items() if curve}
+    found = {name: early_and_late_means(curve, orders) for name, curve in curves.items() if curve}
     rows = [
         [name, str(len(curves[name])), format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
         for name, (early, late) in found.items()
