@@ -13,7 +13,8 @@ from copycat.raft.protocol.state_machine import Commit, StateMachine
 if TYPE_CHECKING:
     from copycat.raft.machine.host import MachineHost
 
-_HARMLESS_NAMES: Final = frozenset({"level"})  # the host reads it when one query calls another
+_HARMLESS_NAMES: Final = frozenset({"is_applying", "is_trial", "level", "records_commands"})
+"""What the host itself reads from the context, to convert a result or when one query calls another."""
 
 
 def publish_if_cached(host: "MachineHost", method: Method, run: UnboundHandler) -> UnboundHandler:
