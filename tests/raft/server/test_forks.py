@@ -17,7 +17,7 @@ from copycat.cli import server as cli_server
 from copycat.cli.main import main
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.server import forks, memory
+from copycat.raft.server import forks, machines, memory
 from copycat.raft.server.state_checks import StateHasher
 from copycat.resource import EventStream, StateMachine, command
 from copycat.util.system import child
@@ -272,6 +272,31 @@ async def test_own_snapshot_method_runs_in_the_member(tmp_path, children):
         await cc.create("shop", OwnSnapshot)
         await cc.take_snapshot()
     assert not children
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "patch", "expected"),
+    [
+        (Shop, {"fork": False}, None, "With fork=True or COPYCAT_FORK=1"),
+        (OwnSnapshot, {}, None, "could not fork: the class has its own snapshot"),
+        (Shop, {}, (forks, "has_room_for_copies", lambda *_: False), "could not fork: 1.5 further copies"),
+        (Shop, {}, (forks, "find_fork_obstacle", lambda: "it needs Linux"), "could not fork: it needs Linux"),
+        (Shop, {}, FAILURES["refused"], "could not fork: the attempt raised BlockingIOError"),
+        (Shop, {}, FAILURES["exits"], "could not fork: a recent child process has failed"),
+    ],
+)
+@pytest.mark.stalls
+async def test_warning_of_a_long_pause_says_why_no_child_did_the_work(
+    tmp_path, monkeypatch, caplog, kind, options, patch, expected
+):
+    monkeypatch.setattr(machines, "SLOW_SCAN_MS", 0)
+    if patch is not None:
+        monkeypatch.setattr(*patch)
+    async with replica(tmp_path, OwnSnapshot, **options) as cc:
+        await cc.create("shop", kind)
+        await cc.access.set_quota(path="shop", size_bytes=1 << 30)
+        await cc.access.quotas()
+    assert any(expected in each for each in caplog.messages if each.startswith("no command was applied"))
 
 
 def test_only_unknown_threads_of_c_libraries_prevent_a_fork():
