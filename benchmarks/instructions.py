@@ -3,7 +3,7 @@
     python -m benchmarks.instructions ../release
 
 In the rows "applied", a command is encoded, given its verdict, applied, and its result is decoded, without network or
-disk. The other rows are whole calls in the process that serves a shared directory. The counts come from valgrind, so
+disk. The other rows are whole calls through the client, the server and its log. The counts come from valgrind, so
 other load on the machine hardly affects them.
 """
 
@@ -21,12 +21,14 @@ from pathlib import Path
 from tests.machines.members import Members
 
 import copycat
+from copycat.io.transport import LocalTransport
+from copycat.raft import RaftConfig
 from copycat.raft.protocol.operations import Operation, TypedOperations
 from copycat.raft.server import disk, driver
 from copycat.resource import StateMachine, command, query
 
 WARM_UP = 150
-ROUNDS = 15  # the cheapest of many short rounds has no heartbeat and no snapshot
+ROUNDS = 7  # the cheapest of several short rounds has no heartbeat and no snapshot
 CALLS_PER_ROUND = 10
 
 
@@ -80,6 +82,14 @@ class Shop(StateMachine):
         return Delivery(Status.OPEN, [Order(item, 1), Order(item, 2)])
 
 
+class SlowClockLoop(asyncio.SelectorEventLoop):
+    """An event loop whose periodic timers are as rare, per call, as they are without valgrind."""
+
+    def time(self) -> float:
+        """Return a time that passes a hundred times more slowly."""
+        return super().time() / 100
+
+
 async def run_cases(directory: str) -> None:
     """Print the name of each case, and run it. Valgrind writes its count at each call of `getpgrp`."""
     # Under valgrind, the member would at random times take the dearer paths for slow disks and slow commands.
@@ -93,7 +103,18 @@ async def run_cases(directory: str) -> None:
         result = cluster.submit([cluster.target, 0, call.operation_id, typed.encode(call)])
         typed.decoder(call)(result)
 
-    async with copycat.open(directory, shared=True, resources=[Shop], timeout=600, session_timeout=600) as cc:
+    # With a second thread, the counts would depend on when the threads switch.
+    async with copycat.CopycatReplica(
+        "a",
+        "a=a:1",
+        storage=copycat.Storage(directory),
+        transport=LocalTransport(),
+        config=RaftConfig(election_timeout_ms=30_000),
+        resources=[Shop],
+        thread=False,
+        timeout=600,
+        session_timeout=600,
+    ) as cc:
         shop = await cc.create("shop", Shop)
         cases: dict[str, Callable[[], Awaitable[object]]] = {
             "applied, scalars": lambda: apply(Shop.scalars("tea", 1)),
@@ -137,7 +158,8 @@ def count_instructions(checkout: Path) -> dict[str, float]:
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["--run", place]:
-            asyncio.run(run_cases(place))
+            with asyncio.Runner(loop_factory=SlowClockLoop) as runner:
+                runner.run(run_cases(place))
         case [other]:
             here, there = (count_instructions(each) for each in (Path(__file__).parents[1], Path(other)))
             for row, count in here.items():
