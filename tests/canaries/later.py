@@ -127,8 +127,8 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="An error that is no fault of an item costs it an attempt",
         module="copycat.coordination.items",
-        before="return min(max(now - self._started_at, to_seconds(retry.pause)), to_seconds(retry.pause_max)), False",
-        after="return min(max(now - self._started_at, to_seconds(retry.pause)), to_seconds(retry.pause_max)), True",
+        before="return min(max(now - self._started_at, retry.pause), retry.pause_max), False",
+        after="return min(max(now - self._started_at, retry.pause), retry.pause_max), True",
         danger="all mails lie aside that were to be sent while the mail server was down",
         judges=("25",),
     ),
