@@ -102,7 +102,7 @@ calls: $(STAMP)
 	@$(BIN)/python -m pytest -q tests/process/test_crash_at_calls.py tests/process/test_short_of.py --every-call $(ARGS)
 
 release: check
-	@$(BIN)/python -m tools.release.build
+	@$(BIN)/python -m tools.release.build $(ARGS)
 
 # Each of these extras has dozens of packages that nothing else needs.
 $(addprefix $(VENV)/., docs mutation fuzzing judges): $(VENV)/.%: $(STAMP)

@@ -2,6 +2,7 @@
 
 The wheel, the source archive and the release notes are written to `dist`. The release is then installed from each
 archive and from a git URL, each time into a new virtual environment, where the README's programs must run.
+The release workflow repeats these steps with `--tag`, and publishes the archives.
 """
 
 import os
@@ -10,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from argparse import ArgumentParser
 from pathlib import Path
 from threading import Timer
 from typing import Final
@@ -32,12 +34,11 @@ NEXT_STEPS_TEMPLATE: Final = """
 {wheel}
 {source}
 {notes}
-are ready. Nothing is published. To do that:
+are ready. Nothing is published. This tag starts the workflow that publishes the release on PyPI:
 
   git tag --annotate v{release} {commit} --message "Copycat {release}" && git push origin v{release}
-  twine upload {wheel} {source}    # as somebody who may publish copycat-raft
 
-and put the notes where people look for them. Then let the tests hold this release: see CONTRIBUTING.md, "A release".
+"A release" in CONTRIBUTING.md lists what the first release needs, and the steps after publishing.
 """
 
 
@@ -57,7 +58,7 @@ def release_notes(changelog: str, release: str) -> str:
     """Return the release notes: the changelog's upgrade instructions and its section for the latest release.
 
     Raises:
-        ReleaseError: If the latest release in the changelog is not `release`.
+        ReleaseError: If the latest release in the changelog is not `release`, or has no date.
     """
     head, *sections = re.split(r"^## ", changelog, flags=re.MULTILINE)
     latest, _, text = sections[0].partition("\n")
@@ -66,19 +67,36 @@ def release_notes(changelog: str, release: str) -> str:
             f"the latest release in CHANGELOG.md is {latest}, and src/copycat/util/release.py says {release}: "
             "set both to the version that you are releasing"
         )
+    if not re.match(r"\s*\d{4}-\d\d-\d\d", text) or "Not released yet" in text:
+        raise ReleaseError(
+            f"{release} has no release date in CHANGELOG.md: begin its section with YYYY-MM-DD instead of "
+            '"Not released yet", and commit'
+        )
     upgrade = head[head.index("**To upgrade**") :]
     return strip_relative_links(f"# Copycat {release}\n\n{upgrade.strip()}\n\n{text.strip()}\n")
 
 
-def check_committed_and_untagged(status: str, tags: str, release: str) -> None:
-    """Raise `ReleaseError` if there are uncommitted changes, or if this release already has a tag."""
+def check_committed(status: str) -> None:
+    """Raise `ReleaseError` if there are uncommitted changes."""
     if status:
         raise ReleaseError(f"these files are not committed:\n{status}\nCommit them, or put them away with git stash")
+
+
+def check_untagged(tags: str, release: str) -> None:
+    """Raise `ReleaseError` if this release already has a tag."""
     if f"v{release}" in tags.split():
         raise ReleaseError(
             f"{release} was released at the tag v{release}: begin the next one in CHANGELOG.md and "
-            "src/copycat/util/release.py"
+            f'src/copycat/util/release.py, or build it again with make release ARGS="--tag v{release}"'
         )
+
+
+def check_tag(tag: str, tags_of_commit: str, release: str) -> None:
+    """Raise `ReleaseError` unless `tag` names this release, and is a tag of the commit that is checked out."""
+    if tag != f"v{release}":
+        raise ReleaseError(f"the tag is {tag}, but src/copycat/util/release.py says {release}: use the tag v{release}")
+    if tag not in tags_of_commit.split():
+        raise ReleaseError(f"the commit that is checked out does not have the tag {tag}: check out or create that tag")
 
 
 def run(*command: str | Path, cwd: Path = ROOT, **environment: str) -> None:
@@ -151,8 +169,15 @@ def run_readme_programs(python: Path, directory: Path) -> None:
 
 def main() -> None:
     """Check, test, build and smoke-test the release, and print a line for each step."""
+    parser = ArgumentParser(prog="python -m tools.release.build", description=__doc__)
+    parser.add_argument("--tag", help="build a release that already has this tag, which must be checked out")
+    tag = parser.parse_args().tag
     commit = git("rev-parse", "HEAD")
-    check_committed_and_untagged(git("status", "--porcelain"), git("tag", "--list"), RELEASE)
+    check_committed(git("status", "--porcelain"))
+    if tag is None:
+        check_untagged(git("tag", "--list"), RELEASE)
+    else:
+        check_tag(tag, git("tag", "--points-at", commit), RELEASE)
     text = release_notes((ROOT / "CHANGELOG.md").read_text("utf-8"), RELEASE)
     print(f"Copycat {RELEASE}, commit {commit[:8]}")
     print(f"testing {' and '.join(RELEASE_TESTS)}, which takes some minutes", flush=True)
@@ -165,7 +190,10 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             smoke_test(what, Path(directory))
     wheel, source, notes = (path.relative_to(ROOT) for path in (WHEEL, SOURCE_ARCHIVE, NOTES_FILE))
-    print(NEXT_STEPS_TEMPLATE.format(release=RELEASE, commit=commit[:8], wheel=wheel, source=source, notes=notes))
+    if tag is None:
+        print(NEXT_STEPS_TEMPLATE.format(release=RELEASE, commit=commit[:8], wheel=wheel, source=source, notes=notes))
+    else:
+        print(f"{wheel}, {source} and {notes} are ready")
 
 
 if __name__ == "__main__":
