@@ -47,6 +47,10 @@ FINDINGS = {
         "@dataclasses.dataclass\nclass Order:\n    def __post_init__(self):\n        self.helper = Plain()",
         "def __init__(self):\n    self.order = Order() #",
     ),
+    "unset fields": (
+        "class User(pydantic.BaseModel):\n    name: str\n    age: int = 0",
+        "@command\ndef add(self, user: User): #\n    user.model_dump(exclude_unset=True)",
+    ),
     "part": ("class Part(StatePart):\n    def __init__(self, size): ...", "part: Part #"),
     "decimal context": ("decimal.getcontext().prec = 5 #", ""),
 }

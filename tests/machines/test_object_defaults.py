@@ -8,12 +8,14 @@ import queue
 import re
 from array import array
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import cached_property
 from random import Random
 from typing import Any, ClassVar
 
 import msgspec
 import pytest
+from dateutil.rrule import rruleset
 
 from copycat.errors import ConfigurationError, SnapshotError
 from copycat.resource import StateMachine, command, query
@@ -52,6 +54,7 @@ each_object = pytest.mark.parametrize(
         (Meter, lambda it: setattr(it, "reading", it.reading + 1) or it.reading),
         (Gauge, lambda it: setattr(it, "reading", it.reading + 1) or it.reading),
         (lambda: Random(1), Random.random),
+        (rruleset, lambda it: it.rdate(datetime(2030, 1, 1 + len([*it]))) or [*it]),
         (lambda: (Random(1),), lambda it: it[0].random()),
     ],
 )
@@ -101,8 +104,9 @@ def test_unannotated_object_is_reported_and_keeps_the_log(name, caplog):
     ("name", "default", "advice"), [("A", {}, "capitals"), ("G", Route(), "capitals"), ("q", queue.Queue(), "__init__")]
 )
 def test_default_that_gets_no_copy_is_refused(name, default, advice):
-    with pytest.raises(ConfigurationError, match=advice):
+    with pytest.raises(ConfigurationError, match=advice) as raised:
         Members(holding(default, name=name))
+    assert f"write `{name}: {type(default).__name__}" not in str(raised.value)
 
 
 def test_constants_are_neither_copied_nor_reported(caplog):
@@ -157,7 +161,7 @@ class Ranking:
         return self.size
 
 
-def test_unannotated_object_is_reported_and_keeps_the_log_if_the_source_shows_its_change():
+def test_unannotated_object_is_reported_and_keeps_the_log_if_it_is_like_a_container():
     class Casino(StateMachine):
         dice = Random(1)
         wins = Ranking()
@@ -209,7 +213,7 @@ def test_changed_object_in_a_container_of_the_class_keeps_the_log():
 
         @command
         def win(self) -> int:
-            self.rankings[1].size += 1
+            self.rankings[1].size += 1  # copycat: ignore
             return self.rankings[1].size
 
     cluster = Members(League)

@@ -1,5 +1,6 @@
 """With `pickle=True`, the state may hold whatever Python can pickle, and nothing else is ever unpickled."""
 
+import asyncio
 import random
 import sys
 from textwrap import dedent, indent
@@ -199,6 +200,44 @@ def test_constant_that_no_copy_equals_keeps_the_log_until_it_has_eq(depot, defin
     cluster.restart(0, snapshots=True)
 
     assert cluster.call(new.read()) == "True"
+
+
+@pytest.mark.slow
+def test_view_of_a_stored_array_keeps_the_log(depot):
+    pytest.importorskip("numpy")
+    grid = "self.held = Crate(numpy.zeros((2, 2)));"
+    stored(depot(f"{grid} self.index[1] = numpy.zeros((2, 2))[0]", definitions="import numpy"))
+
+    with pytest.raises(SnapshotError, match="'index' of Depot holds a view of an array in 'held'"):
+        stored(depot(f"{grid} self.index[1] = self.held.goods[0][0]", definitions="import numpy"))
+
+
+def test_plain_class_can_become_a_dataclass(depot):
+    source = "self.held.goods += [1]", "self.held.goods"
+    edit = "held = None", "held = Crate()"
+    cluster = stored(depot(*source, edit=edit))
+    definition = "@dataclasses.dataclass\nclass Crate:\n    goods: list = dataclasses.field(default_factory=list)"
+
+    cluster.restart(0, new := depot(*source, definition, edit=edit))
+
+    assert cluster.call(new.read()) == "[1]"
+
+
+@pytest.mark.slow
+def test_simulated_members_may_write_different_pickles_of_one_state(depot):
+    cls = depot("self.held = self.held or Crate(); self.held.goods.append('a constant')")
+
+    async def scenario(cluster):
+        handle = await (await cluster.client()).create("depot", cls)
+        for _ in range(2):
+            await handle.fill()
+            await cluster.level()
+            await asyncio.gather(*(each.server.take_snapshot() for each in cluster.nodes.values()))
+            cluster.crash(leader := cluster.leader(), power=True)
+            cluster.start(leader)
+        assert await handle.read() == repr(["a constant"] * 2)
+
+    simulate(scenario, seed=1, resources=[cls])
 
 
 def test_unpicklable_first_state_refuses_the_class(depot):

@@ -43,6 +43,9 @@ class Matrix:
     def tolist(self):
         return []
 
+    def __iter__(self):
+        return iter(())
+
 
 def returning(value, hint=Any, **keywords):
     class Source(StateMachine, **keywords):

@@ -34,7 +34,7 @@ from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
-from copycat.util.loss_rules import is_cache_name, is_read_as_data
+from copycat.util.loss_rules import is_cache_name, is_read_as_data, may_hold_data
 
 SORT_ADVICE: Final = "write sorted(...)"
 IGNORE_COMMENT: Final = "# copycat: ignore"
@@ -71,12 +71,14 @@ class Suspect(NamedTuple):
         finding: A text such as "shop.py:12 calls uuid4()".
         stored_class: A class whose object the line puts into the state. That is harmless if it can be stored.
         class_attribute: The attribute of the class, instead of the resource, that the line changes.
+        is_ignored: Whether the line has IGNORE_COMMENT, which silences the report, but not the loss guard.
     """
 
     finding: str
     advice: str
     stored_class: type | None = None
     class_attribute: str = ""
+    is_ignored: bool = False
 
     def __str__(self) -> str:
         return f"{self.finding}: {self.advice}"
@@ -84,6 +86,10 @@ class Suspect(NamedTuple):
 
 def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     """Return the lines of a new state machine's class that may not do the same on every member and in every replay."""
+    return tuple(each for each in _all_suspects(machine) if not each.is_ignored)
+
+
+def _all_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     cls: Any = type(machine)
     return _search(cls, tuple((name, type(each)) for name, each in vars(machine).items()))
 
@@ -93,13 +99,15 @@ def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
     cls: Any = type(machine)
     if not machine._infers_state:
         return [], []
-    changed = {each.class_attribute for each in find_suspects(machine)}
+    changed = {each.class_attribute for each in _all_suspects(machine)}
     values = shared_values(machine)
     objects = [name for name, each in values.items() if has_mutable_object(each) and not name.isupper()]
-    return (
-        [name for name in objects if _is_used_by_commands(cls, name) and _is_read(cls, name)],
-        [name for name in values if name in changed and _is_read(cls, name)],
-    )
+    used = [name for name in objects if _is_used_by_commands(cls, name) and _is_read(cls, name)]
+    for name in used:
+        kind = type(values[name])
+        if is_mutable_object(values[name]) and may_hold_data(kind, is_users=is_users_module(kind.__module__, cls)):
+            changed.add(name)
+    return used, [name for name in values if name in changed and _is_read(cls, name)]
 
 
 @lru_cache(maxsize=1024)
@@ -113,7 +121,7 @@ def _is_used_by_commands(machine: Any, name: str) -> bool:
 def has_varying_default(machine: type, record: type, field: str) -> bool:
     """Return whether the source gives a field a value from the clock, a random number or the process id."""
     with suppress(Exception):  # as in `_search`
-        found = _Search(machine, ()).in_default(record, field)
+        found = [each for each in _Search(machine, ()).in_default(record, field) if not each.is_ignored]
         return any(each.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in each.finding for each in found)
     return False
 
@@ -176,8 +184,8 @@ class _Source:
     def suspect(
         self, node: ast.expr, what: str, advice: str, stored_class: type | None = None, class_attribute: str = ""
     ) -> Iterator[Suspect]:
-        if not self.is_ignored(node):
-            yield Suspect(f"{Path(self._file).name}:{node.lineno} {what}", advice, stored_class, class_attribute)
+        finding = f"{Path(self._file).name}:{node.lineno} {what}"
+        yield Suspect(finding, advice, stored_class, class_attribute, self.is_ignored(node))
 
 
 class _Search:
@@ -361,7 +369,6 @@ class _Search:
             shared = inspect.getattr_static(self._machine, name, None)
             if issubclass(type(shared), Derived | StatePart):
                 continue
-            is_collection = is_mutable_object(shared) and hasattr(type(shared), "__len__")  # such as a SortedList
             is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
             if self._is_undeclared(changed) and not self._machine._pickles:
                 line = (
@@ -373,7 +380,7 @@ class _Search:
             elif owner in classes:
                 advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
                 yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice, None, name)
-            elif owner == "self" and not is_own and (issubclass(type(shared), CONTAINERS) or is_collection):
+            elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
                 advice = own_value_advice(self._machine, name, shared)
                 yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.exact.shapes import classes_in, shape_of
-from copycat.io.records import is_record
+from copycat.io.records import is_pydantic_class, is_record
 from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own_value_advice, shared_values
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
@@ -28,7 +28,7 @@ from copycat.raft.protocol.operations import Method, ValueCodec, operation_metho
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
 from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored
 from copycat.resource.methods import changed_decimal_settings
-from copycat.util.loss_rules import is_cache_name, with_pickle_advice
+from copycat.util.loss_rules import is_cache_name, may_hold_data, with_pickle_advice
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +56,7 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
         _in_copied_constants(machine),
         _in_attributes(machine, codec),
         _in_signatures(cls, codec),
+        _in_unset_fields(cls),
         _in_hooks(cls),
         _in_source(machine, codec),
         _in_decimal_context(cls),
@@ -138,7 +139,7 @@ def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
     kind: Any = type(value)
     if issubclass(kind, CONTAINERS) and kind.__hash__ is None:
         return not value or (is_annotated and not name.isupper())
-    looks_like_data = is_annotated or hasattr(kind, "__len__") or hasattr(kind, "__next__")
+    looks_like_data = is_annotated or may_hold_data(kind, is_users=False)  # a constant helper deserves no warning
     if looks_like_data and is_mutable_object(value) and not is_record(kind):  # such as `graph = DiGraph()`
         return not (name.isupper() or is_cache_name(name))
     if name.isupper() or not (is_record(kind) or (is_annotated and issubclass(kind, tuple))):
@@ -185,6 +186,22 @@ def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
             for each in dataclasses.fields(record) if dataclasses.is_dataclass(record) else ():
                 if each.default is None and not shape_of(record).fields(record)[each.name].allows(type(None)):
                     yield f"a call fails if {record.__name__}.{each.name} is None: add `| None` to its annotation"
+
+
+def _in_unset_fields(cls: type[StateMachine]) -> Iterator[str]:
+    """Find `user.model_dump(exclude_unset=True)`, if the argument `user` arrives with all its fields set."""
+    models: dict[Method, list[Any]] = {
+        method: [*filter(is_pydantic_class, classes_in(method.kinds))] for method in operation_methods(cls)
+    }
+    for method, own in models.items():
+        constants = inspect.unwrap(method.function).__code__.co_consts
+        if any(type(each) is tuple and "exclude_unset" in each for each in constants):  # the names of keywords
+            taken = own or [each for others in models.values() for each in others]
+            if taken and not any(all(each.default is None for each in model.model_fields.values()) for model in taken):
+                yield (
+                    f"{method} uses exclude_unset, but a {taken[0].__name__} in a call arrives with all fields set, "
+                    "unless they all default to None: write exclude_defaults=True"
+                )
 
 
 def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:

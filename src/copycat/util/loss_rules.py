@@ -133,6 +133,14 @@ def is_declared_as_data(name: str, cls: type, *, is_annotated: bool, pickles: bo
     return not is_cache_name(name) and (is_annotated or pickles or (is_record and not name.isupper()))
 
 
+def may_hold_data(cls: type, *, is_users: bool) -> bool:
+    """Return whether an object is treated like a container. Another object of a library may change with mere use.
+
+    Example: `graph = DiGraph()` is, and `matcher = SequenceMatcher()` is not.
+    """
+    return is_users or hasattr(cls, "__len__") or hasattr(cls, "__next__")
+
+
 def is_read_as_data(name: str, *, is_changed_by_reader: bool) -> bool:
     """Return whether a method that reads a value shows that the changes of commands to that value matter.
 

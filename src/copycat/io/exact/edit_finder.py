@@ -138,7 +138,10 @@ class EditFinder:
 
     def _compare_default(self, where: str, old: InitialValue, new: InitialValue, hint: TypeHint, was_any: bool) -> None:
         kinds = {old.kind, new.kind}
-        is_other_kind = len(kinds) > 1 and not kinds <= _PLAIN_NUMBERS
+        has_become_record = new.kind == "record" and has_fields(
+            self._classes.find(old.kind) or object
+        )  # as reports advise
+        is_other_kind = len(kinds) > 1 and not kinds <= _PLAIN_NUMBERS and not has_become_record
         # Without an annotation, only the initial value says which class the methods expect.
         if is_other_kind and "NoneType" not in kinds and (was_any or hint is Any):
             cls = STANDARD_CLASSES.get(old.kind)

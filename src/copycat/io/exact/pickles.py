@@ -16,8 +16,8 @@ import enum
 import pickle
 import sys
 import threading
-from collections import defaultdict
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -56,6 +56,7 @@ if TYPE_CHECKING:
 
 _PROTOCOL: Final = 5  # fixed, because members may run different versions of Python
 _SAMPLE_SIZE: Final = 16
+_SAMPLE_OBJECTS: Final = 200
 _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sample ends with the first frame
 _CONSTANT_ITEMS_MAX: Final = 1000  # of each table in a module
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
@@ -93,6 +94,8 @@ class PickleFallback:
     def capture(
         self, attributes: _Attributes, undeclared: Collection[str], stored_name: Callable[[str], str], *, verifies: bool
     ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
+        for problem in self._find_array_views() if verifies else ():
+            raise SnapshotError(problem)
         pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
         pieces: _Pieces = {}
@@ -133,6 +136,7 @@ class PickleFallback:
         return pieces, pickled
 
     def find_problems(self, attributes: _Attributes, undeclared: Collection[str], sample_size: int) -> Iterator[str]:
+        yield from self._find_array_views()
         for name in (*self._sample_inexact(attributes, sample_size), *undeclared):
             try:
                 self._dump(_Pickler(self._named, self._scopes, _Output(_SAMPLE_BYTES)), name)
@@ -142,6 +146,25 @@ class PickleFallback:
     def restore(self, data: bytes, *, accepts_edits: bool) -> Iterator[tuple[str, bool, Any]]:
         part = msgspec.msgpack.decode(data, type=_Part)
         return self._load(msgspec.structs.replace(part, classes={}) if accepts_edits else part, self._machine)
+
+    def _find_array_views(self) -> Iterator[str]:
+        """Report `self.row = self.grid[0]`. After a restore, a write to one array would no longer reach the other."""
+        if (numpy := sys.modules.get("numpy")) is None:
+            return
+        arrays = [
+            (name, each)
+            for name, value in vars(self._machine).items()
+            for each in _first_objects_in(value, self._named.values())
+            if isinstance(each, numpy.ndarray)
+        ]
+        owners = {id(each): name for name, each in arrays if each.flags.writeable}
+        for name, each in arrays:
+            if id(each.base) in owners:
+                yield (
+                    f"attribute {name!r} of {self._owner} holds a view of an array in {owners[id(each.base)]!r}, and "
+                    "pickle=True would restore two separate arrays: store the index of the view, or its `.copy()`"
+                )
+                return
 
     def _writer(self, sample_size: int | None = None) -> ExactWriter:
         exact = self._exact
@@ -289,7 +312,7 @@ class _Pickler(pickle.Pickler):
             keyword = "class" if isinstance(value, type) else "def"
             raise SerializationError(
                 f"{value.__qualname__} has no name that can be imported: define it with `{keyword}` at the top of a "
-                "module"
+                "module, or as a method"
             )
         if isinstance(value, type):
             self.classes.append(value)
@@ -371,6 +394,20 @@ class _Unpickler(pickle.Unpickler):
                 f"{module}.{name} is stored, but not found ({error}): install the version of the library that has it. "
                 f"If you have moved or renamed it, write `from ... import ... as {name}` in {module}"
             ) from error
+
+
+def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:
+    """Yield a sample of the objects in containers and users' classes. What a library holds is its own concern."""
+    visited = {*map(id, skipped)}
+    found = [value]
+    for each in islice(found, _SAMPLE_OBJECTS):  # the list grows during the iteration
+        if type(each) not in SCALAR_OR_NONE_TYPES and id(each) not in visited:
+            visited.add(id(each))
+            yield each
+            if isinstance(each, dict | list | tuple | deque):
+                found += islice(each.values() if isinstance(each, dict) else each, _SAMPLE_SIZE)
+            elif not is_from_library(type(each)):
+                found += attributes_of(each).values()
 
 
 def _digest(pieces: Iterator[bytes]) -> Generator[None, None, bytes]:

@@ -70,7 +70,7 @@ def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
         return "" if cls in shape.members else f"`{path}` is a {name}: write {name} in its annotation"
     if cls in MAPPINGS or cls in SEQUENCES or cls in SCALAR_OR_NONE_TYPES:
         return "" if shape.allows(cls) else f"`{path}` is a {name}, which its annotation does not allow: correct either"
-    if hasattr(cls, "tolist"):
+    if hasattr(cls, "tolist") and isinstance(value, Iterable):
         remedy = "return its `.tolist()`"
     elif isinstance(value, Mapping):
         remedy = "return `dict(...)` of it"

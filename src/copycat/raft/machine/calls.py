@@ -106,7 +106,7 @@ def encode_refused_result(
         raise TooLargeError(f"the result is too large: {error}. {effect}") from error
     except SerializationError as error:
         reason = exact.explain_refused_result(result, hint, error)
-        raise SerializationError(f"the result cannot be encoded: {reason}. {effect}") from error
+        raise SerializationError(f"the result cannot be encoded: {reason}. {effect}") from None
 
 
 def halting_entry_error(host: "MachineHost", error: BaseException, method: str | int) -> HaltingEntryError:

@@ -46,7 +46,7 @@ class ClassValues:
 
         Args:
             used: The objects that commands use, and may change through their methods. A change is reported.
-            changed: The values that commands evidently change. A change also keeps the log.
+            changed: The values in which commands keep data. A change also keeps the log.
         """
         if changed:
             self._data = self._data | {*changed}
@@ -97,7 +97,8 @@ def own_value_advice(cls: Any, name: str, value: Any, alternative: str = "") -> 
     """Say what to write so that each resource has its own value of a class attribute, and stores it."""
     kind: Any = type(value)
     gets_copy_if_annotated = cls._infers_state and (kind.__hash__ is None or cls._pickles) and not name.isupper()
-    line = f"`{name}: {kind.__name__} = ...`" if gets_copy_if_annotated else f"`self.{name} = ...` in __init__"
+    is_annotation_enough = gets_copy_if_annotated and name not in annotated_defaults(cls)  # or it cannot be copied
+    line = f"`{name}: {kind.__name__} = ...`" if is_annotation_enough else f"`self.{name} = ...` in __init__"
     advice = f"write {line}{alternative}"
     needs_no_keyword = cls._pickles or (issubclass(kind, CONTAINERS) and kind.__module__ in ("builtins", "collections"))
     return advice if needs_no_keyword else with_pickle_advice(cls.__name__, advice)
