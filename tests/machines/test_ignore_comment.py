@@ -49,7 +49,7 @@ FINDINGS = {
     ),
     "unset fields": (
         "class User(pydantic.BaseModel):\n    name: str\n    age: int = 0",
-        "@command\ndef add(self, user: User): #\n    user.model_dump(exclude_unset=True)",
+        "@command\ndef add(self, user: User): #\n    return [each.model_dump(exclude_unset=True) for each in [user]]",
     ),
     "part": ("class Part(StatePart):\n    def __init__(self, size): ...", "part: Part #"),
     "decimal context": ("decimal.getcontext().prec = 5 #", ""),

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 from copycat.errors import ConfigurationError, CopycatError
@@ -194,14 +194,21 @@ def _in_unset_fields(cls: type[StateMachine]) -> Iterator[str]:
         method: [*filter(is_pydantic_class, classes_in(method.kinds))] for method in operation_methods(cls)
     }
     for method, own in models.items():
-        constants = inspect.unwrap(method.function).__code__.co_consts
-        if any(type(each) is tuple and "exclude_unset" in each for each in constants):  # the names of keywords
+        if any(models.values()) and _passes_keyword(inspect.unwrap(method.function).__code__, "exclude_unset"):
             taken = own or [each for others in models.values() for each in others]
-            if taken and not any(all(each.default is None for each in model.model_fields.values()) for model in taken):
+            if not any(all(each.default is None for each in model.model_fields.values()) for model in taken):
                 yield (
                     f"{method} uses exclude_unset, but a {taken[0].__name__} in a call arrives with all fields set, "
                     "unless they all default to None: write exclude_defaults=True"
                 )
+
+
+def _passes_keyword(code: CodeType, name: str) -> bool:
+    """Return whether a function, or a comprehension in it, has a call with this keyword."""
+    return any(
+        (type(each) is tuple and name in each) or (type(each) is CodeType and _passes_keyword(each, name))
+        for each in code.co_consts
+    )
 
 
 def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:
