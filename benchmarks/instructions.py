@@ -14,6 +14,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,12 +25,14 @@ import copycat
 from copycat.io.transport import LocalTransport
 from copycat.raft import RaftConfig
 from copycat.raft.protocol.operations import Operation, TypedOperations
-from copycat.raft.server import disk, driver
+from copycat.raft.server import disk
 from copycat.resource import StateMachine, command, query
+from copycat.util import system
 
 WARM_UP = 150
 ROUNDS = 7  # the cheapest of several short rounds has no heartbeat and no snapshot
 CALLS_PER_ROUND = 10
+CLOCK_DIVISOR = 100  # about the factor by which valgrind slows a program down
 
 
 class Status(enum.Enum):
@@ -86,8 +89,8 @@ class SlowClockLoop(asyncio.SelectorEventLoop):
     """An event loop whose periodic timers are as rare, per call, as they are without valgrind."""
 
     def time(self) -> float:
-        """Return a time that passes a hundred times more slowly."""
-        return super().time() / 100
+        """Return a time that passes more slowly."""
+        return super().time() / CLOCK_DIVISOR
 
 
 async def run_cases(directory: str) -> None:
@@ -95,7 +98,7 @@ async def run_cases(directory: str) -> None:
     # Under valgrind, the member would at random times take the dearer paths for slow disks and slow commands.
     disk.INLINE_FLUSH_SECONDS_MAX = 60.0
     disk.FLUSH_STALL_SECONDS = 60.0
-    driver.APPLY_MS_PER_PASS = 60_000
+    system.boottime_ns = lambda: time.monotonic_ns() // CLOCK_DIVISOR
     cluster = Members(Shop)
     typed = TypedOperations(cluster.serializer, "shop")
 
