@@ -216,7 +216,7 @@ async def test_warning_has_the_error_of_the_child(tmp_path, monkeypatch, caplog)
     async with replica(tmp_path) as cc:
         await cc.create("shop", Shop)
         await cc.take_snapshot()
-    assert "does that work itself: OSError: [Errno 9]" in caplog.text
+    assert "itself: OSError: [Errno 9]" in caplog.text
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -297,6 +297,16 @@ async def test_warning_of_a_long_pause_says_why_no_child_did_the_work(
         await cc.access.set_quota(path="shop", size_bytes=1 << 30)
         await cc.access.quotas()
     assert any(expected in each for each in caplog.messages if each.startswith("no command was applied"))
+
+
+async def test_pickling_counts_towards_the_pause_of_its_resource(tmp_path, monkeypatch):
+    monkeypatch.setattr("copycat.raft.machine.host.ENTRIES_COPIED_PER_STEP", 0)
+    parts = []
+    monkeypatch.setattr(machines.ScanPause, "record_step", lambda _, part, seconds: parts.append(part))
+    async with replica(tmp_path, PickledShelves, fork=False) as cc:
+        await cc.create("shelves", PickledShelves)
+        await cc.take_snapshot()
+        assert "resource 'shelves'" in str(parts)
 
 
 def test_only_unknown_threads_of_c_libraries_prevent_a_fork():

@@ -132,7 +132,12 @@ class Forks:
         child.has_failed = error is not None
         if error is not None and not self.is_closing:
             self._scans_to_skip[purpose] = SCANS_WITHOUT_FORK
-            _log.warning("the child process for %s has failed, so the member does that work itself: %s", purpose, error)
+            _log.warning(
+                "the child process for %s has failed, so the member does the next %d itself: %s",
+                purpose,
+                SCANS_WITHOUT_FORK,
+                error,
+            )
         child.finished.set_result(None)
 
 
