@@ -15,7 +15,7 @@ FOUND = {
     "A follower acknowledges entries before they are on its disk": 100,
     "The name of a new segment is not synced": 106,
     "Term and vote are written and not synced": 104,
-    "Events sent again on a new connection are heard again": 113,
+    "Events sent again on a new connection are heard again": 118,
     "The tokens of a lock start from the beginning again": 103,
     "A leader that stood still says alone that a session has ended": 1,
     "A snapshot that falls due is queued behind another scan": 3,
