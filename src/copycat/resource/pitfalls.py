@@ -262,6 +262,6 @@ def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:
     if not any(IGNORE_COMMENT in line and re.search(r"[gs]etcontext|\.(prec|rounding)\b", line) for line in lines):
         yield (
             f"{cls.__name__} may compute other results on each member and in tests, because a change of "
-            f"decimal.getcontext() applies to one thread: write `with decimal.localcontext({settings}):` in its "
+            f"decimal.getcontext() is not stored: write `with decimal.localcontext({settings}):` in its "
             "methods instead"
         )
