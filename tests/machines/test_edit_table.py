@@ -66,7 +66,7 @@ ROWS = {
             {"field(default_factory=uuid4)": "None"},
         )
     ),
-    "Remove a class from a union, or a subclass": Row(
+    "Delete a class of a union, or a subclass": Row(
         Edit({GIFT: "#gone", "Gift": "Order"}, "put it back", {"#gone": GIFT}),
         draft={"#classes": GIFT, "return Order(": "return Gift("},
     ),

@@ -173,16 +173,37 @@ FEES = "class Fees:\n    def of(self, cents): return {}\n"
         ("fees = {}\nfor each in range(?):\n    fees[0] = each", "", "fees[0]"),
         ("def of(a, b): return ?\nfee = functools.partial(of, 1)", "", "fee(1)"),
         ("fee = functools.singledispatch(abs)\n@fee.register\ndef _(cents: int): return ?", "", "fee(1)"),
+        (FEES.format(0) + "fees = Fees(); fees.tea = ?", "", "fees.tea"),
         ("", "__FEE = ?", "self.__FEE"),
         ("", "def __fee(self): return ?", "self.__fee()"),
         ("", "BASE = ?; DOUBLE = 2 * BASE", "self.DOUBLE"),
     ],
-    ids=range(12),
+    ids=range(13),
 )
 def test_digest_follows_objects_and_variables(definitions, members, fee):
     changes = {"FEE = 10": definitions, "#hook": members, "+ FEE": f"+ {fee}"}
     first, same, edited = (digest(program({a: b.replace("?", n) for a, b in changes.items()})) for n in "112")
     assert first == same != edited
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "is_edit"),
+    [
+        ("size: int", "size: PositiveInt", True),
+        ("size: int", "size: int = Field(le=3)", True),
+        ("size: list[Annotated[int, Field(le=9)]]", "size: list[Annotated[int, Field(le=3)]]", True),
+        ("size: Literal[1, 2]", "size: Literal[1]", True),
+        ("size: str", "size: str; model_config = {'str_to_lower': True}", True),
+        ("size: int", "size: int\n    @field_validator('size')\n    def half(cls, size): return size // 2", True),
+        ("size: int", "size: int | None; count: PositiveInt = 1", False),
+    ],
+)
+def test_validation_of_a_model_counts_as_code(old, new, is_edit):
+    head = "from typing import *\nfrom pydantic import BaseModel, Field, PositiveInt, field_validator\n"
+    changes = ({"FEE = 10": f"{head}class Box(BaseModel):\n    {each}", "#hook": "box: Box"} for each in (old, new))
+    before, after = (implicit_digests(program(each), ()) for each in changes)
+    assert any(before[key] != after[key] for key in before) == is_edit
 
 
 def test_bytecode_of_another_python_is_no_edit(monkeypatch):

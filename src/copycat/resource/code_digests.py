@@ -27,6 +27,7 @@ from zlib import crc32
 
 from copycat.io.exact.objects import has_fields, record_class
 from copycat.io.exact.shapes import KnownClasses, classes_in
+from copycat.io.records import is_pydantic_class
 from copycat.raft.machine.tables import PLAIN_TYPES
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, operation_methods
@@ -37,6 +38,8 @@ from copycat.util.renames import declared_renames
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
 _TABLE_CHARACTERS_MIN: Final = 20_000
+_ANNOTATION_SUFFIX: Final = ":"
+_VALIDATION_OPTIONS: Final = ("str_", "strict", "extra", "frozen", "coerce_", "use_enum", "validate_assignment")
 _CHECKSUM_BITS: Final = 32
 _COMPILER: Final = 10 * sys.version_info.minor + sys.flags.optimize
 
@@ -61,8 +64,24 @@ def implicit_digests(machine: type, attributes: Collection[str]) -> dict[str, in
             search.add_member(cls, name)
             if search.is_started:
                 found.setdefault(f"{cls.__name__}.{name}", set()).add(search.digest([]))
+        if is_pydantic_class(cls):
+            for name, digest in _validation_digests(cls, scope, attributes):
+                found.setdefault(f"the validation of {name}", set()).add(digest)
     # Classes may share a name. With `slots=True`, some releases of Python also keep a copy of the class.
     return {key: reduce(xor, digests) for key, digests in sorted(found.items())}
+
+
+def _validation_digests(model: Any, scope: "_Scope", attributes: Collection[str]) -> Iterator[tuple[str, int]]:
+    """Yield digests of what makes a pydantic model refuse or change values. The schema has only the plain types."""
+    options = sorted(each for each in model.model_config.items() if each[0].startswith(_VALIDATION_OPTIONS))
+    validators = [vars(model)[name] for name in _implicit_methods(model) if not name.endswith("__")]
+    yield model.__name__, _Search(scope, attributes).digest(validators) ^ crc32(ascii(options).encode())
+    for name, field in model.model_fields.items():
+        search = _Search(scope, attributes)
+        if field.metadata or re.search(r"Annotated\[|Literal\[", repr(field.annotation)):
+            search.add_member(model, name)
+            search.add_member(model, name + _ANNOTATION_SUFFIX)
+        yield f"{model.__name__}.{name}", search.digest([])
 
 
 def is_edited(old: int, new: int) -> bool:
@@ -218,7 +237,7 @@ class _Bindings:
     """The statements of a module that give values to names outside of functions, by qualified name.
 
     Attributes:
-        assignments: The statements that assign or fill each variable.
+        assignments: The statements that assign or fill each variable. A field's annotation has `_ANNOTATION_SUFFIX`.
         imports: The module of each `from` statement, and the name in that module.
     """
 
@@ -231,6 +250,9 @@ class _Bindings:
 
     def _add(self, parent: ast.AST, prefix: str) -> None:
         for node in ast.iter_child_nodes(parent):
+            if prefix and isinstance(node, ast.AnnAssign):
+                name = prefix + ast.unparse(node.target) + _ANNOTATION_SUFFIX
+                self.assignments[name] = [_describe_syntax([node.annotation], self._stored)]
             match node:
                 case ast.Assign(targets, value):
                     self._add_assignment(prefix, targets, value)
@@ -255,7 +277,8 @@ class _Bindings:
         for target in targets:
             for each in target.elts if isinstance(target, ast.Tuple) else [target]:
                 name = ast.unparse(each).partition("[")[0]
-                self.assignments.setdefault(prefix + name, []).append(code)
+                for changed in {name, name.partition(".")[0]}:  # `settings.fee = 1` also changes `settings`
+                    self.assignments.setdefault(prefix + changed, []).append(code)
 
 
 _bindings = lru_cache(maxsize=64)(_Bindings)

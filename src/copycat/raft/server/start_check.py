@@ -89,11 +89,11 @@ def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
     return (
         f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
         f"computes something else, {'go back, and write a new version' if has_peers else 'their data has changed'}. "
-        f"{describe_way_back()}"
+        f"{describe_way_back(has_peers=has_peers)}"
     )
 
 
-def describe_way_back() -> str:
+def describe_way_back(*, has_peers: bool) -> str:
     """Say how to undo a start with an edited class, and until when that is possible."""
     text = (
         "To go back, end all processes that use this directory with SIGKILL, because an orderly stop takes a snapshot, "
@@ -101,6 +101,8 @@ def describe_way_back() -> str:
         "their callers were told. It works until the next snapshot: after an hour by default, after many writes, or "
         "with a backup"
     )
+    if has_peers:
+        text += ". A state check may halt this member sooner, within ten minutes by default: then replace the member"
     if accepts_edits():
         text += f". Keep {ACCEPT_EDITS_ENV_VAR} set until that snapshot. With it, a shared directory takes one at once"
     return text
@@ -111,7 +113,7 @@ def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
     check = edit_check_of(rehearsed.machines)
     has_warned = check is not None and (check.has_warned or accepts_edits())
     if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
-        _log.warning("no early snapshot follows this edit. %s", describe_way_back())
+        _log.warning("no early snapshot follows this edit. %s", describe_way_back(has_peers=False))
     return has_warned
 
 
