@@ -60,7 +60,8 @@ NOTES = (
     "receipt, and a query returns an order. In an indexed shop, a second dict holds some of the same objects. Times "
     "are the CPU time of all processes involved. The pause is that of a snapshot, and the peak is that of the start.",
     "Copycat's repeated query has `cached=True`. A pickled shop keeps its orders in a container that needs "
-    "`pickle=True`. The time and the peak memory of a snapshot include child processes, and no commands run during it.",
+    "`pickle=True`, and is measured in the first round only. The time and the peak memory of a snapshot include child "
+    "processes, and no commands run during it. Copycat's process collects its garbage before the pause is measured.",
     "Copycat, Redis and SQLite flush each command; PySyncObj does not. PySyncObj and Redis fork to write a snapshot, "
     "and SQLite needs none. Copycat's commands cover a whole snapshot interval, PySyncObj's include a calculated share "
     "of a snapshot, and Redis's include none. PySyncObj's query only reads a local dict. The start and memory of Redis "
@@ -110,7 +111,11 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
     absent = [why for peer in PEERS if (why := peer.skip_reason()) is not None]
     systems = [COPYCAT, *(peer.name for peer in PEERS if peer.skip_reason() is None)]
     cases = [
-        Case(case_name(system, size, variant), partial(measure, options, system, size, variant))
+        Case(
+            case_name(system, size, variant),
+            partial(measure, options, system, size, variant),
+            first_round_only=PICKLED in variant,
+        )
         for size in options.full_or_tiny(SIZES, (TINY_SIZE,))
         for variant, peers in PEERS_BY_VARIANT.items()
         for system in systems

@@ -1,6 +1,7 @@
 """The shop as a state machine of Copycat, in a directory that this process serves."""
 
 import asyncio
+import gc
 import os
 import time
 from collections.abc import Awaitable, Callable
@@ -125,6 +126,7 @@ async def fill(job: Job) -> None:
     assert isinstance(cc, CopycatReplica)
     for first in range(0, job.size, FILL_BATCH_SIZE):
         await shop.fill(first, job.size, job.is_indexed)
+    gc.collect()  # the filling makes a full collection due, which would fall into the snapshot in some runs
     snapshot = asyncio.create_task(cc.take_snapshot())
     pause_ms = 0.0
     while not snapshot.done():
