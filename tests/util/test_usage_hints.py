@@ -33,6 +33,8 @@ async def handle(kind: Any) -> Any:
         (collections.DistributedMap, lambda users: operator.delitem(users, "ann"), "await users.remove(key)"),
         (collections.DistributedMap, len, "await users.size()"),
         (collections.DistributedMap, lambda users: "ann" in users, "await users.contains_key(key)"),
+        (collections.DistributedMap, lambda users: users.as_dict(), "await users.get(key) and the like"),
+        (coordination.DistributedLeaderElection, lambda it: it.start_periodic, "await cc.start_periodic("),
         (collections.DistributedSet, list, "async for value in users.members()"),
         (atomic.DistributedCounter, lambda visits: visits.incr(), "await visits.add()"),
         (atomic.DistributedCounter, lambda visits: operator.iadd(visits, 1), "await visits.add(number)"),
