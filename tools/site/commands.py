@@ -33,7 +33,9 @@ members = "a=10.0.0.1:5001,b=10.0.0.2:5001,c=10.0.0.3:5001"
 data = "/var/lib/copycat"
 ```
 
-`members` may also be a list there. A `--timeout` is in seconds, or names its unit: `90s`, `5m`. With `--json`, commands
+`members` may also be a list there. A table that names no command, such as `[Server]`, is ignored with a warning.
+
+A `--timeout` is in seconds, or names its unit: `90s`, `5m`. With `--json`, commands
 print JSON, with the fields listed below. An interrupted command has the exit status 130.
 
 Where a command takes a FILE to read or to write, `-` is stdin or stdout, and messages go to stderr. A pipe is read or
