@@ -51,6 +51,10 @@ FINDINGS = {
         "class User(pydantic.BaseModel):\n    name: str\n    age: int = 0",
         "@command\ndef add(self, user: User): #\n    return [each.model_dump(exclude_unset=True) for each in [user]]",
     ),
+    "read that reorders a cache": (
+        "@dataclasses.dataclass\nclass LRUCache: ...",
+        "recent: LRUCache = LRUCache()\n@query\ndef get(self):\n    return self.recent.get(1) #",
+    ),
     "part": ("class Part(StatePart):\n    def __init__(self, size): ...", "part: Part #"),
     "decimal context": ("decimal.getcontext().prec = 5 #", ""),
 }

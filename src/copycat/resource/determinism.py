@@ -57,6 +57,7 @@ _MUTATOR: Final = re.compile(
 )
 _MUTATING_FUNCTION: Final = re.compile(r"(heapq\.)?heap(push|pop|pushpop|replace|ify)|(bisect\.)?insort\w*")
 _ROOT: Final = re.compile(r"(self\.__class__|type\(self\)|\w+)\.(\w+)")
+_CACHE_BY_USE: Final = re.compile(r"LRU|Lru|LFU|TTLCache")
 _ORDER_INSENSITIVE: Final = frozenset({"sorted", "set", "frozenset", "len", "any", "all", "max", "min", "sum"})
 _UNORDERED_SET: Final = re.compile(r"(<class '|typing\.)?(frozen)?set\b(?!\[(int|bool)\])", re.IGNORECASE)
 
@@ -203,6 +204,7 @@ class _Search:
             for name, hint in hints.items()
             if name not in INJECTED_ATTRIBUTES and not issubclass(dict(initial).get(name, object), Derived)
         }
+        self._caches_by_use = {f"self.{name}" for name, each in initial if _CACHE_BY_USE.search(each.__name__)}
         self._methods = {_function_of(each) for base in machine.__mro__ for each in vars(base).values()}
         classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
         self._classes = [base for each in classes for base in each.__mro__ if self._is_users(base)]
@@ -338,6 +340,7 @@ class _Search:
             if is_state or self._is_undeclared(changed):
                 yield from source.suspect(changed, f"changes self.{name} in a query", "make it a @command")
         for node in ast.walk(source.tree):
+            yield from self._changing_read(source, node)
             match node:
                 case ast.Call(ast.Attribute(ast.Name("self"), name)):
                     called: Any = inspect.getattr_static(self._machine, name, None)
@@ -345,6 +348,13 @@ class _Search:
                         yield from source.suspect(node, f"calls the command {name} in a query", "make it a @command")
                     else:
                         yield from self._changes_in_query(called)
+
+    def _changing_read(self, source: _Source, node: ast.AST) -> Iterator[Suspect]:
+        """Find `self.recent.get(key)` on an LRU cache, which decides what a later command evicts."""
+        match node:
+            case ast.Subscript(owner, ctx=ast.Load()) | ast.Call(ast.Attribute(owner, "get")):
+                if (name := ast.unparse(owner)) in self._caches_by_use and name in self._state:
+                    yield from source.suspect(owner, f"reorders {name} by reading it in a query", "make it a @command")
 
     def _in_cached_query(self, function: Any) -> Iterator[Suspect]:
         function = _function_of(function)

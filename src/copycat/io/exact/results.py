@@ -6,7 +6,7 @@ of a module, and changes only with a new feature level.
 
 import enum
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView
+from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Set
 from copy import copy
 from decimal import Decimal
 from itertools import cycle
@@ -72,7 +72,7 @@ def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
         return "" if shape.allows(cls) else f"`{path}` is a {name}, which its annotation does not allow: correct either"
     if hasattr(cls, "tolist") and isinstance(value, Iterable):
         remedy = "return its `.tolist()`"
-    elif isinstance(value, Mapping):
+    elif isinstance(value, Mapping) and not isinstance(value, Set):  # the edges of a graph are both
         remedy = "return `dict(...)` of it"
     elif isinstance(value, Iterable) and not isinstance(value, str | bytes):
         remedy = "return `list(...)` of it"

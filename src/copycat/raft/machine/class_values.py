@@ -100,8 +100,8 @@ def own_value_advice(cls: Any, name: str, value: Any, alternative: str = "") -> 
     is_annotation_enough = gets_copy_if_annotated and name not in annotated_defaults(cls)  # or it cannot be copied
     line = f"`{name}: {kind.__name__} = ...`" if is_annotation_enough else f"`self.{name} = ...` in __init__"
     advice = f"write {line}{alternative}"
-    needs_no_keyword = cls._pickles or (issubclass(kind, CONTAINERS) and kind.__module__ in ("builtins", "collections"))
-    return advice if needs_no_keyword else with_pickle_advice(cls.__name__, advice)
+    is_standard_container = kind.__hash__ is None and kind.__module__ in ("builtins", "collections")
+    return advice if cls._pickles or is_standard_container else with_pickle_advice(cls.__name__, advice)
 
 
 def is_mutable_object(value: Any) -> bool:

@@ -38,11 +38,15 @@ class PickledState(UserState):
         except SnapshotError as error:
             if undeclared:
                 raise
-            # A state that needs no keyword must not fail because of it, as with an unpicklable helper that hooks build.
             self._pickle_failure = str(error)
+        else:
+            self.problems = []
+            return captured
+        # A state that needs no keyword must not fail because of it, as with an unpicklable helper that hooks build.
+        try:
             return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
-        self.problems = []
-        return captured
+        except SnapshotError as error:
+            raise error from None  # the advice of the exact encoding would mislead
 
     def _with_advice(self, problem: object) -> str:
         """Say why pickling has failed, which is the problem to solve."""
