@@ -9,17 +9,18 @@ import ast
 import builtins
 import inspect
 import linecache
+import logging
 import re
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 from types import BuiltinFunctionType, ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 
-from copycat.errors import SnapshotError
+from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.shapes import classes_in
 from copycat.io.exact.writer import describe_unsupported
 from copycat.raft.machine.class_values import (
@@ -35,6 +36,8 @@ from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
 from copycat.util.loss_rules import is_cache_name, is_read_as_data, may_hold_data
+
+_log = logging.getLogger(__name__)
 
 SORT_ADVICE: Final = "write sorted(...)"
 IGNORE_COMMENT: Final = "# copycat: ignore"
@@ -112,25 +115,26 @@ def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
 
 
 @lru_cache(maxsize=1024)
-def _is_used_by_commands(machine: Any, name: str) -> bool:
-    with suppress(Exception):  # as in `_search`
-        nodes = (node for each in _Search(machine, ()).reachable_sources(()) for node in ast.walk(each.tree))
-        return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
-    return False
+def _is_used_by_commands(machine: type[StateMachine], name: str) -> bool:
+    sources = []
+    with logging_search_errors(machine):
+        sources = _Search(machine, ()).reachable_sources(())
+    nodes = (node for each in sources for node in ast.walk(each.tree))
+    return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
 
 
 def has_varying_default(machine: type, record: type, field: str) -> bool:
     """Return whether the source gives a field a value from the clock, a random number or the process id."""
-    with suppress(Exception):  # as in `_search`
+    found = []
+    with logging_search_errors(machine):
         found = [each for each in _Search(machine, ()).in_default(record, field) if not each.is_ignored]
-        return any(each.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in each.finding for each in found)
-    return False
+    return any(each.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in each.finding for each in found)
 
 
 @lru_cache(maxsize=1024)
-def _is_read(machine: Any, name: str) -> bool:
+def _is_read(machine: type[StateMachine], name: str) -> bool:
     """Return whether an operation or hook reads an attribute, other than as a cache."""
-    with suppress(Exception):  # as in `_search`
+    with logging_search_errors(machine):
         for source in _Search(machine, ()).reachable_sources(operation_methods(machine)):
             is_changed = any(name == each for *_, each in _changes(source))
             if _reads(source.tree, name) and is_read_as_data(name, is_changed_by_reader=is_changed):
@@ -139,12 +143,28 @@ def _is_read(machine: Any, name: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _search(machine: Any, initial: _AttributeClasses) -> tuple[Suspect, ...]:
+def _search(machine: type[StateMachine], initial: _AttributeClasses) -> tuple[Suspect, ...]:
     found: dict[Suspect, None] = {}
-    with suppress(Exception):  # advice must never keep a member from starting
+    with logging_search_errors(machine):
         for each in _Search(machine, initial).run():
             found[each] = None
     return tuple(found)
+
+
+@contextmanager
+def logging_search_errors(machine: type) -> Iterator[None]:
+    """Log the failure of a search instead of raising it, because advice must never keep a member from starting."""
+    try:
+        yield
+    except CopycatError as error:  # a mistake in the class, which its registration or its first use reports
+        _log.debug("the search for mistakes in %s has ended early: %r", machine.__name__, error)
+    except Exception as error:
+        _warn_of_failed_search(machine, repr(error))
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_failed_search(machine: type, error: str) -> None:
+    _log.warning("%s cannot be searched completely, so mistakes in it may go unnoticed: %s", machine.__name__, error)
 
 
 class _Source:
@@ -168,18 +188,19 @@ class _Source:
 
     def resolve(self, node: ast.AST) -> Any:
         """Return the object that a dotted name stands for, or None. Lazy objects, such as settings, stay untouched."""
+        if isinstance(node, ast.Name):
+            return self._names.get(node.id)
         if not isinstance(node, ast.Attribute):
-            return self._names.get(node.id) if isinstance(node, ast.Name) else None
+            return None
         owner = self.resolve(node.value)
         return inspect.getattr_static(owner, node.attr, None) if issubclass(type(owner), ModuleType | type) else None
 
     def is_ignored(self, node: ast.expr | ast.stmt) -> bool:
         """Return whether a line of a node has the comment that silences findings. Of a definition, the head counts."""
-        first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
+        first = _first_line(node)
         last = node.end_lineno
         if isinstance(node, ast.FunctionDef | ast.ClassDef):
-            member = node.body[0]
-            last = max(node.lineno, min(each.lineno for each in [member, *getattr(member, "decorator_list", ())]) - 1)
+            last = max(node.lineno, _first_line(node.body[0]) - 1)
         return any(IGNORE_COMMENT in each for each in self._lines[first - 1 : last])
 
     def suspect(
@@ -208,7 +229,7 @@ class _Search:
         self._methods = {_function_of(each) for base in machine.__mro__ for each in vars(base).values()}
         classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
         self._classes = [base for each in classes for base in each.__mro__ if self._is_users(base)]
-        self._visited = set[Any]()
+        self._visited = set[object]()
 
     def run(self) -> Iterator[Suspect]:
         for method in operation_methods(self._machine):
@@ -245,7 +266,7 @@ class _Search:
     def _is_users(self, code: Any) -> bool:
         return code is not StateMachine and is_users_module(code.__module__, self._machine)
 
-    def _in_function(self, function: Any) -> Iterator[Suspect]:
+    def _in_function(self, function: object) -> Iterator[Suspect]:
         function = _function_of(function)
         if function is not None and function not in self._visited and self._is_users(function):
             self._visited.add(function)
@@ -265,6 +286,7 @@ class _Search:
             elif isinstance(node, ast.Name | ast.Attribute):
                 target = source.resolve(node)
                 if advice := _advice_for(target):
+                    # `time.time()`, or `default_factory=uuid4`
                     yield from source.suspect(node, f"calls {ast.unparse(node)}()", advice)
                 elif target is None and isinstance(node, ast.Attribute):  # the object's class is unknown: try them all
                     for each in self._classes:
@@ -278,6 +300,7 @@ class _Search:
         if issubclass(type(target), type):
             yield from self._in_constructor(target, call)
         elif issubclass(type(target), Method) and [*map(ast.unparse, call.args[:1])] == ["self"]:
+            # `Base.add(self, item)`, if `add` is an operation
             yield from source.suspect(call, f"does not run {name}", f"write `super().{target.name}(...)`")
         elif (
             type(target) is BuiltinFunctionType
@@ -308,6 +331,7 @@ class _Search:
                 yield from self._in_code(source, default)
 
     def _set_iterations(self, source: _Source) -> Iterator[Suspect]:
+        """Find `for tag in self.tags` or `list(self.tags)` on a set, but not `sorted(self.tags)`."""
         nodes = sorted(ast.walk(source.tree), key=lambda node: getattr(getattr(node, "iter", node), "lineno", 0))
         hints = {n.arg: ast.unparse(n.annotation) for n in nodes if isinstance(n, ast.arg) and n.annotation}
         sets = {name for name, hint in (self._state | hints).items() if _UNORDERED_SET.match(str(hint))}
@@ -328,7 +352,8 @@ class _Search:
                     what = f"goes over {ast.unparse(over)}, whose order differs between processes"
                     yield from source.suspect(over, what, SORT_ADVICE)
 
-    def _changes_in_query(self, function: Any) -> Iterator[Suspect]:
+    def _changes_in_query(self, function: object) -> Iterator[Suspect]:
+        """Find `self.hits += 1`, or the call of a command, in a query and in the methods that it calls."""
         function = _function_of(function)
         if function is None or (Query, function) in self._visited or not self._is_users(function):
             return
@@ -356,7 +381,8 @@ class _Search:
                 if (name := ast.unparse(owner)) in self._caches_by_use and name in self._state:
                     yield from source.suspect(owner, f"reorders {name} by reading it in a query", "make it a @command")
 
-    def _in_cached_query(self, function: Any) -> Iterator[Suspect]:
+    def _in_cached_query(self, function: object) -> Iterator[Suspect]:
+        """Find `self.executor.time` or `time.time()` in a query whose result must depend only on the state."""
         function = _function_of(function)
         if function is None or ("cached", function) in self._visited or not self._is_users(function):
             return
@@ -381,16 +407,20 @@ class _Search:
                 continue
             is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
             if self._is_undeclared(changed) and not self._machine._pickles:
-                line = (
-                    f"`self.{name} = ...` in __init__" if shared is None else f"`{name}: {type(shared).__name__} = ...`"
-                )
+                # `self.total = 0`, if neither `__init__` nor an annotation declares `total`
+                if shared is None:
+                    line = f"`self.{name} = ...` in __init__"
+                else:
+                    line = f"`{name}: {type(shared).__name__} = ...`"
                 yield from source.suspect(
                     changed, f"assigns self.{name}, which is not declared as state", f"write {line}"
                 )
             elif owner in classes:
+                # `Shop.total += 1`
                 advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
                 yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice, None, name)
             elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
+                # `self.items.append(item)`, if only the body of the class has `items = []`
                 advice = own_value_advice(self._machine, name, shared)
                 yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
 
@@ -412,7 +442,9 @@ class _Search:
             if any(owner is each for each in self._machine.__mro__):  # see `_lost_changes`
                 continue
             is_assigned = isinstance(changed, ast.Attribute) and isinstance(changed.ctx, ast.Store)
-            if (is_assigned and owner is not None) or issubclass(type(source.resolve(changed)), CONTAINERS):
+            assigns_global_attribute = is_assigned and owner is not None  # `settings.fee = 1`
+            changes_global_container = issubclass(type(source.resolve(changed)), CONTAINERS)  # `ORDERS[key] = order`
+            if assigns_global_attribute or changes_global_container:
                 found.append(changed)
         for each in found:
             if not is_cache_name(name := ast.unparse(each)):
@@ -428,11 +460,13 @@ class _Search:
 
     def _stored_objects(self, source: _Source) -> Iterator[Suspect]:
         """Search a method for objects of the user's classes that it creates and puts into the state."""
+        if not self._machine._infers_state:
+            return
         assignments = [each for each in ast.walk(source.tree) if isinstance(each, ast.Assign)]
         variables = {ast.unparse(each.targets[0]): each.value for each in assignments}
-        for node in ast.walk(source.tree) if self._machine._infers_state else ():
+        for node in ast.walk(source.tree):
             match node:
-                case ast.Assign([*_, target], value):
+                case ast.Assign([*_, target], value):  # `self.orders[key] = Order()`
                     pass
                 case ast.Call(ast.Attribute(target, name), [*_, value]) if _MUTATOR.fullmatch(name):
                     pass
@@ -480,12 +514,20 @@ def is_users_module(module: str, machine: type) -> bool:
     return package == machine.__module__.partition(".")[0] or not is_library
 
 
-def _function_of(member: Any) -> Any:
+def _first_line(node: ast.expr | ast.stmt) -> int:
+    """Return the line on which a node starts, including its decorators."""
+    decorators: list[ast.expr] = getattr(node, "decorator_list", [])
+    return min([node.lineno, *(each.lineno for each in decorators)])
+
+
+def _function_of(member: Any) -> FunctionType | None:
     """Return the function that a method, a property or a decorator wraps, or None for any other object."""
     if issubclass(type(member), Method):
         member = member.function
-    if type(member) in (MethodType, staticmethod, classmethod, property):
-        member = member.fget if type(member) is property else member.__func__
+    if type(member) is property:
+        member = member.fget
+    elif type(member) in (MethodType, staticmethod, classmethod):
+        member = member.__func__
     function = inspect.unwrap(member) if type(member) is FunctionType else None
     return function if type(function) is FunctionType else None
 
