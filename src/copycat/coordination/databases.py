@@ -71,9 +71,10 @@ def check_async_connections_soon() -> None:
 
 
 async def close_broken_async_connections(error: BaseException) -> None:
-    """After a database error, close the broken connections of the thread that ran the job's async queries.
+    """If a Django database error has caused `error`, close the broken connections of the job's async queries.
 
-    Under `async_to_sync` or in a request, that is not the thread of `check_async_connections_soon`.
+    Django has connections for each thread. Under `async_to_sync` or in a request, these queries run in a thread that
+    `check_async_connections_soon` does not check.
     """
     kind = getattr(sys.modules.get("django.db"), "Error", None)
     if kind is not None and any(isinstance(each, kind) for each in error_with_causes(error)):

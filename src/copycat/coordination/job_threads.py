@@ -43,7 +43,7 @@ class JobThread:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the job can see that its grant is lost, or the log has named the job."""
+        """Whether the job should have returned: its grant is lost, or the warning that it still runs is due."""
         is_logged = self._warning is not None and self._warning.when() <= self._call.get_loop().time()
         return is_logged or self._grant._loss_reason is not None
 

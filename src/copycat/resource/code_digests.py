@@ -181,7 +181,9 @@ class _Search:
         kind: Any = type(value)
         if issubclass(kind, type):
             self.other_classes.update(bases := _users_bases(value, machine))
-            self._left += [vars(e)[name] for e in bases if e not in machine.__mro__ for name in _implicit_methods(e)]
+            for base in bases:
+                if base not in machine.__mro__:
+                    self._left += [vars(base)[name] for name in _implicit_methods(base)]
         elif kind is ModuleType:
             if is_users_module(value.__name__, machine):
                 self._modules.add(value)
@@ -298,7 +300,7 @@ def _variables_of(module: str) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=4096)
-def _users_bases(cls: Any, machine: Any) -> list[type]:
+def _users_bases(cls: type, machine: type) -> list[type]:
     return [each for each in cls.__mro__ if is_users_module(each.__module__, machine)]
 
 
@@ -312,7 +314,8 @@ def _implicit_methods(cls: type) -> Iterator[str]:
     validators = ("model_post_init", *decorators.field_validators, *decorators.model_validators) if decorators else ()
     for name, each in vars(cls).items():
         is_special = name.endswith("__") and type(each) is FunctionType and not name.startswith("__annotate")
-        if name in validators or (is_special and each.__code__.co_qualname.endswith(f"{cls.__name__}.{name}")):
+        is_written_in_class = is_special and each.__code__.co_qualname.endswith(f"{cls.__name__}.{name}")
+        if name in validators or is_written_in_class:
             yield name
 
 
@@ -325,7 +328,7 @@ def _namesake_orders(method: Method, machine: type) -> Iterator[str]:
             yield ascii([(each.__module__.removeprefix(machine.__module__), each.__qualname__) for each in namesakes])
 
 
-def _enclosed_values(function: FunctionType) -> Iterator[Any]:
+def _enclosed_values(function: FunctionType) -> Iterator[object]:
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable has no value yet
             yield cell.cell_contents
@@ -350,7 +353,9 @@ def _constant(value: Any) -> str:
     """Return a text for a literal in bytecode that is the same in every process."""
     if type(value) in (tuple, frozenset):
         items = [*map(_constant, value)]
-        return f"({','.join(items if type(value) is tuple else sorted(items))})"
+        if type(value) is frozenset:  # its order differs between processes
+            items.sort()
+        return f"({','.join(items)})"
     return ascii(value) if type(value) in PLAIN_TYPES else ""
 
 
@@ -366,6 +371,7 @@ def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
     tree: Any = definitions_in(source)[code.co_firstlineno]
     found = _describe_syntax([tree.args, tree.body], dict(sorted(renames)))
     defaults = _describe_syntax([tree.args.defaults, tree.args.kw_defaults], {}).variables  # may be those of a class
+    # The source has `self.__fee` where the bytecode and the class have `_Shop__fee`.
     mangled = {name for name in names if name.startswith("_") and name[name.find("__", 1) :] in found.attributes}
     return _Code(found.text, found.variables | defaults, found.attributes | defaults | mangled)
 
@@ -406,7 +412,7 @@ def _nested_codes(code: CodeType) -> Iterator[CodeType]:
             yield from _nested_codes(each)
 
 
-def _syntax(node: Any, stored: Mapping[str, str]) -> str:
+def _syntax(node: object, stored: Mapping[str, str]) -> str:
     """Like `ast.dump`, but without the empty fields and the empty parts of f-strings, which vary between releases."""
     match node:
         case None | ast.Expr(ast.Constant()):

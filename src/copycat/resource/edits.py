@@ -100,7 +100,8 @@ class EditCheck(Derived):
     def _warn_of_calls(self, key: Capability, schema: str, calls: Collection[str] | None) -> None:
         """Log, once, how a class would misread the calls of some commands. None stands for all commands."""
         for each in self._compare(key, schema, frozenset()):
-            if each.calls and (calls is None or (each.effect in _HARMFUL and each.calls.intersection(calls))):
+            is_relevant = calls is None or (each.effect in _HARMFUL and each.calls.intersection(calls))
+            if each.calls and is_relevant:
                 cls = self._declared[key].cls
                 doubt = ", if that release still makes such calls" if calls is None else ""
                 self._warn(cls, f"{cls.__name__} may misread calls of another release{doubt}: {each.text}")
@@ -196,9 +197,10 @@ class EditCheck(Derived):
         return found
 
     def forget_schemas_of_lost_fields(self) -> None:
-        """Drop the schemas that can protect nothing, because a restore is about to write the data without a field.
+        """While a backup is restored, drop the recorded schema of each class whose records have lost a stored field.
 
-        A refusal of the next start would promise that `__renamed__` brings the field back, which only the backup has.
+        The restore writes the data without that field. With the schema, the next start would be refused with the advice
+        to write `__renamed__`, which can no longer bring the field back. A schema stays if it also shows a misreading.
         """
         for key, hosts in self._edited_types().items():
             schema = hosts[0].recorded_schema
@@ -265,9 +267,11 @@ class EditCheck(Derived):
         for stored, counts in timers.items():
             name = declared_renames(cls).get(stored, stored)
             member = getattr(cls, name or "", None)
-            function: Any = member.function if isinstance(member, Method) else member
+            function = member.function if isinstance(member, Method) else member
+            if not isinstance(function, FunctionType):
+                continue
             try:
-                for count in counts if isinstance(function, FunctionType) else ():
+                for count in counts:
                     signature(function, follow_wrapped=False).bind(None, *range(count))
             except TypeError as error:
                 found.append(f"a timer cannot call {name!r}: {error}: keep its parameters, and give new ones a default")
@@ -289,7 +293,9 @@ class EditCheck(Derived):
     def _edited_types(self) -> dict[Capability, list[MachineHost]]:
         """Return the resources of the types whose comparison has any finding."""
         edited = {key for key, schema in self._context.schemas.items() if self._compare(key, schema, None)}
-        return {key: hosts for key, hosts in self.hosts_by_type().items() if key in edited} if edited else {}
+        if not edited:
+            return {}
+        return {key: hosts for key, hosts in self.hosts_by_type().items() if key in edited}
 
     def _compare(self, key: Capability, schema: str, timers: frozenset[str] | None) -> list[Finding]:
         if self.schemas.get(key, schema) == schema:
@@ -327,7 +333,8 @@ def warn_of_edited_import(cls: type[StateMachine], codec: ValueCodec, schema: st
 def _tags_in(data: bytes) -> Iterator[str]:
     """Yield a fact for each class that an exact encoding names."""
     for short, long, rest in _CLASS_TAG.findall(data):
-        yield f"tag {rest[: ord(long) if long else ord(short) - 0xA0].decode(errors='replace')}"
+        length = ord(long) if long else ord(short) - 0xA0  # MessagePack's str 8 and fixstr
+        yield f"tag {rest[:length].decode(errors='replace')}"
 
 
 def _type_of(host: MachineHost) -> Capability:
@@ -343,15 +350,14 @@ def _confirmed(findings: list[Finding], facts: set[str]) -> list[str]:
 
 
 def _describe(what: str, texts: list[str]) -> list[str]:
-    return (
-        [f"{what} was stored by another release of its class, and {'; also, '.join(dict.fromkeys(texts))}"]
-        if texts
-        else []
-    )
+    if not texts:
+        return []
+    reasons = "; also, ".join(dict.fromkeys(texts))
+    return [f"{what} was stored by another release of its class, and {reasons}"]
 
 
 @lru_cache(maxsize=1024)
-def _log_names(cls: Any) -> dict[int, str]:
+def _log_names(cls: type) -> dict[int, str]:
     return {each.operation_id: each.log_name for each in operation_methods(cls)}
 
 

@@ -55,7 +55,7 @@ class Finding(Struct, kw_only=True, frozen=True):
 
     @property
     def calls(self) -> set[str]:
-        """The commands whose logged calls are the only data that is affected."""
+        """The names of the commands in `evidence`. A logged call of any of them confirms this finding."""
         return {each.removeprefix(CALL) for each in self.evidence or () if each.startswith(CALL)}
 
 

@@ -3,6 +3,8 @@
 The comparison follows the annotations from each attribute and parameter, so classes can be renamed and moved. It reads
 no data. Where the schema does not show that data may be affected, a finding names the evidence that would show it, and
 `find_evidence` looks for that evidence in a state.
+
+A comment of the form `before` -> `after` gives an example of the edit that a rule finds.
 """
 
 import enum
@@ -37,6 +39,7 @@ from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 _COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
 _DEFAULT_SAMPLES: Final = 8  # enough for a clock to advance by a microsecond
@@ -118,12 +121,14 @@ class EditFinder:
             self._add(Effect.INTENDED, f"{self._owner} no longer stores the attribute {name!r}, if a resource has it")
             is_value = hasattr(declared.cls, name) and not hasattr(getattr(declared.cls, name), "__get__")
             if is_value and name not in annotated:
+                # `count: int = 0` -> `count = 0`
                 self._add(
                     Effect.MISREAD,
                     f"{self._owner}.{name} would no longer be stored: restore its annotation, or write "
                     f"`{name}: ClassVar` if it is a constant",
                 )
             elif name not in renames:
+                # `count: int` -> `total: int`, without `__renamed__`
                 text = _describe_loss(self._owner, "attribute", name, lost, gained)
                 if gained and declared.version == schema.version:  # a new version may replace attributes
                     self._add(Effect.MISREAD, text)
@@ -138,18 +143,19 @@ class EditFinder:
 
     def _compare_default(self, where: str, old: InitialValue, new: InitialValue, hint: TypeHint, was_any: bool) -> None:
         kinds = {old.kind, new.kind}
-        has_become_record = new.kind == "record" and has_fields(
-            self._classes.find(old.kind) or object
-        )  # as reports advise
+        # The report on a class advises turning a plain class into a record.
+        has_become_record = new.kind == "record" and has_fields(self._classes.find(old.kind) or object)
         is_other_kind = len(kinds) > 1 and not kinds <= _PLAIN_NUMBERS and not has_become_record
         # Without an annotation, only the initial value says which class the methods expect.
         if is_other_kind and "NoneType" not in kinds and (was_any or hint is Any):
             cls = STANDARD_CLASSES.get(old.kind)
             expected = STANDARD_CLASSES.get(new.kind) if hint is Any else hint
             if cls is not None and standard_container(cls) is None and expected is not None:
+                # `self.price = 0` -> `self.price = ""`
                 scalar = Alternative(name=old.kind, is_scalar=True)
                 self._compare_scalar(scalar, {old.kind}, shape_of(expected), _Place(where, is_untyped=hint is Any))
             elif hint is Any:
+                # `self.tags = []` -> `self.tags = set()`
                 self._add(
                     Effect.MISREAD,
                     f"{where} starts as a {new.kind}, but a stored {old.kind} would stay one: give it an annotation in "
@@ -157,7 +163,7 @@ class EditFinder:
                     "version",
                 )
         if is_other_kind or old.digest != new.digest:
-            # A text may be a password from the environment.
+            # `self.limit = 10` -> `self.limit = 20`. A text is not shown, because it may be a password.
             before, now = ("" if each.kind in ("str", "bytes") else each.text for each in (old, new))
             now = now or f"{'another' if old.kind == new.kind else 'a'} {new.kind}"
             self._add(
@@ -171,19 +177,22 @@ class EditFinder:
         own = _operations_in(self._version, self._declared.commands)
         for call, stored in _operations_in(self._version, self._schema.commands).items():
             if call not in own:
+                # `add(item)` -> `put(item)`
                 problem = f'{self._owner} lacks the command {call!r}: write @command(id="{call}") for a rename'
             elif not self._compare_parameters(call, stored, own[call]):
                 continue
             elif counts_min[call] > len(stored):
+                # `add(item)` -> `add(item, count)`
                 name = [*own[call]][counts_min[call] - 1]
                 problem = f"{self._owner}.{call} has the new parameter {name!r}: give it a default"
             elif len(own[call]) < len(stored):
+                # `add(item, count)` -> `add(item)`
                 problem = f"{self._owner}.{call} has lost the parameter {[*stored][-1]!r}: put it back"
             else:
                 continue
             self._add(Effect.UNREADABLE, f"{problem}, or {_ORDERLY_STOP}", [CALL + call])
 
-    def _pair_operations(self, stored: Mapping[str, T], own: Mapping[str, Any]) -> list[tuple[str, T, Any]]:
+    def _pair_operations(self, stored: Mapping[str, T], own: Mapping[str, U]) -> list[tuple[str, T, U]]:
         old = _operations_in(self._version, stored)
         new = _operations_in(self._version, own)
         return [(name, old[name], new[name]) for name in sorted(old.keys() & new.keys())]
@@ -198,6 +207,7 @@ class EditFinder:
             return False
         for (old, number), (name, hint) in zip(stored.items(), hints.items(), strict=False):
             if old.count("*") != name.count("*"):
+                # `add(items)` -> `add(*items)`
                 self._add(
                     Effect.MISREAD,
                     f"{name} would misread the calls of {where} with {old}: keep that method, and give the new method "
@@ -214,47 +224,57 @@ class EditFinder:
         stored = self._schema.methods[method]
         if (hints := declared.methods.get(method)) is None:
             if method in (renames := declared_renames(declared.cls)):
+                # The method is gone, and the class has `__renamed__ = {"_remind": None}`.
                 self._add(Effect.INTENDED, f"a process that runs {self._owner} drops the timers that call {where}")
             elif not callable(getattr(declared.cls, method, None)):
+                # `_remind(order)` -> `_notify(order)`, without `__renamed__`
                 gained = [renames.get(each) or each for each in declared.methods if each not in self._schema.methods]
                 advice = _rename_advice(self._owner, method, gained)
                 self._add(Effect.MISREAD, f"a timer calls {method!r}, which {self._owner} lacks: {advice}")
         elif self._require_order(f"parameters of {where}", [*stored], [*hints], None):
-            # Only the timers show how many arguments they pass.
-            if not stored.keys() <= hints.keys() or declared.required[method] > self._schema.required[method]:
+            has_lost_parameter = not stored.keys() <= hints.keys()
+            if has_lost_parameter or declared.required[method] > self._schema.required[method]:
+                # `_remind(order)` -> `_remind(order, text)`. Only the timers show how many arguments they pass.
                 self._add(Effect.UNREADABLE, f"{where} has other parameters", ())
             # A timer stores each item of `*args` as an argument of its own.
             olds = [*stored, *[each for each in stored if each[0] == "*"] * len(hints)]
             names = [*hints, *[each for each in hints if each[0] == "*"] * len(stored)]
             for old, name in zip(olds, names, strict=False):
-                # The schema does not say which classes a union with Any has named.
-                if self._names_class(stored[old], set()) or _has_union_with_any(hints[name]):
-                    self._left.append((stored[old], shape_of(hints[name]), _Place(f"{where}({name})")))
-                elif any(
-                    has_fields(each) or _is_new_enum(each, self._schema.annotations[stored[old]])
-                    for each in classes_in([hints[name]])
-                ):
-                    self._add(
-                        Effect.MISREAD,
-                        f"pending timers would pass {where}({name}) plain values instead of objects: restore the "
-                        "annotation, and schedule another method from now on",
-                    )
-                else:
-                    self._left.append((stored[old], shape_of(hints[name]), _Place(f"{where}({name})", is_untyped=True)))
+                self._compare_timer_parameter(f"{where}({name})", stored[old], hints[name])
+
+    def _compare_timer_parameter(self, where: str, number: int, hint: TypeHint) -> None:
+        # The schema does not say which classes a union with Any has named.
+        may_store_objects = self._names_class(number, set()) or _has_union_with_any(hint)
+        if may_store_objects:
+            self._left.append((number, shape_of(hint), _Place(where)))
+            return
+        alternatives = self._schema.annotations[number]
+        expects_objects = any(has_fields(each) or _is_new_enum(each, alternatives) for each in classes_in([hint]))
+        if expects_objects:
+            # `_remind(order: dict)` -> `_remind(order: Order)`
+            self._add(
+                Effect.MISREAD,
+                f"pending timers would pass {where} plain values instead of objects: restore the "
+                "annotation, and schedule another method from now on",
+            )
+        else:
+            self._left.append((number, shape_of(hint), _Place(where, is_untyped=True)))
 
     def _names_class(self, number: int, seen: set[int]) -> bool:
         """Return whether a recorded annotation names a record or an Enum."""
         seen.add(number)
         alternatives = self._schema.annotations[number]
+        if ANYTHING in alternatives:
+            return False
+        if any(not (old.items or old.is_scalar) for old in alternatives):
+            return True
         inner = {each for old in alternatives if old.items for each in (*old.items, *old.fields.values())} - seen
-        return ANYTHING not in alternatives and (
-            any(not (old.items or old.is_scalar) for old in alternatives)
-            or any(self._names_class(each, seen) for each in inner)
-        )
+        return any(self._names_class(each, seen) for each in inner)
 
     def _require_order(self, what: str, stored: list[str], names: list[str], evidence: Iterable[str] | None) -> bool:
         is_kept = all(names.index(name) == place for place, name in enumerate(stored) if name in names)
         if not is_kept:
+            # `move(source, target)` -> `move(target, source)`
             advice = f"keep the order ({', '.join(stored)}), and add new ones at the end"
             self._add(Effect.MISREAD, f"the {what} are stored by position: {advice}", evidence)
         return is_kept
@@ -278,13 +298,16 @@ class EditFinder:
         was_any = ANYTHING in alternatives
         if was_any and place.is_untyped:  # it holds no objects, and nothing converts its values
             return
+        has_become_any = object in shape.members and not was_any
         for old in alternatives:
+            needs_annotation = old.untagged or (old.is_converted and place.call)
             if old == ANYTHING:  # its objects may be anywhere in a new annotation
                 inner = _Place(place.text, place.evidence)
                 self._left += [(self._schema.anything, each, inner) for each in _contents(shape)]
                 if place.call:
                     self._compare_new_annotation(shape, place)
-            elif object in shape.members and not was_any and (old.untagged or (old.is_converted and place.call)):
+            elif has_become_any and needs_annotation:
+                # `order: Order` -> `order: Any`
                 self._add_lost_class(old, shape, place, "restore the annotation")
             elif old.items:
                 self._compare_container(old, shape, place)
@@ -292,6 +315,7 @@ class EditFinder:
                 if not was_any:
                     self._compare_scalar(old, names, shape, place)
             elif not was_any and self._is_removed(old, alternatives, shape, place):
+                # `payment: Card | Cash` -> `payment: Card`
                 text = f"{place.text} holds {old.name} objects, but no longer names that class"
                 facts = [f"tag {old.name}"]
                 if self._classes.find(old.name) is None:  # otherwise such objects may be in another place
@@ -314,13 +338,18 @@ class EditFinder:
         allowed = {*shape.members, *self._classes.subclasses(shape)}
         now = Counter(each.__name__ for each in allowed if has_fields(each) or issubclass(each, enum.Enum))
         before = Counter(each.name for each in alternatives)
-        if object in allowed or not now or now - before or now[old.name] == before[old.name]:  # it may be renamed
+        may_be_renamed = bool(now - before)
+        is_still_allowed = object in allowed or now[old.name] == before[old.name]
+        if is_still_allowed or may_be_renamed or not now:
             return False
         if old.values and not any(issubclass(each, enum.Enum) for each in allowed):  # its values remain as scalars
             return False
         # A snapshot finds any known class by its tag, but a call finds only the classes that its parameters allow.
         same = self._classes.find(old.name)
-        return same is None or now[old.name] > 0 or bool(place.call and has_fields(same) and not shape.allows(same))
+        has_namesake_left = now[old.name] > 0
+        if same is None or has_namesake_left:
+            return True
+        return bool(place.call and has_fields(same) and not shape.allows(same))
 
     def _warn_of_new_twin(self, old: Alternative, alternatives: list[Alternative], shape: Shape, place: _Place) -> None:
         """Report a second class that has the name of a recorded class, and could also read its objects."""
@@ -330,6 +359,7 @@ class EditFinder:
             if not (has_fields(each) and unknown_keys(record_class(each), old.fields))
         ]
         if len(twins) > sum(short_name(each.name) == old.name for each in alternatives):
+            # `item: shop.Item` -> `item: shop.Item | stock.Item`
             self._add(
                 Effect.INTENDED,
                 f"{place.text} now allows several classes named {old.name}, and may read stored objects as the wrong "
@@ -342,23 +372,22 @@ class EditFinder:
             return
         self._compare_keys({}, shape, place)
         if any(cls in EXTENSION_ENCODERS for cls in shape.members):
+            # `pay(amount)` -> `pay(amount: Decimal)`
             self._add(Effect.INTENDED, f"{place.text} converts replayed arguments to {describe_hint(shape.hint)}")
         for standard in filter(None, map(standard_container, shape.members)):
             self._left += [(self._schema.anything, each, place) for each in shape.items(standard)]
 
     def _compare_scalar(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> None:
         """Report stored scalars that an annotation no longer allows. They keep their type, or are parsed as another."""
-        cls: Any = STANDARD_CLASSES.get(old.name)  # None for the classes that not every process imports
+        cls = STANDARD_CLASSES.get(old.name)  # None for the classes that not every process imports
         allowed = shape.members.keys() - {NoneType}
-        if (
-            object in allowed
-            or any(each.__name__ == old.name for each in shape.members)
-            or (cls is not None and shape.allows(cls))
-            or (cls in (int, bool) and not allowed.isdisjoint({float, complex}))
-        ):
+        is_named = object in allowed or any(each.__name__ == old.name for each in shape.members)
+        is_widened = cls in (int, bool) and not allowed.isdisjoint({float, complex})
+        if is_named or (cls is not None and shape.allows(cls)) or is_widened:
             return
         gained = [each for each in allowed if each.__name__ not in old_names and (cls, each) != (float, int)]
         if cls is NoneType or not gained:
+            # `note: str | None` -> `note: str`
             if not place.call:  # stricter validation does not affect accepted arguments
                 self._add(Effect.INTENDED, f"{place.text} no longer allows {old.name}, but may hold such values")
             return
@@ -367,8 +396,10 @@ class EditFinder:
         is_built = not place.is_untyped and any(each in allowed for each in shape.candidates(form or object))
         hint = describe_hint(shape.hint)
         if is_built or any(_may_stand_for(cls, each) for each in gained):
+            # `file: str` -> `file: Path`
             self._add(Effect.INTENDED, f"{place.text} may hold {old.name} values, and is now {hint}")
         else:
+            # `id: int` -> `id: str`
             self._add_other_type(f"{old.name} values", old.name, shape, place)
 
     def _add_other_type(self, held: str, old_hint: str, shape: Shape, place: _Place) -> None:
@@ -385,21 +416,33 @@ class EditFinder:
         hint = describe_hint(shape.hint)
         candidates = shape.candidates(stored)
         if not candidates and place.is_untyped:
+            # `_remind(ids: list)` -> `_remind(ids: dict)`, for the method of a timer
             self._add_other_type(f"a {old.name}", old.name, shape, place)
         elif not candidates:
+            # `ids: list[int]` -> `ids: dict[int, str]`
             text = f"{place.text} holds a {old.name}, which is no {hint}: restore the annotation"
-            facts = [CALL + place.call] if place.call else () if NoneType in shape.members else [place.holder]
+            if place.call:
+                facts = [CALL + place.call]
+            elif NoneType in shape.members:  # the holder may have only None
+                facts = []
+            else:
+                facts = [place.holder]
             self._add(Effect.UNREADABLE, text, facts)
         elif has_fields(cls := candidates[0]):
+            # `order: dict` -> `order: Order`
             self._add(Effect.INTENDED, f"{place.text} reads a stored {old.name} as {hint}, which keeps only its fields")
         else:
             items = shape.items(cls)
-            if cls is tuple and stored is tuple and 1 < len(items) != len(old.items) > 1:
+            are_fixed_tuples = cls is tuple and stored is tuple and len(items) > 1 and len(old.items) > 1
+            if are_fixed_tuples and len(items) != len(old.items):
+                # `tuple[int, int]` -> `tuple[int, int, int]`
                 self._add_other_type(f"tuples of {len(old.items)} items", "tuple", shape, place)
                 return
             if place.is_untyped and cls is not stored:
+                # `_remind(ids: list)` -> `_remind(ids: set)`, for the method of a timer
                 self._add(Effect.INTENDED, f"{place.text} is now {hint}, but pending timers pass a {old.name}")
             elif cls in (set, frozenset) and stored in (list, tuple, deque):
+                # `ids: list[int]` -> `ids: set[int]`
                 self._add(
                     Effect.INTENDED, f"{place.text} reads a stored {old.name} as a set, without duplicates or order"
                 )
@@ -417,9 +460,11 @@ class EditFinder:
         lost = [each for each in stored if each not in keys]
         gained = [each for each in keys if each not in stored]
         if place.call and not stored:
+            # `add(row: dict)` -> `add(row: Row)`
             text = f"{place.text} would lose the keys that {hint} does not declare: restore the annotation"
             self._add(Effect.MISREAD, f"{text}, or {_ORDERLY_STOP}", [CALL + place.call])
         elif lost and gained:
+            # `name: str` -> `title: str`, in the TypedDict
             self._add(
                 Effect.MISREAD,
                 f"{hint} has lost the keys {lost}, and gained {gained}, but stored dicts keep their keys: declare both "
@@ -443,13 +488,14 @@ class EditFinder:
             advice += f", or {_ORDERLY_STOP}"
             self._add(Effect.MISREAD, f"{text}: {advice}", [CALL + place.call])
 
-    def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> Any:
+    def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> type | None:
         """Return the record class or Enum as which the stored objects are read, or None."""
 
         def is_alike(cls: type) -> bool:
             return issubclass(cls, enum.Enum) if old.values else has_fields(cls)
 
         def distance(cls: Any) -> tuple[int, int]:
+            """Return a sort key that is lowest for the class that fits the stored objects best."""
             if old.values:
                 return all(each.value not in old.values.values() for each in cls), 0
             return len(unknown_keys(record_class(cls), old.fields)), len(record_class(cls).stored_names)
@@ -459,9 +505,11 @@ class EditFinder:
         namesakes = [each for each in named if each.__name__ == old.name and is_alike(each)]
         same = min(namesakes, key=distance, default=self._classes.find(old.name))
         if same is None and was_any:
+            # `class Order` -> `class Purchase`, with objects in an attribute that has no annotation
             allowed = [each for each in classes_under_any(self._classes) if is_alike(each) and shape.allows(each)]
             return self._renamed_class(old, old_names, allowed)
         if same is None or not is_alike(same) or not shape.allows(same):
+            # `order: Order` -> `order: Purchase`
             new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
             if old.values and old.untagged and not new:  # the stored values remain as plain scalars
                 self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
@@ -469,20 +517,24 @@ class EditFinder:
                 hint = describe_hint(shape.hint)
                 self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
             return min(new, key=distance, default=None) if old.untagged else None
-        if not old.untagged or shape.members.keys() <= {int, str, NoneType}:  # an IntEnum has become a plain int
+        has_become_scalar = shape.members.keys() <= {int, str, NoneType}  # `level: Level` -> `level: int`
+        if not old.untagged or has_become_scalar:
             return same
         if form := untagged_form(same, shape):
             chosen = min(filter(is_alike, shape.candidates(STANDARD_CLASSES[form])), key=distance)
-            if chosen is not same and chosen.__name__ not in old_names:
+            is_read_as_new_class = chosen is not same and chosen.__name__ not in old_names
+            if is_read_as_new_class:
+                # `payment: Card` -> `payment: Voucher | Card`, if both classes have the same fields
                 advice = f"put {old.name} first in the annotation, and change its fields in a later release"
                 self._add_lost_class(old, shape, place, advice)
         else:
+            # `pet: Dog` -> `pet: Animal`
             bases = [each.__name__ for each in shape.members if has_fields(each) and issubclass(same, each)]
             advice = f"write {old.name} | {bases[0]} in the annotation" if bases else "restore the annotation"
             self._add_lost_class(old, shape, place, advice)
         return same
 
-    def _renamed_class(self, old: Alternative, old_names: set[str], allowed: list[Any]) -> Any:
+    def _renamed_class(self, old: Alternative, old_names: set[str], allowed: list[type[Any]]) -> type | None:
         """Return the new class that replaces a class under `Any`, or None. Report it unless `ExactReader` finds it."""
         fits = [each for each in allowed if old.fields and not unknown_keys(record_class(each), old.fields)]
         text = f"{old.name} is stored by name: keep the class under that name"
@@ -513,8 +565,10 @@ class EditFinder:
             inner = place._replace(text=f"{owner}.{name}", holder=f"class {old.name}")
             if (number := old.fields.get(keys[name])) is None:
                 if _is_required(cls, name):
+                    # The record gains `note: str`.
                     self._add(Effect.UNREADABLE, f"{inner.text} is new: give that field a default", [inner.holder])
                 elif _has_varying_default(cls, name, self._declared):
+                    # The record gains `id: UUID = field(default_factory=uuid4)`.
                     self._add(
                         Effect.MISREAD,
                         f"{inner.text} is new, and each process would invent another value for the stored objects: "
@@ -524,6 +578,7 @@ class EditFinder:
                 continue
             self._left.append((number, each, inner))
             if implies_new_class(self._schema, number, each.hint):
+                # `item: Any` -> `item: Item`
                 self._add(
                     Effect.INTENDED,
                     f"{inner.text} names a class instead of Any, so a member with the earlier class would restore its "
@@ -544,9 +599,17 @@ class EditFinder:
                 if read is not None and members.get(name, read) is not read:
                     text = f"{cls.__name__}.{name} has another value, but stored values remain {read!r}"
                     self._add(Effect.INTENDED, text, place.evidence)
-            elif members[name] is not read if name in members else read in members.values() and read not in aliases:
+                continue
+            if name in members:
+                # `PAID = 2` -> `PAID = 3`
+                has_other_meaning = members[name] is not read
+            else:
+                # `PAID = 2` -> `SENT = 2`, unless SENT was an alias of PAID
+                has_other_meaning = read in members.values() and read not in aliases
+            if has_other_meaning:
                 wrong.append(f"{name} = {value!r}")
             elif read is None:
+                # `PAID = 2` is deleted.
                 text = f"{cls.__name__} has lost a member that is stored: put {name} = {value!r} back"
                 self._add(Effect.UNREADABLE, text, [f"member {old.name}.{name}"])
         if wrong:
@@ -598,20 +661,28 @@ def find_evidence(
 
 
 def _operations_in(version: int, operations: Mapping[str, T]) -> dict[str, T]:
-    """Return the entry of the method that each name in the log calls in a version."""
-    parts = ((*key.rpartition(" since "), key) for key in operations)
-    found = sorted(
-        (int(since), name, key) if name and since.isdecimal() else (1, key, key) for name, _, since, key in parts
-    )
-    return {name: operations[key] for since, name, key in found if since <= version}
+    """Return the operations that are in effect in a version of the class, by their names in the log.
+
+    Of the keys "add" and "add since 3", version 2 uses the first for "add", and version 3 uses the second.
+    """
+    found = []
+    for key in operations:
+        name, _, first_version = key.rpartition(" since ")
+        if name and first_version.isdecimal():
+            found.append((int(first_version), name, key))
+        else:
+            found.append((1, key, key))
+    return {name: operations[key] for since, name, key in sorted(found) if since <= version}
 
 
 def _contents(shape: Shape) -> Iterator[Shape]:
     """Yield the shapes of the items and fields that an annotation allows."""
     for cls in shape.members:
         fields = shape.fields(cls) if cls is dict or has_fields(cls) else {}
-        standard = None if fields else standard_container(cls)
-        yield from fields.values() if standard is None else shape.items(standard)
+        if fields:
+            yield from fields.values()
+        elif (standard := standard_container(cls)) is not None:
+            yield from shape.items(standard)
 
 
 def _has_union_with_any(hint: TypeHint) -> bool:
@@ -657,14 +728,15 @@ def _has_varying_default(cls: type, name: str, declared: Declarations) -> bool:
     return False
 
 
-def _scalars_in(value: Any) -> list[str]:
+def _scalars_in(value: object) -> list[str]:
     parts = [value, *(part for each in objects_in(value) for part in contents_of([each]))]
     return [repr(each) for each in parts if type(each) in SCALAR_OR_NONE_TYPES or type(each) in EXTENSION_ENCODERS]
 
 
 def _describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
     advice = _rename_advice(owner, name, gained if len(lost) == 1 else [])
-    return f"{owner} has lost the {what} {name!r}{f', and gained {gained}' if gained else ''}: {advice}"
+    gain = f", and gained {gained}" if gained else ""
+    return f"{owner} has lost the {what} {name!r}{gain}: {advice}"
 
 
 def _rename_advice(owner: str, name: str, candidates: list[str]) -> str:

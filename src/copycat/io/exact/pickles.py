@@ -94,8 +94,9 @@ class PickleFallback:
     def capture(
         self, attributes: _Attributes, undeclared: Collection[str], stored_name: Callable[[str], str], *, verifies: bool
     ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
-        for problem in self._find_array_views() if verifies else ():
-            raise SnapshotError(problem)
+        if verifies:
+            for problem in self._find_array_views():
+                raise SnapshotError(problem)
         pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
         pieces: _Pieces = {}
@@ -189,13 +190,14 @@ class PickleFallback:
         except _SampleCompleteError:
             pass
         except Exception as error:  # users' `__reduce__` may raise anything
-            advice = ": keep such an object in a subclass of Derived or StatePart, or omit it in __getstate__"
-            if isinstance(error, RecursionError):
+            if isinstance(error, CopycatError):  # it has its own advice
+                advice = ""
+            elif isinstance(error, RecursionError):
                 advice = ": let the objects of a long chain refer to each other by id"
-            raise SnapshotError(
-                f"attribute {name!r} of {self._owner} cannot be pickled: {str(error) or repr(error)}"
-                + ("" if isinstance(error, CopycatError) else advice)
-            ) from error
+            else:
+                advice = ": keep such an object in a subclass of Derived or StatePart, or omit it in __getstate__"
+            reason = str(error) or repr(error)
+            raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error
 
     def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, Iterator[None]]:
         """Capture what state checks see of the attributes. Commands may run between the steps that are returned."""
@@ -318,7 +320,7 @@ class _Pickler(pickle.Pickler):
             self.classes.append(value)
         return NotImplemented
 
-    def reduce_lock(self, lock: Any) -> Any:
+    def reduce_lock(self, lock: object) -> Any:
         if repr(lock).startswith("<locked"):  # an RLock has no method for this
             raise SerializationError("a lock in it is held between commands: use a bool for that")
         return _load_lock, (type(lock) is not _LOCKS[0],)
@@ -385,8 +387,9 @@ class _Unpickler(pickle.Unpickler):
         if module == self._part.module:
             with suppress(AttributeError):
                 return attrgetter(name)(self._home)
-            if self._home is sys.modules.get("__main__"):  # an import could run the script a second time
-                module = module if module in sys.modules else "__main__"
+            runs_as_script = self._home is sys.modules.get("__main__")
+            if runs_as_script and module not in sys.modules:  # an import could run the script a second time
+                module = "__main__"
         try:
             return super().find_class("__main__" if module == "__mp_main__" else module, name)
         except (ImportError, AttributeError) as error:
@@ -442,7 +445,7 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
     return _Pickler.reduce_subclass if _added_names(cls) else None
 
 
-def _find_constants(cls: Any, scopes: Sequence[object]) -> Iterator[tuple[str, object]]:
+def _find_constants(cls: type, scopes: Sequence[object]) -> Iterator[tuple[str, object]]:
     """Yield the objects of a user's class that a module or class holds, and that no copy would equal.
 
     Storing only their names would lose what commands change in them, and let an edit rewrite the stored data.
@@ -451,15 +454,21 @@ def _find_constants(cls: Any, scopes: Sequence[object]) -> Iterator[tuple[str, o
     if is_plain and not issubclass(cls, type) and not is_from_library(cls):
         for scope in (*scopes, sys.modules.get(cls.__module__, cls), *cls.__mro__):
             for name, held in vars(scope).copy().items():
-                items = held.values() if type(held) is dict else held if type(held) in (list, tuple, set) else [held]
+                items: Iterable[object]
+                if type(held) is dict:  # `TIERS = {"gold": Tier()}`
+                    items = held.values()
+                elif type(held) in (list, tuple, set):  # `TIERS = [Tier()]`
+                    items = held
+                else:  # `GOLD = Tier()`
+                    items = [held]
                 yield from ((name, each) for each in [*islice(items, _CONSTANT_ITEMS_MAX)] if type(each) is cls)
 
 
 def _has_own(cls: type, method: str) -> bool:
     """Return whether a class has a method in Python that no library for records has given it."""
-    return _package(getattr(getattr(cls, method, None), "__globals__", {}).get("__name__", "builtins")) not in (
-        _RECORD_LIBRARIES
-    )
+    function = getattr(cls, method, None)
+    module = getattr(function, "__globals__", {}).get("__name__", "builtins")
+    return _package(module) not in _RECORD_LIBRARIES
 
 
 def _package(module: object) -> str:
@@ -471,7 +480,7 @@ def _is_nameless(definition: object) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _added_names(cls: Any) -> set[str]:
+def _added_names(cls: type) -> set[str]:
     """Return the attributes that a class adds to a base such as Random or Counter, whose `__reduce__` omits them."""
     base = next(each for each in cls.__mro__ if vars(each).keys() & _PICKLING_METHODS)
     subclasses = cls.__mro__[: cls.__mro__.index(base)] if base is not object else ()
@@ -482,7 +491,7 @@ def _added_names(cls: Any) -> set[str]:
 
 
 @lru_cache(maxsize=1024)
-def _initialized_names(cls: Any, *, only_by_user: bool = False) -> set[str]:
+def _initialized_names(cls: type, *, only_by_user: bool = False) -> set[str]:
     """Return the attributes, other than fields, that each new object of a class gets."""
     bases = [each for each in cls.__mro__ if not (only_by_user and is_from_library(each))]
     if cls not in bases or issubclass(cls, enum.Enum):
@@ -513,7 +522,7 @@ def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
     return tuple.__new__(cls, [fields[key] if key in fields else _default(kind, name, None) for name, key in names])
 
 
-def _load_record(cls: Any) -> object:
+def _load_record(cls: type) -> object:
     return record_class(cls).allocate()
 
 

@@ -87,13 +87,14 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
     def numbers(named: Mapping[str, TypeHint]) -> dict[str, int]:
         return {name: number(each) for name, each in named.items()}
 
-    def alternative(cls: Any, shape: Shape) -> Alternative | None:
+    def alternative(cls: type, shape: Shape) -> Alternative | None:
         if cls is object:
             schema.anything = number(Any)
             return ANYTHING
         if cls in SCALAR_OR_NONE_TYPES:
             return Alternative(name=cls.__name__, is_scalar=True)
         if text_form(cls) or cls in EXTENSION_ENCODERS:
+            # Such as Path or Decimal.
             return Alternative(name=cls.__name__, untagged=untagged_form(cls, shape), is_scalar=True, is_converted=True)
         is_under_any = object in shape.members
         label = (is_under_any and classes.name_of(cls)) or cls.__name__
@@ -117,7 +118,8 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
                 values = {name: each.value for name, each in cls.__members__.items() if _is_storable_value(each.value)}
             found = Alternative(name=label, untagged=untagged_form(cls, shape), values=values)
             # Under `Any`, a member is stored by name, but state checks hash its value.
-            is_by_value = issubclass(cls, enum.Flag) or (registration is None and (found.untagged or is_under_any))
+            uses_value = found.untagged or is_under_any
+            is_by_value = issubclass(cls, enum.Flag) or (registration is None and uses_value)
             return found if values and is_by_value else Alternative(name=label)
         standard = standard_container(cls)
         if standard is None:
@@ -170,12 +172,17 @@ def needs_tags(schema: str, name: str, hint: TypeHint) -> bool:
 
 
 def implies_new_class(schema: Schema, position: int, hint: TypeHint) -> bool:
-    """Return whether an annotation implies a class where the annotation at a position in the schema has `Any`."""
+    """Return whether `hint` names a class where the recorded annotation number `position` has `Any`.
+
+    An example is `list[Order]` instead of `list[Any]`. The new annotation stores an Order without the name of its
+    class, which a member with the recorded annotation needs.
+    """
     left = [(position, hint)]
     for number, each in islice(left, ANNOTATIONS_MAX):  # the list grows during the iteration
         alternatives = schema.annotations[number]
         shape = shape_of(each)
-        if ANYTHING in alternatives and object not in shape.members:
+        has_replaced_any = ANYTHING in alternatives and object not in shape.members
+        if has_replaced_any:
             known = {old.name for old in alternatives if not old.is_scalar}
             if any(cls.__name__ in known or text_form(cls) for cls in classes_in([each])):
                 return True
@@ -195,7 +202,10 @@ def _dropped(cls: type) -> list[str]:
 
 
 def classes_under_any(classes: KnownClasses) -> list[type]:
-    """Return the records and Enums that every process has, except for those that change with Python's release."""
+    """Return the records and Enums that a schema lists for the annotation `Any`.
+
+    A schema must be the same in every process, so it omits the classes of Copycat and of the standard library.
+    """
     found = (each for each in classes.imported if has_fields(each) or issubclass(each, enum.Enum))
     excluded = (stdlib_module_names - {"types"}) | {"copycat"}  # `make_dataclass` puts its classes into `types`
     return [each for each in found if each.__module__.partition(".")[0] not in excluded]

@@ -25,7 +25,11 @@ V = TypeVar("V")
 def read_at_level(
     host: "MachineHost", method: Method, read: Callable[[bytes], CallArguments], data: bytes
 ) -> CallArguments:
-    """Read arguments, and refuse None for `parent: int = None` while members of earlier releases may do so."""
+    """Decode the arguments of a call as the cluster's feature level requires.
+
+    Earlier releases refuse None for a parameter such as `parent: int = None`. All members must agree, so this function
+    also raises DecodeError for that argument until `host.runs_plain_python` is true.
+    """
     arguments = read(data)
     for name, each in () if host.runs_plain_python else zip(method.parameters, arguments, strict=False):
         if each is None and name in method._implicitly_optional:
