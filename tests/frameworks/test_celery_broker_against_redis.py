@@ -1,6 +1,6 @@
 """Seeded sequences of kombu calls and Celery commands give the same results on Copycat as on Redis.
 
-`CELERY_SEEDS=1000-1100` chooses other seeds. The differences that docs/how-to/use-celery.md lists are not compared; a
+`CELERY_SEEDS=1000-1100` chooses other seeds. The differences that docs/reference/celery.md lists are not compared; a
 comment says so wherever an operation avoids one.
 """
 
