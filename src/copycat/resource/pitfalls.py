@@ -26,7 +26,7 @@ from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
-from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored
+from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored, logging_search_errors
 from copycat.resource.methods import changed_decimal_settings
 from copycat.util.loss_rules import is_cache_name, may_hold_data, with_pickle_advice
 
@@ -61,7 +61,7 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
         _in_source(machine, codec),
         _in_decimal_context(cls),
     ):
-        with suppress(Exception):  # advice must never keep a member from starting
+        with logging_search_errors(cls):
             found.extend(search)
     return [each for each in dict.fromkeys(found) if not _is_silenced(cls, each)]
 
@@ -81,7 +81,7 @@ def refusal(reason: str, machine: StateMachine, codec: ValueCodec) -> Configurat
 
 
 @lru_cache(maxsize=1024)
-def _warn_once(cls: Any, problems: tuple[str, ...]) -> None:
+def _warn_once(cls: type, problems: tuple[str, ...]) -> None:
     _log.warning("%s may fail, lose data in a restart, or halt members:\n- %s", cls.__name__, "\n- ".join(problems))
 
 
@@ -99,11 +99,13 @@ def _is_silenced(cls: type[StateMachine], finding: str) -> bool:
 
 
 def _in_class_body(machine: StateMachine) -> Iterator[str]:
+    """Find values in the body of the class that do not work there, such as `items = []`."""
     cls: Any = type(machine)
     for name, value in shared_values(machine).items():
         where = f"{cls.__name__}.{name}"
         kind: Any = type(value)
-        if isinstance(value.fget if kind is property else _wrapped_by(value), Method):
+        wrapped = value.fget if kind is property else _wrapped_by(value)
+        if isinstance(wrapped, Method):  # `@property` above `@query`
             yield f"{where} is not an operation: write @command or @query above its other decorators, without @property"
         elif kind.__module__ in ("pydantic.fields", "attr._make"):
             yield f"{where} stays a {kind.__name__}: write `= dataclasses.field(default_factory=...)`, or a value"
@@ -161,7 +163,9 @@ def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
     plain = {name: each for name, each in hints.items() if not (isinstance(each, type) and issubclass(each, StatePart))}
     yield from (with_pickle_advice(cls.__name__, each) for each in exact.unstorable_annotations(cls.__name__, plain))
     factories = {name: each.default_factory for name, each in vars(machine).items() if type(each) is defaultdict}
-    for name, value in vars(machine).items() if cls._infers_state else ():
+    if not cls._infers_state:
+        return
+    for name, value in vars(machine).items():
         if not isinstance(value, Derived | StatePart | MachineHost):
             try:
                 run_to_completion(
@@ -172,6 +176,7 @@ def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
 
 
 def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
+    """Find parameters and results that cannot be sent, such as a dataclass with the field `note: str = None`."""
     for method in operation_methods(cls):
         try:
             hints = method._hints
@@ -212,6 +217,7 @@ def _passes_keyword(code: CodeType, name: str) -> bool:
 
 
 def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:
+    """Find a helper that has the name of a hook, such as `close(self, ticket)`."""
     for name, (occasion, parameter, pattern) in _HOOKS.items():
         function = inspect.getattr_static(cls, name)
         is_called = cls._overrides_hook(name) and (name != "upgrade" or cls.latest_version > cls.type_version)
@@ -231,7 +237,8 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
         signature.bind(*[None] * (2 if pattern else 1))
     except TypeError:
         return True
-    if name in ("snapshot", "restore") and name not in function.__code__.co_names:  # it does not call `super()`
+    calls_super = name in function.__code__.co_names
+    if name in ("snapshot", "restore") and not calls_super:
         return not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
     parameters = [*signature.parameters.values()][1:]
     if not pattern or not parameters or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
@@ -252,6 +259,7 @@ def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
 
 
 def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:
+    """Find `decimal.getcontext().prec = 6` in a program whose state machine uses Decimal."""
     at_definition = (getattr(each, "_decimal_settings", "") for each in operation_methods(cls))
     settings = next(filter(None, at_definition), changed_decimal_settings())
     modules = [getattr(sys.modules.get(base.__module__), "__dict__", {}) for base in cls.__mro__]
