@@ -85,7 +85,7 @@ def _validation_digests(model: Any, scope: "_Scope", attributes: Collection[str]
 
 
 def is_edited(old: int, new: int) -> bool:
-    """Return whether two digests show an edit. The bytecode of two compilers shows nothing."""
+    """Return whether two digests prove an edit. Digests of bytecode from different Pythons prove nothing."""
     compilers = {old >> _CHECKSUM_BITS, new >> _CHECKSUM_BITS} - {0}
     return old != new and len(compilers) < 2
 

@@ -99,7 +99,7 @@ def _all_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
 
 
 def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
-    """Return the arguments of `ClassValues.watch` for a new state machine."""
+    """Return the objects in the class body that commands use, and the values in which commands keep data."""
     cls: Any = type(machine)
     if not machine._infers_state:
         return [], []
@@ -196,7 +196,7 @@ class _Source:
         return inspect.getattr_static(owner, node.attr, None) if issubclass(type(owner), ModuleType | type) else None
 
     def is_ignored(self, node: ast.expr | ast.stmt) -> bool:
-        """Return whether a line of a node has the comment that silences findings. Of a definition, the head counts."""
+        """Return whether a node has IGNORE_COMMENT. For a function or class, comments in its body do not count."""
         first = _first_line(node)
         last = node.end_lineno
         if isinstance(node, ast.FunctionDef | ast.ClassDef):

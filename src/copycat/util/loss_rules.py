@@ -134,9 +134,9 @@ def is_declared_as_data(name: str, cls: type, *, is_annotated: bool, pickles: bo
 
 
 def may_hold_data(cls: type, *, is_users: bool) -> bool:
-    """Return whether an object is treated like a container. Another object of a library may change with mere use.
+    """Return whether the changes of an unannotated object count as data, as those of a container do.
 
-    Example: `graph = DiGraph()` is, and `matcher = SequenceMatcher()` is not.
+    Example: `graph = DiGraph()`, but not `matcher = SequenceMatcher()`, which changes with mere use.
     """
     return is_users or hasattr(cls, "__len__") or hasattr(cls, "__next__")
 

@@ -719,7 +719,7 @@ def _is_required(cls: type, name: str) -> bool:
 
 
 def _has_varying_default(cls: type, name: str, declared: Declarations) -> bool:
-    """Ask the source, which shows `date.today` and `id = uuid4()`, and then the factory, which may be a library's."""
+    """Return whether a field's default differs between processes, according to its source or its factory."""
     if declared.has_varying_default is not None and declared.has_varying_default(cls, name):
         return True
     with suppress(Exception):  # a default factory may need the record

@@ -194,7 +194,7 @@ class TrialRestore:
 
 class _QuietReader(ExactReader):
     def _on_refusal(self, record: Any, refusal: Exception) -> None:
-        """Log nothing, because a cut may be the cause. The comparison finds an attribute that is missing."""
+        """Ignore a hook's exception, which a shortened container may cause. The comparison finds any loss."""
 
 
 class _SliceWriter(ExactWriter):
@@ -222,7 +222,7 @@ class _SliceWriter(ExactWriter):
         self._is_in_hooked_record = False
 
     def discount_cuts(self, found: Iterable[Difference]) -> Iterator[Difference]:
-        """Yield the differences that no cut explains, and postpone what a cut has kept from being compared."""
+        """Skip the differences that shortening the slice has caused, and queue the uncompared values for later."""
         for each in found:
             is_stored_container = type(each.original) in (*MAPPINGS, *SEQUENCES) and not _place_of(each)
             if is_stored_container and self.progress.cut:
@@ -332,7 +332,7 @@ def _place_of(found: Difference) -> _Place:
 
 
 def _describe_loss(found: Difference, writer: ExactWriter, attribute: str) -> _Loss:
-    """Name the omitted attribute that has lost data. The writer's first doubt may concern a harmless helper."""
+    """Describe a loss by the attribute that differs. The writer's first report may concern another attribute."""
     place = _place_of(found)
     reason = next((writer.omissions[each] for each in place if each in writer.omissions), writer.doubts[attribute])
     part = f"a {type(found.original).__qualname__}"

@@ -42,7 +42,7 @@ class ClassValues:
                 self._remember(name, is_outline=name in self._data)
 
     def watch(self, used: Collection[str], changed: Collection[str]) -> None:
-        """Take into account what the source shows of the values that operations read. Call it before any command.
+        """Watch further values that operations read, according to the source. Call this before any command.
 
         Args:
             used: The objects that commands use, and may change through their methods. A change is reported.
