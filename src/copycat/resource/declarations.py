@@ -64,7 +64,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     )
 
 
-def find_interface(cls: Any) -> Declarations:
+def find_interface(cls: type[StateMachine]) -> Declarations:
     """Return the operations and event streams of a class. This creates no object, because a client never does."""
     first_names = {new: old for old, new in declared_renames(cls).items()}
     streams = {
@@ -77,10 +77,17 @@ def find_interface(cls: Any) -> Declarations:
     results = {}
     arguments_min = {}
     for each in operation_methods(cls):
-        key = each.log_name + (f" since {each.since}" if each.since > 1 else "")
+        key = each.log_name
+        if each.since > 1:
+            key += f" since {each.since}"
+        # `def tag(self, item, *labels, **options)` has the parameters "item", "*labels" and "**options".
         stars = dict(zip(each._variadic_names, ("*", "**"), strict=True))
         names = [stars.get(name, "") + name for name in each.parameters]
-        (commands if issubclass(each.operation, Command) else queries)[key] = dict(zip(names, each.kinds, strict=True))
+        parameters = dict(zip(names, each.kinds, strict=True))
+        if issubclass(each.operation, Command):
+            commands[key] = parameters
+        else:
+            queries[key] = parameters
         results[key] = each._hints.get("return", Any)
         if key in commands:
             arguments_min[key] = each.count_min
@@ -99,7 +106,7 @@ def find_interface(cls: Any) -> Declarations:
     )
 
 
-def _class_attribute(cls: type, name: str) -> Any:
+def _class_attribute(cls: type, name: str) -> object:
     with suppress(Exception):  # a user's descriptor may need an object
         return getattr(cls, name)
     return None
@@ -107,12 +114,13 @@ def _class_attribute(cls: type, name: str) -> Any:
 
 def _content_hint(default: object, hint: TypeHint) -> TypeHint:
     """Return the type argument of a part such as `EventStream[Payment]()`, or else `hint`."""
-    arguments = get_args(getattr(default, "__orig_class__", None)) if isinstance(default, StatePart) else ()
-    return arguments[0] if arguments else hint
+    if isinstance(default, StatePart) and (arguments := get_args(getattr(default, "__orig_class__", None))):
+        hint = arguments[0]
+    return hint
 
 
-def _describe_value(value: Any, state: UserState) -> InitialValue:
-    cls: Any = type(value)
+def _describe_value(value: object, state: UserState) -> InitialValue:
+    cls: type = type(value)
     kind = cls.__name__
     if isinstance(value, Enum):
         kind = "member of an Enum"
@@ -122,17 +130,22 @@ def _describe_value(value: Any, state: UserState) -> InitialValue:
     return InitialValue(kind=kind, text=text, digest=state.digest(value))
 
 
-def _timer_methods(cls: Any) -> Iterator[tuple[str, dict[str, TypeHint], int]]:
+def _timer_methods(cls: type) -> Iterator[tuple[str, dict[str, TypeHint], int]]:
     """Yield the name of each method, its positional parameters, and the number of its required parameters."""
     for name in dir(cls):
         member = _class_attribute(cls, name)
         function = member.function if isinstance(member, Method) else member
-        if type(function) is FunctionType and (function is not member or not hasattr(StateMachine, name)):
-            function = inner if isinstance(inner := unwrap(function), FunctionType) else function
-            code = function.__code__
-            optional = len(function.__defaults__ or ()) + len(function.__kwdefaults__ or ())
-            required = code.co_argcount - 1 + code.co_kwonlyargcount - optional
-            names = code.co_varnames[1 : code.co_argcount]
-            if code.co_flags & CO_VARARGS:
-                names += (f"*{code.co_varnames[code.co_argcount + code.co_kwonlyargcount]}",)
-            yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True)), required
+        # A hook such as `close` is no timer method, but a command with that name is.
+        is_hook = function is member and hasattr(StateMachine, name)
+        if type(function) is not FunctionType or is_hook:
+            continue
+        # A decorator's wrapper usually has only `*args` and `**kwargs`.
+        if isinstance(inner := unwrap(function), FunctionType):
+            function = inner
+        code = function.__code__
+        optional = len(function.__defaults__ or ()) + len(function.__kwdefaults__ or ())
+        required = code.co_argcount - 1 + code.co_kwonlyargcount - optional
+        names = code.co_varnames[1 : code.co_argcount]
+        if code.co_flags & CO_VARARGS:
+            names += (f"*{code.co_varnames[code.co_argcount + code.co_kwonlyargcount]}",)
+        yield name, dict(zip(names, _parameter_hints(cls, name, len(names)), strict=True)), required

@@ -28,13 +28,16 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
         copies: The containers and records that were visited, with their copies, by id.
     """
     cls: Any = type(value)
-    if cls is int and value == 0 and Decimal in shape.members and not shape.allows(int):
+    is_sum_of_no_decimals = cls is int and value == 0 and Decimal in shape.members and not shape.allows(int)
+    if is_sum_of_no_decimals:
         return Decimal(0)
-    if cls.__module__ == "numpy" and getattr(value, "shape", None) == ():
+    is_numpy_scalar = cls.__module__ == "numpy" and getattr(value, "shape", None) == ()  # such as `prices.mean()`
+    if is_numpy_scalar:
         is_in_nanoseconds = value.dtype.kind in "mM" and type(value.item()) is int  # which a datetime cannot hold
         return value if is_in_nanoseconds else value.item()
     if isinstance(value, enum.Enum):
-        return value.value if value == value.value and cls not in shape.members else value
+        stands_for_value = value == value.value and cls not in shape.members  # a StrEnum's member under `-> str`
+        return value.value if stands_for_value else value
     if cls in SCALAR_OR_NONE_TYPES or depth > _DEPTH_MAX:
         return value
     if id(value) not in copies:
@@ -52,6 +55,7 @@ def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape],
         visited.add(id(value))
         refused = (part for part in _contents(value, shape) if not is_encodable(*part[1:]))
         if type(value) in (set, frozenset):
+            # The order of a set differs between members, so all of them choose the smallest message.
             found = (find_obstacle(each, inner, is_encodable) for _, each, inner in refused)
             return min(found, default=_describe_obstacle(value, shape, "$")).replace("`$", f"`{path}", 1)
         if (part := next(refused, None)) is None:
@@ -67,9 +71,13 @@ def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
     if value is None:
         return f"`{path}` is None: add `| None` to its annotation"
     if has_fields(cls) or isinstance(value, enum.Enum):
-        return "" if cls in shape.members else f"`{path}` is a {name}: write {name} in its annotation"
+        if cls in shape.members:
+            return ""
+        return f"`{path}` is a {name}: write {name} in its annotation"
     if cls in MAPPINGS or cls in SEQUENCES or cls in SCALAR_OR_NONE_TYPES:
-        return "" if shape.allows(cls) else f"`{path}` is a {name}, which its annotation does not allow: correct either"
+        if shape.allows(cls):
+            return ""
+        return f"`{path}` is a {name}, which its annotation does not allow: correct either"
     if hasattr(cls, "tolist") and isinstance(value, Iterable):
         remedy = "return its `.tolist()`"
     elif isinstance(value, Mapping) and not isinstance(value, Set):  # the edges of a graph are both
@@ -105,11 +113,15 @@ def _with_contents(value: Any, contents: list[Any]) -> Any:
     cls: Any = list if isinstance(value, MappingView) else type(value)
     if cls in MAPPINGS:
         entries = dict(zip(contents[::2], contents[1::2], strict=True))
-        return defaultdict(value.default_factory, entries) if cls is defaultdict else cls(entries)
+        if cls is defaultdict:
+            return defaultdict(value.default_factory, entries)
+        return cls(entries)
     if cls is ChainMap:
         return ChainMap(*contents)
+    if cls is deque:
+        return deque(contents, value.maxlen)
     if cls in SEQUENCES:
-        return deque(contents, value.maxlen) if cls is deque else cls(contents)
+        return cls(contents)
     if not has_fields(cls):
         return value
     kind = record_class(cls)

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable, Collection
 from functools import lru_cache
 from itertools import cycle
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from copycat.io.exact.objects import RecordClass, has_fields, record_class
 from copycat.io.exact.shapes import ANY, Shape, shape_of
@@ -15,6 +15,21 @@ from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger(__name__)
+
+
+class Misfit(NamedTuple):
+    """How badly a stored value fits a class. The class with the smallest misfit fits best.
+
+    Attributes:
+        contradictions: The number of stored parts that the class does not allow, such as unknown fields.
+        missing_fields: The number of the class's fields that are not stored.
+    """
+
+    contradictions: int
+    missing_fields: int
+
+
+EXACT_FIT: Final = Misfit(0, 0)
 
 
 def with_present_names(value: Any, hint: TypeHint, *, beside_dicts: bool) -> Any:
@@ -35,7 +50,8 @@ def warn_of_unknown_fields(value: Any, hint: TypeHint) -> None:
     """Log the fields that a value, which was decoded without a type, loses when it is converted to `hint`."""
 
     def warn(kind: RecordClass, form: dict[Any, Any]) -> None:
-        if not (kind.is_model and kind.cls.model_config.get("extra") == "allow"):
+        keeps_unknown_fields = kind.is_model and kind.cls.model_config.get("extra") == "allow"
+        if not keeps_unknown_fields:
             warn_of_dropped_fields(kind, tuple(form))
 
     _map_records(value, shape_of(hint), warn)
@@ -66,24 +82,38 @@ def _rekey(form: dict[Any, Any], keys: dict[str, str]) -> dict[Any, Any]:
 def _map_records(
     value: Any, shape: Shape, change: Callable[[RecordClass, dict[Any, Any]], Any], beside_dicts: bool = False
 ) -> Any:
+    """Return a copy of a value, in which `change` has replaced each dict that stands for a record."""
     stored = type(value)
     if stored not in (dict, list, tuple) or shape is ANY or not (candidates := shape.candidates(stored)):
         return value
     cls = candidates[0] if len(candidates) == 1 else min(candidates, key=lambda each: misfit(each, value))
-    for model in renamed_models_beside_dict(shape) if beside_dicts and cls is dict else ():
-        renamed = _map_records(value, shape_of(model), change, beside_dicts)
-        if not misfit(model, value)[0] and _is_validated_as(model, renamed, shape):
-            return renamed
+    if beside_dicts and cls is dict:
+        # Under `Price | dict[str, str]`, a Price with the former name of a field would be read as a dict.
+        for model in renamed_models_beside_dict(shape):
+            renamed = _map_records(value, shape_of(model), change, beside_dicts)
+            if not misfit(model, value).contradictions and _is_validated_as(model, renamed, shape):
+                return renamed
     if is_root_model(cls):
         return _map_records(value, shape.fields(cls)["root"], change, beside_dicts)
-    kind = record_class(cls) if has_fields(cls) else None
     if stored is not dict:
-        shapes = [*[ANY] * len(kind.tag), *shape.fields(cls).values(), ANY] if kind else shape.items(cls)
-        return stored(_map_records(*each, change, beside_dicts) for each in zip(value, cycle(shapes)))
-    fields = {kind.key_in(value, n): each for n, each in shape.fields(cls).items()} if kind else shape.fields(dict)
-    other = ANY if kind else shape.items(cls)[1]
-    form = {key: _map_records(each, fields.get(key, other), change, beside_dicts) for key, each in value.items()}
-    return change(kind, form) if kind else form
+        items = zip(value, cycle(_shapes_in_array(cls, shape)))
+        return stored(_map_records(each, inner, change, beside_dicts) for each, inner in items)
+    if not has_fields(cls):
+        fields = shape.fields(dict)  # empty, except for a TypedDict
+        _, values = shape.items(cls)
+        return {key: _map_records(each, fields.get(key, values), change, beside_dicts) for key, each in value.items()}
+    kind = record_class(cls)
+    fields = {kind.key_in(value, name): each for name, each in shape.fields(cls).items()}
+    form = {key: _map_records(each, fields.get(key, ANY), change, beside_dicts) for key, each in value.items()}
+    return change(kind, form)
+
+
+def _shapes_in_array(cls: type, shape: Shape) -> tuple[Shape, ...]:
+    if not has_fields(cls):
+        return shape.items(cls)
+    # A Struct with `array_like=True` is stored as its tag, if it has one, followed by its fields.
+    tag_shapes = [ANY] * len(record_class(cls).tag)
+    return *tag_shapes, *shape.fields(cls).values(), ANY
 
 
 def renamed_models_beside_dict(shape: Shape) -> list[type]:
@@ -108,19 +138,23 @@ def _adapter(shape: Shape) -> Any:
     return TypeAdapter(shape.hint)
 
 
-def misfit(cls: Any, form: Any) -> tuple[int, int]:
-    """Return how many stored parts contradict a class, and how many of its fields are not stored."""
+def misfit(cls: type, form: Any) -> Misfit:
+    """Return how badly a stored value fits a class."""
     if issubclass(cls, enum.Enum):
-        return int(all(each.value != form for each in cls)), 0
-    if not has_fields(cls):
-        return 0, 1
+        is_unknown_value = all(each.value != form for each in cls)
+        return Misfit(contradictions=int(is_unknown_value), missing_fields=0)
+    if not has_fields(cls):  # a container fits any value, but a record that fits exactly is preferred
+        return Misfit(contradictions=0, missing_fields=1)
     kind = record_class(cls)
     names = [*kind.tag, *kind.stored_names.values()]
-    if type(form) is not dict:
-        form = dict(zip(names, form, strict=False)) if type(form) is list else {}
-    wrong = sum(not str(key).startswith("$") for key in form.keys() - names)
-    wrong += sum(form.get(key, tag) != tag for key, tag in kind.tag.items())
+    if type(form) is list:
+        form = dict(zip(names, form, strict=False))
+    elif type(form) is not dict:
+        form = {}
+    unknown_fields = sum(not str(key).startswith("$") for key in form.keys() - names)
+    wrong_tags = sum(form.get(key, tag) != tag for key, tag in kind.tag.items())
     for name, shape in ANY.fields(cls).items():
+        # A field such as `kind: Literal["cat"]` acts as a tag.
         if shape.has_literals and kind.stored_names[name] in form:
-            wrong += form[kind.stored_names[name]] not in getattr(shape.hint, "__args__", ())
-    return wrong, len(set(names) - form.keys())
+            wrong_tags += form[kind.stored_names[name]] not in getattr(shape.hint, "__args__", ())
+    return Misfit(unknown_fields + wrong_tags, len(set(names) - form.keys()))
