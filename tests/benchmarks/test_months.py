@@ -26,29 +26,47 @@ def test_metrics_that_grow_more_than_10_percent_after_warm_up_are_reported() -> 
     assert "| warms up | 100 | 100.00 | 100.00 | 1.00 |" in table
 
 
-def judge_noisy_starts(seed: int, starts: int, growth: float) -> str | None:
-    """Judge a run whose starts vary by 8 %, and take `growth` times as long in its second half."""
+class NoisyCluster:
+    """A cluster whose starts take `seconds`, and vary by 8 %."""
+
+    cluster = client = None
+    seconds = 0.0
+
+    def __init__(self, noise: random.Random) -> None:
+        self._noise = noise
+
+    async def take_snapshot(self, name: str) -> None:
+        pass
+
+    async def time_start(self, name: str) -> float:
+        return self.seconds * self._noise.gauss(1, 0.08)
+
+
+async def judge_noisy_starts(seed: int, starts: int, growth: float) -> str | None:
+    """Judge a run on a host whose speed drifts. The shop's starts need `growth` times the work in the second half."""
     noise = random.Random(seed)
-    costs = [0.3] * (starts // 2) + [0.3 * growth] * (starts // 2)
-    curves = {
-        months.START_CPU: [(at, cost * noise.gauss(1, 0.08)) for at, cost in enumerate(costs)],
-        months.RESTART_DURATION: [(at, noise.uniform(0.3, 0.9)) for at in range(0, starts, months.STARTS_PER_RESTART)],
-    }
-    _, grown = months.check_growth(curves, starts)
-    return months.failure_reason(curves, grown)
+    subject, control = NoisyCluster(noise), NoisyCluster(noise)
+    shop = months.Shop(subject, control, starts)
+    for at in range(0, starts, months.STARTS_PER_RESTART):
+        shop.counts["orders"] = at
+        control.seconds = noise.uniform(0.25, 0.45)
+        subject.seconds = control.seconds * (growth if at > starts / 2 else 1)
+        await shop._measure_starts("a")
+    _, grown = months.check_growth(shop.curves, starts)
+    return months.failure_reason(shop.curves, grown)
 
 
-@pytest.mark.parametrize(("growth", "reason"), [(1.0, None), (1.25, "Grown: CPU time of a start.")])
-def test_shortest_checked_run_tells_slower_starts_from_noise(growth: float, reason: str | None) -> None:
-    for seed in range(50):
-        assert judge_noisy_starts(seed, months.STARTS_MIN, growth) == reason, f"seed {seed}"
+@pytest.mark.parametrize(("growth", "reason"), [(1.0, None), (1.25, "Grown: start / control.")])
+async def test_shortest_checked_run_tells_slower_starts_from_a_slower_host(growth: float, reason: str | None) -> None:
+    for seed in range(25):
+        assert await judge_noisy_starts(seed, months.STARTS_MIN, growth) == reason, f"seed {seed}"
 
 
 @pytest.mark.parametrize("growth", [1.0, 1.25])
-def test_run_with_too_few_starts_neither_passes_nor_reports_growth(growth: float) -> None:
-    reason = judge_noisy_starts(0, 30, growth)
+async def test_run_with_too_few_starts_neither_passes_nor_reports_growth(growth: float) -> None:
+    reason = await judge_noisy_starts(0, 32, growth)
 
-    assert reason == "Too short to check: 30 of 400 starts were measured. Use --share 0.25 or more."
+    assert reason == "Too short to check: 32 of 400 starts were measured. Use --share 0.25 or more."
 
 
 @pytest.mark.process

@@ -5,8 +5,9 @@ Meanwhile entries expire, clients connect and disconnect, snapshots and backups 
 in turn. `--share 0.25` does a quarter of the work in a quarter of the time. The exit status is 1 if a metric is more
 than 10 % higher in the last tenth of the run than in the second tenth, or if the run is too short to compare them.
 
-The duration of a restart under load is shown but not checked: it varies threefold, with the length of the log since the
-member's last snapshot and with the wait for the leader. The check uses the CPU time of starts from a new snapshot.
+Times are shown but not checked, because a host's speed can drift by a third within minutes. Each put and each start
+is therefore paired with one in a *control* cluster, which gets no orders, and the check uses their ratio. The measured
+starts load a new snapshot, because a restart under load varies threefold with the length of the log that it replays.
 
 A restart frees any memory that a member has leaked outside its state. One client runs throughout, and is measured too.
 """
@@ -22,7 +23,9 @@ import tempfile
 import time
 from argparse import ArgumentParser
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.cases.cluster.large_state import wait_for_index
@@ -37,14 +40,16 @@ from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import CopycatError
+from copycat.raft.client.options import ServerSelection
 from copycat.testing.processes import ClusterError, LocalCluster
 from copycat.util.system.commands import cpu_seconds
 
 ORDERS = 300_000
 BACKUPS = 500
 RESTARTS = 100
-STARTS_PER_RESTART = 16  # the measured starts that follow each restart under load
-STARTS_MIN = 400  # 40 for each tenth: if starts vary by 8 %, the ratio of two tenths then varies by about 2 %
+STARTS_PER_RESTART = 16  # the measured pairs of starts that follow each restart under load
+STARTS_MIN = 400  # 40 for each tenth: if a pair's ratio varies by 10 %, that of two tenths then varies by about 2 %
+PUTS_PER_BATCH = 3  # the measured pairs of puts before each batch of orders
 RUN_SECONDS = 2 * 60 * 60
 ORDERS_PER_BATCH = 25  # concurrent orders per client
 SNAPSHOT_LOG_SIZE = "512KiB"  # log growth between snapshots; including those for backups, about 1,000 are taken
@@ -55,11 +60,16 @@ MEBIBYTE = 1 << 20
 
 RESTART_DURATION = "restart under load"
 START_CPU = "CPU time of a start"
+PUT_DURATION = "median of a put"
+START_RATIO = "start / control"
+PUT_RATIO = "put / control"
+UNCHECKED_METRICS = (PUT_DURATION, RESTART_DURATION, START_CPU)
 PANELS = {
     "memory, MiB": ("memory of a member", "memory of a client"),
     "files": ("files of a member", "descriptors of a member", "descriptors of a client"),
-    "a put, ms": ("median of a put",),
+    "a put, ms": (PUT_DURATION,),
     "a restart, s": (RESTART_DURATION, START_CPU),
+    "relative to a cluster without orders": (START_RATIO, PUT_RATIO),
 }
 PANEL_HEIGHT = 90
 PANEL_STEP = 130
@@ -76,18 +86,71 @@ class FrequentSnapshotCluster(LocalCluster):
         return [*super().command(name), "--snapshot-log-size", SNAPSHOT_LOG_SIZE]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeasuredCluster:
+    """A running cluster whose puts and starts can be timed.
+
+    Attributes:
+        client: The long-lived client, which stays connected for the whole run.
+        probe: The map for the timed puts.
+    """
+
+    cluster: LocalCluster
+    client: CopycatClient
+    probe: DistributedMap[int, int]
+
+    async def time_put(self) -> float:
+        """Return the seconds that a put takes."""
+        began = time.perf_counter()
+        await self.probe.put(0, 0)
+        return time.perf_counter() - began
+
+    async def take_snapshot(self, name: str) -> None:
+        # A backup makes the leader take a snapshot.
+        await asyncio.to_thread(transfer_leadership, self.cluster, name)
+        await self.client.backup(self.cluster.directory / "backup", force=True)
+
+    async def time_start(self, name: str) -> float:
+        """Restart a member, and return the seconds of CPU time that it has used until it has caught up."""
+        await self.restart(name)
+        seconds = cpu_seconds(self.cluster.process_id(name))
+        if seconds is None:
+            raise ClusterError(f"the CPU time of {name} cannot be read")
+        return seconds
+
+    async def restart(self, name: str) -> float:
+        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership.
+
+        Returns:
+            The seconds from the member's start until it has caught up.
+        """
+        cluster = self.cluster
+        process_id = cluster.process_id(name)
+        index = max(answer.get("commit_index", 0) for answer in (await cluster.query_statuses()).values())
+        os.kill(process_id, signal.SIGTERM)
+        await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
+        cluster.kill([name])
+        began = time.perf_counter()
+        cluster.start([name])
+        await wait_for_index(cluster, name, index)
+        return time.perf_counter() - began
+
+
 class Shop:
     """Generates the shop's workload, and records the metrics.
 
     Args:
-        client: The long-lived client, which stays connected for the whole run.
+        subject: The cluster that gets the orders.
+        control: The cluster that gets only the timed puts and starts.
     """
 
-    def __init__(self, cluster: LocalCluster, client: CopycatClient, orders: int) -> None:
+    def __init__(self, subject: MeasuredCluster, control: MeasuredCluster, orders: int) -> None:
         self.curves: dict[str, list[tuple[int, float]]] = {name: [] for names in PANELS.values() for name in names}
         self.counts = Counter[str](orders=0, clients=0, snapshots=0, backups=0, restarts=0)
-        self._cluster = cluster
-        self._client = client
+        self._subject = subject
+        self._control = control
+        self._cluster = subject.cluster
+        self._client = subject.client
         self._orders = orders
         self._snapshot_indexes: dict[str, int] = {}  # the index of each member's newest snapshot
         self._progress = asyncio.Condition()
@@ -113,14 +176,16 @@ class Shop:
         """
         began = time.monotonic()
         puts = list[float]()
-        probe = await self._client.create("probe", DistributedMap[int, int])
+        put_ratios = list[float]()
         for first in range(0, self._orders, ORDERS_PER_BATCH):
             await asyncio.sleep(began + first * RUN_SECONDS / ORDERS - time.monotonic())
             async with self._workload:
-                for _ in range(3):
-                    asked = time.perf_counter()
-                    await probe.put(0, first)
-                    puts.append(time.perf_counter() - asked)
+                # The first put after a pause is slower, and the pauses of the two clusters differ.
+                await self._subject.time_put()
+                await self._control.time_put()
+                for _ in range(PUTS_PER_BATCH):
+                    puts.append(await self._subject.time_put())
+                    put_ratios.append(puts[-1] / await self._control.time_put())
                 if first // ORDERS_PER_BATCH % 2:
                     await process_orders(self._client, first, PersistenceMode.PERSISTENT)
                 else:
@@ -131,8 +196,10 @@ class Shop:
                 self.counts["orders"] += ORDERS_PER_BATCH
                 self._progress.notify_all()
             if first * SAMPLES // self._orders < self.counts["orders"] * SAMPLES // self._orders:
-                self._record_sample("median of a put", statistics.median(puts) * 1000)
+                self._record_sample(PUT_DURATION, statistics.median(puts) * 1000)
+                self._record_sample(PUT_RATIO, statistics.median(put_ratios))
                 puts.clear()
+                put_ratios.clear()
                 self._sample_resource_use()
 
     async def _back_up_and_restart(self) -> None:
@@ -149,45 +216,25 @@ class Shop:
             await self._count_snapshots()
             if self.counts["backups"] % (BACKUPS // RESTARTS) == 2:
                 name = names[self.counts["restarts"] % len(names)]
-                self._record_sample(RESTART_DURATION, await self._restart(name))
+                self._record_sample(RESTART_DURATION, await self._subject.restart(name))
                 self.counts["restarts"] += 1
                 await self._measure_starts(name)
 
     async def _measure_starts(self, name: str) -> None:
         """Pause the orders, and record the CPU time of several starts of a member from a new snapshot."""
-        cluster = self._cluster
         async with self._workload:
-            # A backup makes the leader take a snapshot.
-            await asyncio.to_thread(transfer_leadership, cluster, name)
-            await self._client.backup(cluster.directory / "backup", force=True)
+            await self._subject.take_snapshot(name)
+            await self._control.take_snapshot(name)
             for _ in range(STARTS_PER_RESTART):
-                await self._restart(name)
-                seconds = cpu_seconds(cluster.process_id(name))
-                if seconds is not None:
-                    self._record_sample(START_CPU, seconds)
+                seconds = await self._subject.time_start(name)
+                self._record_sample(START_CPU, seconds)
+                self._record_sample(START_RATIO, seconds / await self._control.time_start(name))
 
     async def _count_snapshots(self) -> None:
         for name, answer in (await self._cluster.query_statuses()).items():
             if answer.get("snapshot_index", 0) > self._snapshot_indexes.get(name, 0):
                 self._snapshot_indexes[name] = answer["snapshot_index"]
                 self.counts["snapshots"] += 1
-
-    async def _restart(self, name: str) -> float:
-        """Restart a member gracefully with SIGTERM, so that a leader first transfers its leadership.
-
-        Returns:
-            The seconds from the member's start until it has caught up.
-        """
-        cluster = self._cluster
-        process_id = self._cluster.process_id(name)
-        index = max(answer.get("commit_index", 0) for answer in (await cluster.query_statuses()).values())
-        os.kill(process_id, signal.SIGTERM)
-        await asyncio.to_thread(os.waitid, os.P_PID, process_id, os.WEXITED | os.WNOWAIT)
-        cluster.kill([name])
-        began = time.perf_counter()
-        cluster.start([name])
-        await wait_for_index(cluster, name, index)
-        return time.perf_counter() - began
 
     def _sample_resource_use(self) -> None:
         """Record memory use and file counts. Use the median over the members, because one of them may be restarting."""
@@ -302,15 +349,14 @@ def check_growth(curves: Curves, orders: int) -> tuple[str, list[str]]:
         [name, str(len(curves[name])), format_number(early, 2), format_number(late, 2), format_number(late / early, 2)]
         for name, (early, late) in found.items()
     ]
-    grown = [name for name, (early, late) in found.items() if late > GROWTH_RATIO_MAX * early]
-    if RESTART_DURATION in grown:  # the module's docstring says why it is not checked
-        grown.remove(RESTART_DURATION)
+    checked = {name: means for name, means in found.items() if name not in UNCHECKED_METRICS}
+    grown = [name for name, (early, late) in checked.items() if late > GROWTH_RATIO_MAX * early]
     return markdown_table(["", "samples", "after a tenth", "at the end", "ratio"], rows), grown
 
 
 def failure_reason(curves: Curves, grown: Sequence[str]) -> str | None:
     """Return why the run has failed, or None if it has passed."""
-    starts = len(curves[START_CPU])
+    starts = len(curves[START_RATIO])
     if starts < STARTS_MIN:
         share_min = STARTS_MIN / (RESTARTS * STARTS_PER_RESTART)
         return f"Too short to check: {starts} of {STARTS_MIN} starts were measured. Use --share {share_min:g} or more."
@@ -319,18 +365,28 @@ def failure_reason(curves: Curves, grown: Sequence[str]) -> str | None:
     return None
 
 
-async def run_shop(orders: int, directory: Path) -> Shop:
-    """Start a new cluster, process `orders` orders, and return the `Shop` with its metrics."""
+@asynccontextmanager
+async def running_cluster(directory: Path) -> AsyncIterator[MeasuredCluster]:
+    """Start a cluster in a new directory, and kill it afterwards."""
+    await asyncio.to_thread(directory.mkdir)
     cluster = FrequentSnapshotCluster(directory)
     try:
         cluster.start()
         await cluster.wait_for_leader()
-        async with CopycatClient(cluster.addresses) as client:
-            shop = Shop(cluster, client, orders)
-            await shop.run()
-        return shop
+        # A put through a follower takes longer, so a client of any member would change its speed after a restart.
+        async with CopycatClient(cluster.addresses, selection=ServerSelection.LEADER) as client:
+            probe = await client.create("probe", DistributedMap[int, int])
+            yield MeasuredCluster(cluster=cluster, client=client, probe=probe)
     finally:
         cluster.kill()
+
+
+async def run_shop(orders: int, directory: Path) -> Shop:
+    """Start both clusters, process `orders` orders, and return the `Shop` with its metrics."""
+    async with running_cluster(directory / "shop") as subject, running_cluster(directory / "control") as control:
+        shop = Shop(subject, control, orders)
+        await shop.run()
+    return shop
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -362,7 +418,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     (given.out / "months.svg").write_text(draw(title, shop.curves, orders), encoding="utf-8")
     table, grown = check_growth(shop.curves, orders)
     reason = failure_reason(shop.curves, grown)
-    print(f"{title}\n\n{table}\n\nThe {RESTART_DURATION} is not checked. {reason or 'No other metric has grown.'}")
+    print(f"{title}\n\n{table}\n\nTimes are checked only relative to the control. {reason or 'Nothing has grown.'}")
     return 1 if reason else 0
 
 
