@@ -5,6 +5,7 @@ The backups come from a replica in the test process.
 
 import asyncio
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -306,3 +307,20 @@ async def test_marker_of_a_deleted_log_does_not_empty_a_restored_non_durable_map
 
     async with copycat.open(tmp_path) as cc:
         assert await (await cc.get("users", Users)).get("ann") == 41
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("removed", "reused"), [("b.2", ["b"]), ("a.2", [])])
+async def test_restore_warns_of_an_id_that_a_removed_replacement_may_have_had_in_its_certificate(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], removed: str, reused: list[str]
+) -> None:
+    members = [f"{name}=127.0.0.1:{port}" for name, port in zip(("a", removed), free_ports(2), strict=True)]
+    async with CopycatReplica("a", members[:1], storage=Storage(tmp_path / "a")) as cc:
+        async with CopycatReplica(removed, members, storage=Storage(tmp_path / removed), join=True) as replacement:
+            await replacement.leave()
+        await cc.backup(tmp_path / "backup")
+
+    status = main(["restore", str(tmp_path / "backup"), "--members", three(), "--data", str(tmp_path / "new"), "--all"])
+
+    assert status == 0
+    assert re.findall(r"(\S+) was removed from the old cluster", capsys.readouterr().err) == reused
