@@ -11,6 +11,9 @@ import pytest
 import copycat
 from copycat.cli.main import main
 
+# On a slow host, an early snapshot would cover the commands that these tests replay.
+pytestmark = pytest.mark.usefixtures("no_early_snapshots")
+
 BANK = """
 from copycat.resource import StateMachine, command, query
 

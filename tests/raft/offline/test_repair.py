@@ -19,6 +19,9 @@ from tests.raft.offline.test_restore import machines
 from tests.raft.server.cluster import Cluster, Notebook, add, put
 from tests.seeds import seeds
 
+# On a slow host, an early snapshot would save the entries that these tests damage.
+pytestmark = pytest.mark.usefixtures("no_early_snapshots")
+
 
 def found_in(directory: Path, *names: str) -> list[Inspection]:
     return [inspect_directory(ReadOnlyDisk(), str(directory / name)) for name in names]

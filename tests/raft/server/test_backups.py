@@ -43,6 +43,9 @@ from tests.raft.server.caller import Caller, call
 from tests.raft.server.cluster import Cluster, Notebook, add, put
 from tests.raft.server.network import NamedTransport
 
+# On a slow host, an early snapshot would add a file to those that these tests count.
+pytestmark = pytest.mark.usefixtures("no_early_snapshots")
+
 HUNDRED = 100 * KIBIBYTE
 
 
