@@ -277,20 +277,26 @@ async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_ev
 
 
 @pytest.mark.long
-async def test_event_queue_overflow_ends_session_at_same_index_on_all_members(
+async def test_event_queue_overflow_evicts_session_at_same_index_on_all_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 100)
     monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 20)
     async with Cluster(3, make=make) as cluster:
-        deaf, mouth = await ears(cluster, "deaf", "mouth")
+        (deaf,) = await ears(cluster, "deaf", session_timeout=8.0)  # the test waits for this timeout in real time
+        (mouth,) = await ears(cluster, "mouth")
         first = deaf.client.session_id
         lost: list[str] = []
         deaf.client.on_loss(lambda loss: lost.append(loss.why))
         for name in cluster.servers:
             cluster.network.cut.add((name, "deaf"))
-        for number in range(24):  # twice as many as may be missed
+        await cluster.level()
+        sessions = [server.driver.executor.sessions.get(first) for server in cluster.servers.values()]
+        for number in range(24):
             await mouth.cry(number, times=10)
+            await cluster.level()
+            is_over_limit = 10 * (number + 1) > 2 * event_queues.EVENTS_COUNT_MAX
+            assert [each.has_overflowed for each in sessions] == [is_over_limit] * 3
         await wait_until(lambda: all(machine(cluster, name).ended for name in cluster.servers))
 
         ended = [machine(cluster, name).ended for name in cluster.servers]
