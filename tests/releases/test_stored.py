@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from tools.release.keep import (
+    PICKLED_PROGRAM,
     PROGRAM,
     RESOURCE_ARGUMENTS,
     THREADED_PROGRAM,
@@ -27,11 +28,12 @@ from copycat.errors import ConfigurationError
 from copycat.io.transport import LocalRegistry
 from copycat.opening import STANDALONE_MEMBER
 from copycat.portable import export_state, import_state
-from tests.releases import threaded
+from tests.releases import pickled, threaded
 from tests.releases.clocks import set_clock
 from tests.releases.commits import COMMITS
 from tests.releases.program import MOVED, alone, read, replica
 from tests.releases.released import released
+from tests.test_names import PICKLE_LOADERS
 
 
 @pytest.fixture(autouse=True)
@@ -116,6 +118,22 @@ def test_shared_directory_and_etcd_keys_survive_upgrade_and_downgrade(kept: Rele
     assert asyncio.run(threaded.read_etcd(tmp_path)) == told["etcd"]
 
     assert read_without_downtime(released(kept.commit), THREADED_PROGRAM, tmp_path) == told
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kept", list(COMMITS)[7:], indirect=True, ids=list(COMMITS.values())[7:])
+def test_pickled_state_survives_upgrade_and_downgrade(kept: ReleaseArchive, tmp_path: Path) -> None:
+    kept.copy(tmp_path, "pickled")
+    snapshots = b"".join(path.read_bytes() for path in tmp_path.glob("pickled/*.snapshot"))
+    assert [name for name in PICKLE_LOADERS if name.encode() not in snapshots] == []
+
+    with pickled.open_depot(tmp_path) as cc:
+        depot = cc.get("depot", pickled.Depot)
+        assert depot.describe() == kept.expected["pickled"]
+        depot.store("desk", 2)
+        described = depot.describe()
+
+    assert read_without_downtime(released(kept.commit), PICKLED_PROGRAM, tmp_path) == {"pickled": described}
 
 
 def lines(export: Path) -> list[str]:

@@ -4,6 +4,7 @@ Run `python -m tools.release.keep` once for each release. It creates `stored/COM
 that has no archive yet, using that commit's own code. An archive contains:
 
 - The data that `program.py` writes, and that `threaded.py` writes if the release has `copycat.blocking`.
+- The data that `pickled.py` writes, if the release has `pickle=True`.
 - `told.json`, with the values that these programs read back, and the output of `copycat inspect`.
 - The final state of each data directory, as a `*.state` file written by `copycat repair`.
 """
@@ -27,6 +28,7 @@ from copycat.util.clock import SystemClock
 ARCHIVE_DIRECTORY: Final = ROOT / "tests" / "releases" / "stored"
 PROGRAM: Final = ROOT / "tests" / "releases" / "program.py"
 THREADED_PROGRAM: Final = ROOT / "tests" / "releases" / "threaded.py"
+PICKLED_PROGRAM: Final = ROOT / "tests" / "releases" / "pickled.py"
 RESOURCE_ARGUMENTS: Final = ("--resources", "tests.releases.program:Tally")
 THREADED_RESOURCE_ARGUMENTS: Final = ("--resources", "tests.releases.threaded:Bank")
 INSPECT_ARGUMENTS: Final = (
@@ -89,6 +91,8 @@ def archive_release(commit: str) -> Path:
                     release, directory, *copycat, "repair", each, "--to", f"{each}.state", *THREADED_RESOURCE_ARGUMENTS
                 )
             inspections += THREADED_INSPECT_ARGUMENTS
+        if release.has("io/exact/pickles"):
+            expected |= json.loads(run_python(release, directory, str(PICKLED_PROGRAM), "write", name))
         expected["inspect"] = [
             (each, json.loads(run_python(release, directory, *copycat, "inspect", *each, "--json")))
             for each in inspections
