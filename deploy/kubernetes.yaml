@@ -82,7 +82,7 @@ spec:
             failureThreshold: 3
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 1Gi} # a member refuses writes at four fifths of it, and is not killed at the whole
+            limits: {memory: 1Gi} # for 400 MiB in use, or 250 with your own classes: see docs/how-to/deploy.md
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

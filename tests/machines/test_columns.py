@@ -1,7 +1,7 @@
 """Long containers are read and searched by columns, with the same results as item by item, and as in release 0.11."""
 
 import enum
-from collections import ChainMap, OrderedDict, UserDict, deque
+from collections import ChainMap, OrderedDict, UserDict, defaultdict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -152,6 +152,21 @@ def test_restore_returns_the_same_values_classes_and_sharing(name, is_shared, is
     found = restored(items, hint if is_annotated else Any)
     assert dump(found) == dump(items)
     assert given_fields(found) == given_fields(items)
+
+
+@pytest.mark.parametrize("piece_bytes", [0, 300])
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("name", ITEMS)
+def test_large_containers_are_read_like_small_ones(name, is_shared, piece_bytes, monkeypatch):
+    monkeypatch.setattr(reader, "PIECE_BYTES", piece_bytes)
+    items, hint = state_of(name, is_shared)
+    for value, annotation in [
+        (items, hint),
+        (deque(items, maxlen=999), Any),
+        ({(n, "key"): [each] for n, each in enumerate(items)}, dict[tuple[int, str], hint]),
+        (defaultdict(list, {"$kind": items, "value": []}), dict[str, hint]),
+    ]:
+        assert dump(restored(value, annotation)) == dump(value)
 
 
 def test_changes_of_a_hook_to_the_records_of_a_column_are_undone():

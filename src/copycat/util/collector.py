@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 
+_has_frozen_objects = False
 _threads_pausing_collector: set[int] = set()  # the threads that have paused the collector
 
 
@@ -36,9 +37,18 @@ def tune_garbage_collector() -> None:
     and the recovered state. Serving commands creates no cycles. Cycles that a user's state machine creates are still
     collected, only later.
     """
+    global _has_frozen_objects
+    _has_frozen_objects = True
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 20)
+
+
+def collect_garbage() -> None:
+    """Collect all cycles, even those that `tune_garbage_collector` has frozen. A program's own freeze is kept."""
+    if _has_frozen_objects:
+        gc.unfreeze()
+    gc.collect()
 
 
 @cache

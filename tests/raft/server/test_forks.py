@@ -279,7 +279,7 @@ async def test_own_snapshot_method_runs_in_the_member(tmp_path, children):
     [
         (Shop, {"fork": False}, None, "With fork=True or COPYCAT_FORK=1"),
         (OwnSnapshot, {}, None, "could not fork: the class has its own snapshot"),
-        (Shop, {}, (forks, "has_room_for_copies", lambda *_: False), "could not fork: 1.5 further copies"),
+        (Shop, {}, (forks, "has_room_for_copies", lambda *_: False), "could not fork: 3 further copies"),
         (Shop, {}, (forks, "find_fork_obstacle", lambda: "it needs Linux"), "could not fork: it needs Linux"),
         (Shop, {}, FAILURES["refused"], "could not fork: the attempt raised BlockingIOError"),
         (Shop, {}, FAILURES["exits"], "could not fork: a recent child process has failed"),
@@ -307,6 +307,26 @@ async def test_pickling_counts_towards_the_pause_of_its_resource(tmp_path, monke
         await cc.create("shelves", PickledShelves)
         await cc.take_snapshot()
         assert "resource 'shelves'" in str(parts)
+
+
+async def test_fork_is_a_part_of_the_pause_on_its_own(tmp_path, monkeypatch):
+    parts = []
+    monkeypatch.setattr(machines.ScanPause, "record_step", lambda _, part, seconds: parts.append(part))
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+    assert "the fork" in parts
+
+
+def test_server_installs_its_fork_hooks_before_it_imports_users_modules(tmp_path):
+    (tmp_path / "early.py").write_text(
+        "import os\n"
+        "from copycat.util.open_files import install_fork_hooks\n"
+        "os._exit(40 + install_fork_hooks.cache_info().currsize)\n"
+    )
+    flags = ["--id", "a", "--members", "a=127.0.0.1:1", "--data", "a", "--resources", "early:Shop"]
+    ended = subprocess.run([sys.executable, "-m", "copycat", "server", *flags], cwd=tmp_path, check=False)
+    assert ended.returncode == 41
 
 
 def test_only_unknown_threads_of_c_libraries_prevent_a_fork():

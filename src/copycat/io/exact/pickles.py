@@ -534,3 +534,4 @@ def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], 
     attributes = {name: each for name, each in others.items() if _can_hold(record, name)} if others else {}
     attributes |= {name: fields[key] for name in kind.stored_names if (key := kind.key_in(fields, name)) in fields}
     reader.complete_record(record, attributes)
+    fields.clear()  # the unpickler's memo keeps this dict until the end

@@ -69,7 +69,9 @@ class PickledState(UserState):
                 f"the state of {owner} is pickled, because of pickle=True, and only the snapshot of a member is ever "
                 "unpickled: move the data with `copycat backup` and `copycat restore`"
             )
-        for stored, is_declared, value in self._pickle_codec(machine).restore(data, accepts_edits=self.accepts_edits):
+        attributes = self._pickle_codec(machine).restore(data, accepts_edits=self.accepts_edits)
+        del data  # the codec has a copy
+        for stored, is_declared, value in attributes:
             if (name := self.present_name(stored)) is None:
                 self.exact.warn_of_dropped_attribute(owner, stored)
             elif is_declared and name not in self.annotations(machine):

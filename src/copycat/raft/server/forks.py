@@ -40,8 +40,8 @@ STATE_BYTES_MIN: Final = 256 << 10  # objects that take less memory are captured
 SCANS_WITHOUT_FORK: Final = 8  # after a failure, for the same purpose
 CHILDREN_MAX: Final = 3  # a snapshot, a state check and a quota count may overlap
 STEPS_PER_HEARTBEAT: Final = 64
-MEMORY_COPIES_PER_CHILD: Final = 1.5
-"""Reading a Python object writes its reference count, so a child may copy every page. Its capture needs memory, too."""
+MEMORY_COPIES_PER_CHILD: Final = 3
+"""Reading an object writes its reference count, so a child may copy every page. Both processes hold the encoding."""
 
 _FRAME_HEADER: Final = struct.Struct("<qI")  # the id of a state machine, and the length of a chunk of its records
 _END_MARK: Final = _FRAME_HEADER.pack(-1, 0)
@@ -88,6 +88,7 @@ class Forks:
                 child = ForkedCapture(hosts)
                 child.start(capture, partial(self._on_child_ended, purpose, child))
                 self._running.add(child)
+                yield "the fork"
                 return child
         except Exception as error:  # if the state is at fault, the ordinary capture reports that
             obstacle = f"the attempt raised {error!r}"

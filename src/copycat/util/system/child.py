@@ -1,5 +1,8 @@
 """Runs a computation in a forked child that can affect nothing but its own socket. This works only on Linux.
 
+Before the computation, the child runs fork hooks, and CPython finalizes the thread-local objects of all other threads.
+Both still have the parent's open files.
+
 Source: fork(2), signal-safety(7), proc(5).
 """
 
