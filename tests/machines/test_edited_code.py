@@ -285,11 +285,16 @@ async def test_shared_directory_needs_to_accept_an_edit_for_only_one_start(kille
     assert await show(accepted, new, shared=True) == 0
 
 
-def run(scenario, members=1, draft=None):
+def run(scenario, members=1, draft=None, check_interval=600.0):
     async def with_shop(cluster):
         await scenario(cluster, await (await cluster.client()).create("shop", old))
 
-    simulate(with_shop, members, resources=[old := program(draft)], options={"observer": None, "check_interval": 600.0})
+    simulate(
+        with_shop,
+        members,
+        resources=[old := program(draft)],
+        options={"observer": None, "check_interval": check_interval},
+    )
 
 
 def totals(cluster):
@@ -314,17 +319,20 @@ def test_kill_after_a_pause_replays_nothing(names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause", [0.3, 3])
-def test_killed_members_repeat_the_same_calls_and_agree(pause):
+@pytest.mark.parametrize("check_interval", [0, 600])
+def test_killed_members_repeat_the_same_calls_or_are_repaired(pause, check_interval, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
     async def scenario(cluster, shop):
         for name in "abc":
             for _ in range(round(3 / pause)):
                 await shop.add(100)
                 await asyncio.sleep(pause)
             cluster.releases.upgrade(name, Release.of(program(HARMFUL)))
-        await asyncio.sleep(4)
+        await asyncio.sleep(8)
         assert len(totals(cluster)) == 1
 
-    run(scenario, 3)
+    run(scenario, 3, check_interval=check_interval)
 
 
 def test_idle_member_takes_no_snapshot():
@@ -485,14 +493,16 @@ def test_timer_that_fell_due_during_downtime_is_reported(no_early_snapshots):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leader):
+def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leader, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
     async def scenario(cluster, shop):
         first = cluster.leader() if is_leader else min({*"abc"} - {cluster.leader()})
         await asyncio.sleep(2)
         cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
         await asyncio.sleep(4)
         assert "Shop.add differs" in problems(cluster, first)[EDITED]
-        assert "if it computes something else, go back, and write a new version" in problems(cluster, first)[EDITED]
+        assert "if it computes something else, the leader's data will replace" in problems(cluster, first)[EDITED]
 
         await shop.add(100)
         await asyncio.sleep(10)

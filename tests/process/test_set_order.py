@@ -23,10 +23,26 @@ class Seeded(ProcessCluster):
         return super().environment(name) | {"PYTHONHASHSEED": {"a": "1"}.get(name, "2")}
 
 
-async def test_diverged_server_halts_with_explanation_and_refuses_to_restart(
+async def test_diverged_server_is_repaired_and_its_former_state_can_be_inspected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with running(tmp_path, kind=Seeded, options=OPTIONS) as cluster:
+        await cluster.leader()
+        async with client_at(cluster, "b", discover=True) as client, asyncio.timeout(60):
+            await (await client.create("hat", Hat)).keep(*NAMES)
+            while "a has replaced its state" not in cluster.log_file("a").read_text():  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        assert all(map(cluster.is_running, "abc"))
+    (aside,) = (tmp_path / "a").glob("*.replaced")
+    inspect = ["inspect", str(aside), "--at", "end", "--resource", "hat", "--resources", OPTIONS[1]]
+    assert await asyncio.to_thread(main, inspect) == 0
+    assert NAMES[0] in capsys.readouterr().out
+
+
+async def test_below_level_31_diverged_server_halts_with_explanation_and_refuses_to_restart(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with running(tmp_path, kind=Seeded, options=(*OPTIONS, "--level-max", "30")) as cluster:
         await cluster.leader()
         async with client_at(cluster, "b", discover=True) as client:
             hat = await client.create("hat", Hat)

@@ -75,6 +75,7 @@ def compare_members(
     states: dict[str, MemberState] = {}
     violations = []
     for name, directory in directories.items():
+        violations += [f"{name} differed, and was repaired: see {each}" for each in directory.glob("*.replaced")]
         try:
             states[name] = _replay_member_state(directory, index, machines)
         except CopycatError as error:

@@ -35,7 +35,7 @@ from copycat.io.storage.segment import (
     parse_segment_file_name,
 )
 from copycat.io.storage.snapshot_file import SnapshotFile, open_snapshot, parse_snapshot_file_name
-from copycat.io.storage.snapshots import DIVERGED_SUFFIX
+from copycat.io.storage.snapshots import DIVERGED_SUFFIX, REPLACED_SUFFIX
 
 INSPECTION_ATTEMPTS_MAX = 5  # for a directory that is in use
 LEFTOVER_FILE_DESCRIPTIONS = {
@@ -43,6 +43,7 @@ LEFTOVER_FILE_DESCRIPTIONS = {
     ".faulty": "a segment that was set aside because it or an earlier segment was damaged",
     ".bad": "a corrupt snapshot that was set aside",
     DIVERGED_SUFFIX: "this member's state when it diverged from the other members: see `copycat inspect FILE`",
+    REPLACED_SUFFIX: "this member's state before the leader's state replaced it: see `copycat inspect FILE`",
     ".tmp": "half written; the next start removes it",
     ".received": "a partly received snapshot; the next start removes it",
 }

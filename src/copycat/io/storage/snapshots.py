@@ -40,6 +40,8 @@ WRITING_SUFFIX = ".tmp"
 RECEIVING_SUFFIX = ".received"
 CORRUPT_SUFFIX = ".bad"
 DIVERGED_SUFFIX = ".diverged"
+REPLACED_SUFFIX = ".replaced"
+REPLACED_STATES_RETAINED = 3
 PARTIAL_BACKUP_SUFFIX = ".part"  # for a backup that is being written
 
 
@@ -196,7 +198,27 @@ class Snapshots:
         """Return the path of the file to which `save_diverged_state` writes the state with this header."""
         return self._path(header.index, header.term) + DIVERGED_SUFFIX
 
-    def save_diverged_state(self, header: SnapshotHeader, chunks: Iterable[bytes]) -> None:
+    def copy_newest_as_replaced(self) -> str:
+        """Copy the newest snapshot for an operator before a repair, delete the oldest copies, and return the path.
+
+        Raises:
+            OSError: If the file cannot be written.
+        """
+        file = self._retained_files[0]
+        self.save_diverged_state(file.header, file.chunks(), REPLACED_SUFFIX)
+        copies = [
+            name
+            for name in self._disk.list(self.directory)
+            if name.endswith(REPLACED_SUFFIX)
+            and parse_snapshot_file_name(self.name, name.removesuffix(REPLACED_SUFFIX))
+        ]
+        for name in sorted(copies)[:-REPLACED_STATES_RETAINED]:
+            self._disk.remove(f"{self.directory}/{name}")
+        return file.path + REPLACED_SUFFIX
+
+    def save_diverged_state(
+        self, header: SnapshotHeader, chunks: Iterable[bytes], suffix: str = DIVERGED_SUFFIX
+    ) -> None:
         """Save this member's state to a file after it was found to differ from the other members' state.
 
         The file is for an operator to inspect, and recovery ignores it. If writing fails or `chunks` raises an
@@ -212,7 +234,7 @@ class Snapshots:
                 written.append(encoder.encode_chunks(chunk))
             written.append(encoder.encode_end_mark())
             written.finish()
-            self._disk.rename(written.path, self.diverged_state_path(header))
+            self._disk.rename(written.path, self._path(header.index, header.term) + suffix)
             self._disk.sync_directory(self.directory)
         except BaseException:
             written.remove()
@@ -454,8 +476,11 @@ class SnapshotFileReceiver(_UnfinishedSnapshot):
             self._partial_file.append(data)
         return self.offset
 
-    def finish(self) -> SnapshotFile:
+    def finish(self, load: Callable[[SnapshotFile], object] = id) -> SnapshotFile:
         """Verify the received snapshot, make it durable under its final name, and return it.
+
+        Args:
+            load: Reads the verified file. If it raises, the file is deleted, so that no start depends on it.
 
         Raises:
             ProtocolError: If the file is incomplete or corrupt, or does not match the announced index and term.
@@ -467,6 +492,7 @@ class SnapshotFileReceiver(_UnfinishedSnapshot):
                 raise ProtocolError(f"a peer sent {self.offset} of the {self.size} bytes of a snapshot")
             self._partial_file.finish()
             received = self._snapshots.open_received_file(self._partial_file, self.index, self.term)
+            load(received)
             found = self._snapshots.publish(self._partial_file, received.header)
         self.is_finished_or_aborted = True
         return found

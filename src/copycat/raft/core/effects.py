@@ -124,6 +124,7 @@ class InstallSnapshot(Struct):
 
     snapshot: SnapshotId
     state: object  # the `state` of the `SnapshotReceived` event
+    keeps_log: bool = False  # true for a repair, which replaces only the state
 
 
 class CompactLog(Struct):

@@ -138,6 +138,12 @@ class SnapshotReceived(Struct):
     state: object = None
 
 
+class RepairRequested(Struct):
+    """A follower whose state differs needs the leader's newest snapshot, although its log lacks nothing."""
+
+    member: str
+
+
 class SnapshotUnreadable(Struct):
     """This member's own snapshot cannot be sent, because its file is missing or corrupt."""
 
@@ -206,6 +212,7 @@ Event = (
     | SnapshotTaken
     | ChunkStored
     | SnapshotReceived
+    | RepairRequested
     | SnapshotUnreadable
     | SnapshotReceiveFailed
     | ReadRequested

@@ -217,6 +217,11 @@ class Progress(Struct, kw_only=True):
         )
 
     @property
+    def needs_snapshot_first(self) -> bool:
+        """Whether the follower can store no entries until its snapshot transfer has finished."""
+        return self.outgoing_snapshot is not None and not self.outgoing_snapshot.is_repair
+
+    @property
     def is_rolled_back(self) -> bool:
         """Whether the follower's data directory was rolled back, so that its responses must not count for a quorum."""
         return self.echo_ms < 0
@@ -226,7 +231,7 @@ class Progress(Struct, kw_only=True):
 
         A block that exceeds the window is sent when nothing else is in flight.
         """
-        if not self.inflight_bytes and self.outgoing_snapshot is None:
+        if not self.inflight_bytes and (self.outgoing_snapshot is None or self.outgoing_snapshot.is_repair):
             return self.flow.window_bytes
         return (
             max(0, self.flow.window_bytes - self.in_transit_bytes)
@@ -304,7 +309,7 @@ def needs_append(raft: Raft, progress: Progress, commit_notice_due: bool) -> boo
     An append is needed if there are new blocks and flow control allows them, or if a new commit index is due and has
     not been sent to this follower.
     """
-    if progress.outgoing_snapshot is not None or (progress.probing and progress.probe_sent):
+    if progress.needs_snapshot_first or (progress.probing and progress.probe_sent):
         return False
     if progress.next_index <= raft.log.last_index:
         return progress.sendable_bytes(raft.config) > 0
@@ -329,7 +334,7 @@ def replicate(raft: Raft, role: Leader, member: str, *, confirm: bool, heartbeat
     if progress.probing and heartbeat_due and 2 * progress.flow.in_transit_bytes < progress.flow.window_bytes:
         progress.start_probing(progress.next_index)  # the previous probe has arrived or was lost
         sendable = progress.sendable_bytes(config)
-    if progress.outgoing_snapshot is not None or (progress.probing and progress.probe_sent):
+    if progress.needs_snapshot_first or (progress.probing and progress.probe_sent):
         sendable = 0
     first = progress.next_index
     while True:

@@ -5,6 +5,9 @@ leader sends its newest snapshot file in chunks. Heartbeats continue, so the tra
 verifies the snapshot, stores it durably and loads it into a new state machine. The snapshot then replaces the
 follower's log and state in one step. A new leader starts over, because each member takes its own snapshots.
 
+A member with an empty log gets the snapshot, too. So does a follower that requests a *repair* of its state. It keeps
+its log, and goes on receiving entries, because the quorum may need it.
+
 Chunks are numbered, and pipelined as far as the link allows (`SendWindow`). The follower handles them in order. Each
 response states the number of the latest chunk handled, and how many bytes the follower has. If bytes up to that chunk
 are missing, the leader resends them once.
@@ -26,12 +29,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from copycat.errors import broken, check
-from copycat.raft.core.effects import CompactLog, SendSnapshot, StoreChunk
+from copycat.raft.core.effects import CompactLog, InstallSnapshot, SendSnapshot, StoreChunk
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId
 
 if TYPE_CHECKING:
     from copycat.raft.core.events import (
         ChunkStored,
+        RepairRequested,
         SnapshotReceived,
         SnapshotReceiveFailed,
         SnapshotTaken,
@@ -120,6 +124,7 @@ class OutgoingSnapshot(Struct, kw_only=True):
     """
 
     snapshot: SnapshotId
+    is_repair: bool = False
     offset: int = 0
     serial: int = 0
     last_sent_ms: int = 0
@@ -241,11 +246,18 @@ def on_snapshot_taken(raft: Raft, role: Leader | None, event: SnapshotTaken) -> 
 # -- leader side -------------------------------------------------------------------------------------------------------
 
 
-def start_transfer(raft: Raft, member: str, progress: Progress) -> None:
+def start_transfer(raft: Raft, member: str, progress: Progress, *, is_repair: bool = False) -> None:
     """Start sending the newest snapshot to a follower, unless a snapshot is already being sent to it."""
     if progress.outgoing_snapshot is None:
-        progress.outgoing_snapshot = OutgoingSnapshot(snapshot=_newest_snapshot(raft), last_progress_ms=raft.now)
+        progress.outgoing_snapshot = OutgoingSnapshot(
+            snapshot=_newest_snapshot(raft), is_repair=is_repair, last_progress_ms=raft.now
+        )
         _send_chunks(raft, member, progress, progress.outgoing_snapshot)
+
+
+def on_repair_requested(raft: Raft, role: Leader, event: RepairRequested) -> None:
+    if event.member in role.members and raft.snapshot is not None:
+        start_transfer(raft, event.member, role.members[event.member], is_repair=True)
 
 
 def _newest_snapshot(raft: Raft) -> SnapshotId:
@@ -290,7 +302,8 @@ def on_install_response(raft: Raft, role: Leader, member: str, response: Install
     check(response.offset <= transfer.snapshot.size, "a member acknowledged more bytes than the snapshot has", member)
     if response.offset == transfer.snapshot.size:
         progress.outgoing_snapshot = None
-        progress.start_probing(max(transfer.snapshot.index, raft.log.base_index) + 1)
+        if progress.match_index < transfer.snapshot.index or not transfer.is_repair:
+            progress.start_probing(max(transfer.snapshot.index, raft.log.base_index) + 1)
         return
     if response.serial == transfer.acknowledged_serial and response.offset <= transfer.offset:
         return  # a duplicate response
@@ -315,14 +328,16 @@ def suspend_transfer(raft: Raft, progress: Progress) -> None:
         transfer.abandon_inflight()
 
 
-def on_snapshot_unreadable(_raft: Raft, role: Leader, event: SnapshotUnreadable) -> None:
+def on_snapshot_unreadable(raft: Raft, role: Leader, event: SnapshotUnreadable) -> None:
     """Cancel the transfers of a snapshot whose file is unreadable.
 
-    Each affected follower gets the newest snapshot once it rejects another append.
+    Each affected follower gets the newest snapshot once it rejects another append, or else the whole log.
     """
     for progress in role.members.values():
         if progress.outgoing_snapshot is not None and progress.outgoing_snapshot.snapshot == event.snapshot:
             progress.outgoing_snapshot = None
+            if raft.log.base_index == 0:
+                progress.start_probing(1)
 
 
 def _send_chunks(raft: Raft, member: str, progress: Progress, transfer: OutgoingSnapshot) -> None:
@@ -368,7 +383,7 @@ def on_snapshot_chunk(raft: Raft, role: Follower, member: str, request: Install)
     raft.set_leader(member)
     snapshot = request.snapshot
     incoming = role.incoming_snapshot
-    if snapshot.index <= raft.commit_index:
+    if snapshot.index <= (raft.applied_index if role.awaits_repair else raft.commit_index):
         _send_response(raft, member, snapshot.index, request.serial, snapshot.size)
     elif incoming is None or (incoming.snapshot, incoming.term) != (snapshot, raft.term):
         if request.offset != 0 or not request.data:
@@ -438,11 +453,14 @@ def on_snapshot_receive_failed(raft: Raft, role: Follower, event: SnapshotReceiv
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
     """Install a fully received snapshot, or only commit up to its index if the log already contains its last entry.
 
+    For a repair, the snapshot also replaces the state in that second case. The log and its later entries stay.
+
     The snapshot is used even if the leader has changed during the transfer. The new leader's snapshot may be older than
     this one, and this member would then refuse it, because this one is already stored.
     """
     incoming = role.incoming_snapshot
     snapshot = event.snapshot
+    is_repair = role.awaits_repair and snapshot.index > raft.applied_index
     if snapshot.index > raft.commit_index:
         log = raft.log
         if (log.term_at(snapshot.index), log.checksum_at(snapshot.index)) == (snapshot.term, snapshot.chain):
@@ -452,6 +470,11 @@ def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) ->
             raft.install_snapshot(snapshot, event.membership, event.state)
             role.verified_index = snapshot.index
             role.reported_match_index = 0
+    if is_repair:
+        role.awaits_repair = False
+        if raft.applied_index < snapshot.index:
+            raft.applied_index = snapshot.index
+            raft.effects.append(InstallSnapshot(snapshot, event.state, keeps_log=True))
     if incoming is None or incoming.snapshot != snapshot:
         return
     role.incoming_snapshot = None

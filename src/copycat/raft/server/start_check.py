@@ -31,6 +31,11 @@ _log = logging.getLogger(__name__)
 
 _READ_BYTES: Final = 1 << 20
 
+CLUSTER_EDIT_ADVICE: Final = (
+    "the leader's data will replace this member's. Stop members only in order, with SIGTERM, until all have the same "
+    "code. Below feature level 31, a state check may halt this member instead"
+)
+
 
 class CodeCheck(Protocol):
     """What a server uses of `copycat.resource.edited_code.CodeCheck`."""
@@ -86,23 +91,21 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
 
 
 def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
+    effect = CLUSTER_EDIT_ADVICE if has_peers else f"their data has changed. {describe_way_back()}"
     return (
         f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
-        f"computes something else, {'go back, and write a new version' if has_peers else 'their data has changed'}. "
-        f"{describe_way_back(has_peers=has_peers)}"
+        f"computes something else, {effect}"
     )
 
 
-def describe_way_back(*, has_peers: bool) -> str:
-    """Say how to undo a start with an edited class, and until when that is possible."""
+def describe_way_back() -> str:
+    """Say how a sole member can undo a start with an edited class, and until when that is possible."""
     text = (
         "To go back, end all processes that use this directory with SIGKILL, because an orderly stop takes a snapshot, "
         "and start the earlier code. That restores the data, and repeats the calls made since with that code, whatever "
         "their callers were told. It works until the next snapshot: after an hour by default, after many writes, or "
         "with a backup"
     )
-    if has_peers:
-        text += ". A state check may halt this member sooner, within ten minutes by default: then replace the member"
     if accepts_edits():
         text += f". Keep {ACCEPT_EDITS_ENV_VAR} set until that snapshot. With it, a shared directory takes one at once"
     return text
@@ -113,7 +116,7 @@ def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
     check = edit_check_of(rehearsed.machines)
     has_warned = check is not None and (check.has_warned or accepts_edits())
     if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
-        _log.warning("no early snapshot follows this edit. %s", describe_way_back(has_peers=False))
+        _log.warning("no early snapshot follows this edit. %s", describe_way_back())
     return has_warned
 
 

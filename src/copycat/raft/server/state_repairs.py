@@ -1,0 +1,208 @@
+"""Replaces a follower's state with the leader's, after a state check has found that users' state differs.
+
+1. The follower stops applying entries. It still stores and acknowledges them, and it still votes.
+2. It takes a snapshot, and keeps a copy of the file for the operator.
+3. It requests a snapshot beyond its applied index, which the leader sends beside the log entries.
+4. It loads that snapshot, only then stores it as its own, and applies the entries that follow.
+
+The applied index therefore never decreases, and the log does not change. The follower's clients have acknowledged no
+event of the skipped entries, so the snapshot has these events. If a step fails, or the term ends, the follower
+continues with its own state until a later check.
+
+Source: protocol §8.10; docs/decisions/0014-states-are-compared-while-the-cluster-runs.md.
+"""
+
+import asyncio
+import logging
+from functools import partial
+
+from msgspec import Struct
+
+from copycat.io.storage.snapshots import Snapshots
+from copycat.raft.core.events import RepairRequested
+from copycat.raft.core.follower import Follower
+from copycat.raft.core.snapshot_transfer import PROGRESS_TIMEOUT_MS, SNAPSHOT_LOAD_BYTES_PER_MS
+from copycat.raft.protocol.entries import ItemKind
+from copycat.raft.protocol.status import StateCheckResult, StateVerdict
+from copycat.raft.protocol.wire import HEADER_REPAIR_REQUEST, Tag, encode_msgpack, unpack
+from copycat.raft.server.connections import Peers
+from copycat.raft.server.disk import DiskWorker
+from copycat.raft.server.driver import Driver
+
+_log = logging.getLogger(__name__)
+
+
+class Repair(Struct, kw_only=True):
+    """A follower's repair in progress.
+
+    Attributes:
+        role: The role in which the repair began. The repair ends with that role.
+        difference: Names the resources and attributes that differ.
+        is_explained: Whether the members have run different code for these resources.
+        progress_ms: When the repair began, or `received_bytes` last grew.
+    """
+
+    role: Follower
+    leader: str
+    difference: str
+    is_explained: bool
+    progress_ms: int
+    received_bytes: int = 0
+    is_requested: bool = False
+
+
+class StateRepairs:
+    """Runs both sides of a repair. Use this class only on the event-loop thread.
+
+    Attributes:
+        count: How often this process has replaced its state.
+        failure: Why the latest repair failed, until a repair or a check succeeds.
+        unexplained: Describes the latest repair that no edit explains, until the process ends.
+        saved_path: The file with the former state, or "" once this member has led or has passed a check. Until then,
+            further repairs save nothing, so that they do not displace a file whose results callers have seen.
+    """
+
+    def __init__(self, driver: Driver, peers: Peers, snapshots: Snapshots | None, worker: DiskWorker) -> None:
+        self.count = 0
+        self.failure: str | None = None
+        self.unexplained: str | None = None
+        self.saved_path = ""
+        self._driver = driver
+        self._peers = peers
+        self._snapshots = snapshots
+        self._worker = worker
+        self._repair: Repair | None = None
+        self._requests: dict[str, int] = {}  # the applied index of each follower that waits for a new snapshot
+        self._is_taking_snapshot = False
+
+    # -- the follower --------------------------------------------------------------------------------------------------
+
+    def begin(self, leader: str, difference: str, *, is_explained: bool) -> None:
+        """Start a repair, unless one is in progress or `leader` no longer leads."""
+        driver = self._driver
+        role = driver.raft.role
+        if not isinstance(role, Follower) or role.awaits_repair or driver.raft.leader != leader:
+            return
+        role.awaits_repair = True
+        repair = self._repair = Repair(
+            role=role, leader=leader, difference=difference, is_explained=is_explained, progress_ms=driver.now_ms()
+        )
+        if self._snapshots is None or self.saved_path:
+            self._request(repair)
+        else:
+            driver.snapshots.taker.request_snapshot().add_done_callback(partial(self._save, repair, self._snapshots))
+            driver.wake()
+
+    def _is_current(self, repair: Repair) -> bool:
+        return self._driver.is_running and repair is self._repair and repair.role is self._driver.raft.role
+
+    def _save(self, repair: Repair, snapshots: Snapshots, snapshot: "asyncio.Future[int]") -> None:
+        paths: list[str] = []
+
+        def done(error: BaseException | None) -> None:
+            if not self._is_current(repair):
+                return
+            if error is not None:
+                self.give_up(f"its own state cannot be saved first: {error}")
+            else:
+                self.saved_path = paths[0]
+                self._request(repair)
+
+        if snapshot.cancelled():
+            return
+        if snapshot.exception() is not None:
+            done(snapshot.exception())
+        elif self._is_current(repair):
+            self._worker.submit(lambda: paths.append(snapshots.copy_newest_as_replaced()), done)
+
+    def _request(self, repair: Repair) -> None:
+        repair.is_requested = True
+        self._send(repair.leader, HEADER_REPAIR_REQUEST.pack(Tag.REPAIR_REQUEST, self._driver.executor.applied_index))
+
+    def poll(self) -> None:
+        """Repeat a request that may have been lost, or end a stalled repair. Call this about once a second."""
+        repair = self._repair
+        if repair is None or not self._is_current(repair):
+            return
+        now = self._driver.now_ms()
+        incoming = repair.role.incoming_snapshot
+        timeout_ms = PROGRESS_TIMEOUT_MS + self._driver.snapshots.newest_snapshot_bytes // SNAPSHOT_LOAD_BYTES_PER_MS
+        if incoming is not None and incoming.stored_bytes > repair.received_bytes:
+            repair.received_bytes = incoming.stored_bytes
+            repair.progress_ms = now
+        elif now > repair.progress_ms + timeout_ms:
+            self.give_up(f"no snapshot has arrived from {repair.leader}")
+        elif repair.is_requested:
+            self._request(repair)
+
+    def give_up(self, reason: str) -> None:
+        """End the repair in progress, if any, and continue with the own state."""
+        repair, self._repair = self._repair, None
+        if repair is not None:
+            repair.role.awaits_repair = False
+            own = self._driver.raft.member_id
+            self.failure = f"states differ in {repair.difference}, and {own} cannot be repaired, because {reason}"
+            self._driver.wake()
+
+    def on_snapshot_installed(self) -> None:
+        """Report the end of the repair in progress, if any."""
+        repair, self._repair = self._repair, None
+        self.failure = None
+        if repair is None:
+            return
+        self.count += 1
+        cause = "The members have run different code" if repair.is_explained else "No edit of the class explains that"
+        text = (
+            f"{self._driver.raft.member_id} has replaced its state with that of {repair.leader} at index "
+            f"{self._driver.executor.applied_index}, because they differed in {repair.difference}. {cause}"
+        )
+        if self.saved_path:
+            text += f". Its former state is in {self.saved_path}"
+        _log.error("%s", text, extra={"index": self._driver.executor.applied_index, "path": self.saved_path})
+        if not repair.is_explained:
+            self.unexplained = text
+
+    # -- the leader ----------------------------------------------------------------------------------------------------
+
+    def handle_request(self, member: str, frame: bytes) -> None:
+        """Handle a REPAIR_REQUEST frame.
+
+        Raises:
+            ProtocolError: When the frame is malformed.
+        """
+        _, self._requests[member] = unpack(HEADER_REPAIR_REQUEST, frame)
+        self.serve_requests()
+
+    def serve_requests(self) -> None:
+        """Send a snapshot to the followers that wait for one, or prepare it. Call this on every heartbeat."""
+        driver = self._driver
+        admission = driver.requests.admission
+        if admission is None or not driver.is_running:
+            self._requests.clear()
+            return
+        for member, index in [*self._requests.items()]:
+            if index < driver.snapshots.taker.newest_snapshot_index:
+                del self._requests[member]
+                driver.post(RepairRequested(member))
+        if not self._requests or self._is_taking_snapshot:
+            return
+        # The snapshot must be ahead, because a follower's own snapshot at the same index could overwrite its file.
+        if max(self._requests.values()) < driver.executor.applied_index:
+            self._is_taking_snapshot = True
+            driver.snapshots.taker.request_snapshot().add_done_callback(self._on_snapshot_taken)
+        else:
+            admission.add(ItemKind.TICK)
+        driver.wake()
+
+    def _on_snapshot_taken(self, snapshot: "asyncio.Future[int]") -> None:
+        self._is_taking_snapshot = False
+        if not snapshot.cancelled() and (error := snapshot.exception()) is not None:
+            for member, index in self._requests.items():
+                verdict = StateVerdict(index, StateCheckResult.NO_SNAPSHOT, [], str(error))
+                self._send(member, bytes([Tag.STATE_VERDICT]) + encode_msgpack(verdict))
+            self._requests.clear()
+        self.serve_requests()
+
+    def _send(self, member: str, frame: bytes) -> None:
+        self._peers.send(member, frame)
+        self._peers.flush()

@@ -1,0 +1,338 @@
+"""Tests of repairs, in which the leader's state replaces the differing users' state of another member.
+
+Source: protocol §8.10.
+"""
+
+import asyncio
+import itertools
+
+import pytest
+
+from copycat.atomic import DistributedCounter
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock
+from copycat.errors import SnapshotError
+from copycat.io.storage.snapshots import REPLACED_STATES_RETAINED
+from copycat.raft.protocol.levels import Level
+from copycat.resource import EventStream, StateMachine, command, query
+from copycat.testing.simulator.cluster import SimulationError, simulate
+from copycat.testing.simulator.invariants import Invariants
+from copycat.testing.simulator.releases import Release
+from tests.raft.server.test_state_checks import OPTIONS, Cup, Dice, checked, halted, opened, shown, status
+from tests.seeds import seeds
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def allow_repairs(monkeypatch):
+    monkeypatch.setattr(Invariants, "allows_repairs", True)
+
+
+def shop_class(*, is_fixed):
+    class Shop(StateMachine, name="test.shop"):
+        charged: list[tuple[int, int]] = []  # noqa: RUF012
+        sold = EventStream[int]()
+
+        if is_fixed:
+
+            @command
+            def charge(self, order: int) -> int:
+                self.executor.schedule(1e7, self.remind)
+                return self.record(order, 102)
+
+        else:
+
+            @command
+            def charge(self, order: int) -> int:
+                return self.record(order, 101)
+
+        def record(self, order: int, cents: int) -> int:
+            self.charged.append((order, cents))
+            self.sold.publish(order)
+            return cents
+
+        def remind(self) -> None:
+            pass
+
+        @query
+        def orders(self) -> list[tuple[int, int]]:
+            return self.charged
+
+    return Shop
+
+
+OLD, FIXED = shop_class(is_fixed=False), shop_class(is_fixed=True)
+
+
+def driver(cluster, name):
+    return cluster.nodes[name].server.driver
+
+
+def repairs(cluster):
+    return {name: driver(cluster, name).requests.state_checks.repairs.count for name in cluster.nodes}
+
+
+def by_role(cluster):
+    return sorted(cluster.nodes, key=lambda name: name != cluster.leader())
+
+
+def faces(cluster):
+    """The first roll on each member."""
+    hosts = [
+        each for name in cluster.nodes for each in driver(cluster, name).executor.context.user_defined_hosts.values()
+    ]
+    return {each.machine.shown[0] for each in hosts}
+
+
+def saved(cluster, name):
+    return [f"{name}/{each}" for each in cluster.nodes[name].disk.list(name) if each.endswith(".replaced")]
+
+
+async def deploy(cluster, name, *, is_orderly=True):
+    node = cluster.nodes[name]
+    if is_orderly:
+        node.is_stopping = True
+        await node.host.start(node.server.close())
+    cluster.releases.upgrade(name, Release.of(FIXED))
+
+
+class Customers:
+    """Keeps calling, holds a lock, writes entries that expire, and watches the events through several clients."""
+
+    async def start(self, cluster):
+        client = await cluster.client(session_timeout=30)
+        self.shop = (await client.create("shop", OLD)).with_timeout(None)
+        self.cache = (await client.create("cache", DistributedMap)).with_timeout(None)
+        self.lock = await client.create("lock", DistributedLock)
+        await self.lock.lock()
+        self.told, self.seen, self.is_open = [], [[] for _ in range(4)], True
+        shops = [await (await cluster.client(session_timeout=30)).create("shop", OLD) for _ in self.seen]
+        self.watchers = [asyncio.create_task(self.watch(*each)) for each in zip(shops, self.seen, strict=True)]
+        self.caller = asyncio.create_task(self.call())
+        return self
+
+    async def watch(self, shop, seen):
+        async for orders in shop.sold.watch(after=0):
+            seen += orders
+
+    async def call(self):
+        while self.is_open:
+            self.told.append((len(self.told), await self.shop.charge(len(self.told))))
+            await self.cache.put("key", 1, ttl=1000)
+            await asyncio.sleep(0.1)
+
+    async def finish(self):
+        self.is_open = False
+        await self.caller
+        await asyncio.sleep(1)
+        for each in self.watchers:
+            each.cancel()
+        await self.lock.unlock()
+        stored = await self.shop.orders()
+        for each in [*self.seen, [order for order, _ in stored]]:
+            assert each == [*range(len(self.told))]
+        return stored
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("place", "pause", "is_orderly"), [*itertools.product((0, 1, 2), (1.5, 8), (True, False))])
+@pytest.mark.parametrize("seed", seeds(3, quick=1))
+def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(seed, place, pause, is_orderly):
+    async def scenario(cluster):
+        customers = await Customers().start(cluster)
+        leader, *names = by_role(cluster)
+        names.insert(place, leader)
+        for name in names:
+            await asyncio.sleep(pause)
+            await deploy(cluster, name, is_orderly=is_orderly)
+        await asyncio.sleep(0.5)
+        await checked(cluster)  # long before the ten minutes are over
+        stored = await customers.finish()
+        assert stored == customers.told or not is_orderly
+        assert [status(cluster, name).check_problem for name in names] == [None] * 3
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 600}, seed=seed)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", seeds(10, quick=2))
+def test_faults_at_any_point_of_a_repair_lose_no_call_and_no_event(seed):
+    async def scenario(cluster):
+        customers = await Customers().start(cluster)
+        chooser = cluster.streams["test"]
+        await deploy(cluster, by_role(cluster)[1])
+
+        def waiting():
+            return [name for name in "abc" if driver(cluster, name) and driver(cluster, name).raft.awaits_repair]
+
+        for _ in range(6):
+            name, *_ = await cluster.until(waiting, 70, "a repair", every=0.002)
+            await asyncio.sleep(chooser.choice([0.01, 0.05, 0.2]) * chooser.random())
+            victims = chooser.choice([name, name, driver(cluster, name).raft.leader or name, "abc"])
+            if chooser.random() < 0.25:
+                cluster.later(chooser.uniform(0, 3), cluster.isolate(victims[0]))
+            else:
+                cluster.crash(*victims, power=chooser.random() < 0.5)
+                cluster.start(*victims)
+            await asyncio.sleep(1)
+        await asyncio.sleep(3)
+        for name in "abc":
+            await deploy(cluster, name)
+            await asyncio.sleep(1)
+        await checked(cluster)
+        await customers.finish()
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5}, storage={"snapshot_log_size": 16384}, seed=seed)
+
+
+@pytest.mark.parametrize(
+    ("rolled", "winner"), [((0, 6, 0), 0), ((6, 0, 0), 0), ((1, 2, 3), 1), ((1, 2), 1), ((1, 2, 2, 3, 3), 1)]
+)
+def test_quorum_wins_without_an_edit_even_after_a_restart_and_otherwise_the_leader(rolled, winner):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        cluster.releases.upgrade(by_role(cluster)[-1])
+        await box.count()
+        by_name = dict(zip(by_role(cluster), rolled, strict=True))
+        await box.roll(**by_name)
+        await checked(cluster)
+        assert faces(cluster) == {winner}
+        await asyncio.sleep(2)
+        for name, face in by_name.items():
+            assert [shown(cluster, name, each) for each in saved(cluster, name)] == [[face]] * (face != winner)
+            assert ("states_differ" in [each.name for each in status(cluster, name).problems]) == (face != winner)
+
+    simulate(scenario, len(rolled), resources=[Dice], options=OPTIONS)
+
+
+def test_repair_names_the_attribute_and_keeps_few_files(caplog):
+    async def scenario(cluster):
+        cup = await (await cluster.client()).create("cup", Cup)
+        name = by_role(cluster)[1]
+        for _ in range(5):
+            await cup.roll({name: 6})
+            await checked(cluster)
+        assert repairs(cluster)[name] == 5
+        assert len(saved(cluster, name)) == REPLACED_STATES_RETAINED
+
+    simulate(scenario, resources=[Cup], options=OPTIONS)
+    assert "resource 'cup' of type 'test.cup' version 1 (self.shown). No edit" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("outvotes_leader", [False, True])
+def test_class_that_always_differs_is_repaired_ever_less_often(outvotes_leader):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        end = cluster.now + 130
+        while cluster.now < end:
+            await box.roll(**({await cluster.elected(): 1} if outvotes_leader else {"a": 1, "b": 2}))
+            await asyncio.sleep(0.3)
+        assert 2 <= max(repairs(cluster).values()) <= 9
+
+    simulate(scenario, resources=[Dice], options={"check_interval": 0.2})
+
+
+@pytest.mark.parametrize(
+    ("place", "hook", "said"),
+    [(0, "take", "cannot take a snapshot"), (1, "take", "cannot be saved"), (1, "restore", "cannot load the leader's")],
+)
+def test_member_that_cannot_be_repaired_reports_it_keeps_serving_and_starts_again(place, hook, said, monkeypatch):
+    def restore(self, parts):
+        self.shown = list(parts)
+        assert self.shown[:1] != [0], "another schema"
+
+    def refuse(_header):
+        raise SnapshotError("it cannot be stored")
+
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        names = by_role(cluster)
+        with monkeypatch.context() as patch:
+            if hook == "restore":
+                patch.setattr(Dice, "restore", restore)
+            else:
+                patch.setattr(driver(cluster, names[place]).snapshots._files.store, "start_writing", refuse)
+            await box.roll(**{names[1]: 6})
+            await cluster.until(lambda: said in (status(cluster, names[1]).check_problem or ""), 5, "a report")
+            await box.roll()
+            await cluster.level()
+            cluster.releases.upgrade(names[1])
+            await cluster.level()
+        await checked(cluster)
+        assert faces(cluster) == {0}
+
+    simulate(scenario, resources=[Dice], options=OPTIONS)
+
+
+def test_commands_commit_while_both_followers_receive_a_large_state():
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        leader, *others = by_role(cluster)
+        for _ in range(10):
+            await box.roll(**{leader: "x" * 100_000, others[0]: 1})
+        for name in others:
+            cluster.slow_link(leader, name, 0.005, 300_000)
+        await cluster.until(lambda: all(driver(cluster, each).raft.role.incoming_snapshot for each in others), 9, "it")
+        for _ in range(3):
+            await box.roll()
+        assert all(driver(cluster, each).raft.awaits_repair for each in others)
+        await checked(cluster)
+
+    simulate(scenario, resources=[Dice], options={"check_interval": 3})
+
+
+def test_difference_in_a_built_in_resource_still_halts():
+    async def scenario(cluster):
+        client, box = await opened(cluster)
+        await (await client.create("count", DistributedCounter)).add()
+        await cluster.level()
+        name = by_role(cluster)[1]
+        [*driver(cluster, name).executor.machines.hosts.values()][-1].machine._number += 1
+        await box.roll(**{name: 6})
+        await halted(cluster, name)
+
+    simulate(scenario, resources=[Dice], options=OPTIONS)
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        await box.roll(a=1, b=0 if has_quorum else 2)
+        await halted(cluster, *("a" if has_quorum else ""))
+        assert has_quorum or "needs feature level" in status(cluster, cluster.leader()).check_problem
+        await box.roll()
+
+    simulate(scenario, resources=[Dice], options=OPTIONS | {"level_max": Level.STATE_REPAIRS - 1})
+
+
+def test_users_simulation_fails_instead_of_repairing(monkeypatch):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        await box.roll(a=1)
+        await asyncio.sleep(10)
+
+    monkeypatch.undo()
+    with pytest.raises(SimulationError, match="DivergenceError"):
+        simulate(scenario, resources=[Dice], options=OPTIONS)
+
+
+def test_busy_sole_member_keeps_its_results_and_new_members_repeat_no_old_call():
+    async def scenario(cluster):
+        customers = await Customers().start(cluster)
+        await asyncio.sleep(1)
+        mend = cluster.slow_disk("a", 0.1)
+        await deploy(cluster, "a")
+        mend()
+        for name in "bc":
+            await asyncio.sleep(3)
+            cluster.releases.upgrade(name, Release.of(FIXED))
+            cluster.join(name)
+        await asyncio.sleep(3)
+        await checked(cluster)
+        assert await customers.finish() == customers.told
+        assert not any(repairs(cluster).values())
+
+    simulate(scenario, 1, resources=[OLD], options=OPTIONS)
