@@ -2,6 +2,7 @@
 
 import inspect
 from concurrent.futures import ThreadPoolExecutor
+from copy import copy
 from pprint import pformat
 from unittest.mock import MagicMock, create_autospec
 
@@ -99,3 +100,14 @@ def test_users_mixin_keeps_its_method():
             return {}
 
     assert type("Mine", (blocking.DistributedMap, Mixin), {}).as_dict is Mixin.as_dict
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_none_is_absent_and_a_copy_is_plain(cc, kind):
+    handle = cc.create("users", kind)
+    view = handle.as_set() if kind is blocking.DistributedSet else handle.as_dict()
+    view.update({"ann": 1})
+    copy(view).clear()
+    assert (list(copy(view)), None in view) == (["ann"], False)
+    if kind is not blocking.DistributedSet:
+        assert (view.get(None, 1), view.pop(None, 2)) == (1, 2)

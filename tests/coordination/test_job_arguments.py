@@ -4,12 +4,15 @@ import asyncio
 import inspect
 from functools import partial, wraps
 from threading import Event
+from types import MethodType
 from unittest.mock import Mock
 
 import pytest
 
 import copycat
 from copycat import blocking
+from copycat.coordination import PeriodicRun
+from copycat.coordination.job_checks import adapt_periodic
 from copycat.errors import ConfigurationError
 from tests.coordination.test_job_threads import each_kind, wait, work
 from tests.coordination.test_periodic import do_nothing
@@ -103,3 +106,59 @@ def test_argument_is_left_out_only_if_the_outermost_layer_cannot_take_it():
         assert run(lambda term=None: term) is not None
         with pytest.raises(TypeError, match="with one argument"):
             cc.create("items", blocking.DistributedQueue).run(job)  # it would discard every item
+
+
+def passing_on(function):
+    return wraps(function)(lambda *given, **named: function(*given, **named))
+
+
+def annotated(context: PeriodicRun | None = None):
+    return context
+
+
+Tick = PeriodicRun
+MISSING = object()
+
+
+def aliased(tick: "Tick | None" = None):
+    return tick
+
+
+@pytest.mark.parametrize(
+    ("function", "result"),
+    [
+        (lambda dry_run=False: dry_run, False),
+        (passing_on(lambda everything=False: everything), False),
+        (partial(passing_on(lambda region: region), "eu"), "eu"),
+        (MethodType(passing_on(lambda self: self), "self"), "self"),
+        (partial(lambda *line, check=False: line, "ls"), ("ls",)),
+        (lambda run=0: run, "run"),
+        (lambda context=None: context, "run"),
+        (annotated, "run"),
+        (aliased, "run"),
+        (lambda tick=MISSING: tick, "run"),
+        (lambda *given, verbose=False: given[0], "run"),
+        (lambda *given, **_: given[0], "run"),
+        (passing_on(wraps(lambda: None)(lambda given: given)), "run"),
+    ],
+)
+def test_periodic_job_gets_the_run_only_if_it_may_want_it(function, result):
+    assert adapt_periodic(function, is_started=True)("run") == result
+
+
+def test_decorator_of_run_periodic_may_use_the_run_itself():
+    function = wraps(lambda: None)(lambda *given, **_: given[0])
+    assert adapt_periodic(function, is_started=False)("run") == "run"
+
+
+async def test_second_job_of_a_path_warns(copycat_async, caplog):
+    for _ in range(2):
+        await copycat_async.start_periodic("job", do_nothing, every=3600)
+    assert caplog.text.count("started twice") == 1
+
+
+def test_leader_that_cannot_see_its_term_is_logged(caplog):
+    with blocking.open() as cc:
+        for job in (lambda: None, lambda term: None):
+            cc.create("leader", blocking.DistributedLeaderElection).run(job)
+    assert caplog.text.count("cannot notice") == 1

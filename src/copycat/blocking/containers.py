@@ -69,7 +69,7 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
     """Maps and caches cannot store None, so None means that a key is absent."""
 
     def __getitem__(self, key: K) -> V:
-        value: V | None = self._handle.get(key)
+        value: V | None = None if key is None else self._handle.get(key)
         if value is None:
             raise KeyError(key)
         return value
@@ -82,14 +82,17 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
                 raise
 
     def __delitem__(self, key: K) -> None:
-        if not self._handle.discard(key):
+        if key is None or not self._handle.discard(key):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return bool(self._handle.contains_key(key))
+        return key is not None and bool(self._handle.contains_key(key))
 
     def __iter__(self) -> Iterator[K]:
         return iter(self._handle.keys())
+
+    def __copy__(self) -> dict[K, V]:
+        return dict(self._items())
 
     def items(self) -> ItemsView[K, V]:
         return _PagedItems(self)
@@ -98,7 +101,7 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
         return _PagedValues(self)
 
     def pop(self, key: K, default: Any = _NOT_GIVEN) -> Any:
-        value = self._take(key)
+        value = None if key is None else self._take(key)
         if value is None and default is _NOT_GIVEN:
             raise KeyError(key)
         return default if value is None else value
@@ -127,11 +130,11 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
 
 class _CacheDict(_MapDict[K, V]):
     def __delitem__(self, key: K) -> None:
-        if not self._handle.remove(key):
+        if key is None or not self._handle.remove(key):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return self._handle.get(key) is not None
+        return key is not None and self._handle.get(key) is not None
 
     def _items(self) -> Iterator[tuple[K, V]]:
         return iter(self._handle._iterate(self._handle._awaited._list_entries))
@@ -170,10 +173,13 @@ class SetAdapter(_Adapter, MutableSet[V]):
         return set(values)
 
     def __contains__(self, value: object) -> bool:
-        return bool(self._handle.contains(value))
+        return value is not None and bool(self._handle.contains(value))
 
     def __iter__(self) -> Iterator[V]:
         return iter(self._handle.members())
+
+    def __copy__(self) -> set[V]:
+        return set(self)
 
     def add(self, value: V) -> None:
         self._handle.add(value)
@@ -184,10 +190,11 @@ class SetAdapter(_Adapter, MutableSet[V]):
                 self.add(value)
 
     def discard(self, value: V) -> None:
-        self._handle.remove(value)
+        if value is not None:
+            self._handle.remove(value)
 
     def remove(self, value: V) -> None:
-        if not self._handle.remove(value):
+        if value is None or not self._handle.remove(value):
             raise KeyError(value)
 
     def pop(self) -> V:

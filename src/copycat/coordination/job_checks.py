@@ -1,9 +1,9 @@
 """Adapts or refuses a job's function before its first call, so that a mistake uses up no run or queue item."""
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from inspect import (
-    CO_VARARGS,
     Parameter,
     isasyncgenfunction,
     iscoroutinefunction,
@@ -15,6 +15,8 @@ from types import FunctionType, MethodType
 from typing import Any, TypeVar
 
 from copycat.util.tasks import IgnoringArgument, not_async_error
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -32,16 +34,48 @@ def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[
     return function
 
 
-def adapt_decorated(function: Callable[..., T]) -> Callable[..., T]:
-    """Return `function`, adapted if its decorators would pass an argument to a function that has no parameter.
+def adapt_periodic(function: Callable[..., T], *, is_started: bool) -> Callable[..., T]:
+    """Return a periodic job's function, adapted if it needs no argument and does not ask for the run.
 
-    Only `start_periodic` does this. With the older calls, programs rely on decorators that use the argument themselves.
+    Args:
+        is_started: True for `start_periodic`. With the older `run_periodic`, programs rely on decorators that use the
+            run themselves, around functions without a parameter.
     """
-    inner = unwrap(function, stop=lambda each: not _passes_arguments_on(each))
-    if inner is function or type(inner) is not FunctionType:
+    try:
+        found = signature(_without_decorators(function), follow_wrapped=False)
+        found.bind()
+    except (TypeError, ValueError):
         return function
-    takes_argument = inner.__code__.co_argcount or inner.__code__.co_flags & CO_VARARGS
-    return function if takes_argument else IgnoringArgument(function)
+    first = next(iter(found.parameters.values()), None)
+    if first is None or first.kind in (Parameter.KEYWORD_ONLY, Parameter.VAR_KEYWORD):
+        wants_run = not is_started
+    elif first.name.strip("_") in ("", "run", "periodic_run") or "PeriodicRun" in str(first.annotation):
+        wants_run = True
+    elif first.kind is Parameter.VAR_POSITIONAL:  # it may use the run, unless it is like `partial(subprocess.run, …)`
+        has_options = any(each.kind is Parameter.KEYWORD_ONLY for each in found.parameters.values())
+        wants_run = not (has_options and isinstance(function, partial) and function.args)
+    elif wants_run := first.default is None or first.default is ... or type(first.default) is object:
+        _log.warning(
+            "%r gets the PeriodicRun as `%s`: name that parameter `run`, or pass a lambda", function, first.name
+        )
+    return function if wants_run else IgnoringArgument(function)
+
+
+def _without_decorators(function: Any) -> Any:
+    """Return `function` without the decorators that only pass their arguments on."""
+    if type(function) is partial:
+        return partial(_without_decorators(function.func), *function.args, **function.keywords)
+    if type(function) is MethodType:
+        return MethodType(_without_decorators(function.__func__), function.__self__)
+    return unwrap(function, stop=lambda each: not _passes_arguments_on(each))
+
+
+def warn_if_term_is_ignored(function: Callable[[Any], T], path: str) -> Callable[[Any], T]:
+    """Return an election's function for a thread, and warn if nothing can stop it when its term ends."""
+    if isinstance(function, IgnoringArgument):
+        message = "%r: %r cannot notice a lost leadership: give it the parameter `term`, and return once `term.lost`"
+        _log.warning(message, path, function, extra={"path": path})
+    return function
 
 
 def check_not_plain_def(function: object) -> None:
@@ -53,8 +87,8 @@ def check_not_plain_def(function: object) -> None:
 
 
 def _passes_arguments_on(wrapper: Any) -> bool:
-    """Return whether `wrapper` is a function of only `*args, **kwargs`, as that of `transaction.atomic` is."""
-    parameters = signature(wrapper, follow_wrapped=False).parameters.values() if type(wrapper) is FunctionType else ()
+    """Return whether `wrapper` takes only `*args, **kwargs`, as that of `transaction.atomic` does."""
+    parameters = signature(wrapper, follow_wrapped=False).parameters.values()
     return [each.kind for each in parameters] == [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]
 
 

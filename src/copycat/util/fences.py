@@ -1,0 +1,72 @@
+"""Automatic fencing: a write inside a `with lock:` block is applied only while the cluster holds that lock for it.
+
+A thread cannot be cancelled, and a paused task may write before its cancellation arrives. Each block therefore puts a
+*fence* into a context variable, and each write of the lock's client checks the fences around it.
+
+The servers need no check of their own. They apply the commands of a session in order, and none after its end. A lock
+passes on only through its session's release or end. So it is enough that a write is queued in the lock's session,
+before the release, and never moves to a later session. The client checks that whenever it assigns a write to a session.
+"""
+
+from asyncio import Future
+from collections.abc import Callable, Iterable
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+ALL_OPERATIONS: Final = range(2**32)
+
+
+class Fence(Protocol):
+    """Ties the writes of a block to its lock. Any thread may use it."""
+
+    grant: Any
+    client: Any
+
+    def covers_caller(self) -> bool:
+        """Return whether this fence applies to a write that the calling code submits now."""
+
+    def is_lock_gone(self) -> bool:
+        """Return whether a write that is queued now would no longer precede the end of the lock."""
+
+
+enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", default=())
+
+
+def submit_fenced(client: object, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
+    """Submit a command that `client` sends only under the locks around the caller, or raise LockLostError."""
+    fences = [each for each in enclosing_fences.get() if each.client is client and each.covers_caller()]
+    if refusal := find_refusal(fences, what):
+        raise refusal
+    call = submit(*command, what=what, **options)
+    call._fences = fences
+    return call  # type: ignore[no-any-return]  # or, in direct mode, a `PreparedCall` that resources only pass on
+
+
+def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
+    """Return the error for the write `what`, or None if it may be sent."""
+    return next((each.grant._refusal(what) for each in fences if each.is_lock_gone()), None)
+
+
+def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
+    """Call `function` outside all fences. Housekeeping, such as a subscription, must also work after a loss."""
+    return _context_with(()).run(function, *arguments, **options)
+
+
+def context_for_loop() -> Context | None:
+    """Return the context for a thread's call on the event loop, which cannot tell which fences cover that thread."""
+    fences = enclosing_fences.get()
+    return _context_with(tuple(each for each in fences if each.covers_caller())) if fences else None
+
+
+def drop_fences(is_dropped: Callable[[Any], bool]) -> None:
+    """Remove the fences of the matching grants from the current context."""
+    enclosing_fences.set(tuple(each for each in enclosing_fences.get() if not is_dropped(each.grant)))
+
+
+def _context_with(fences: tuple[Fence, ...]) -> Context:
+    context = copy_context()
+    context.run(enclosing_fences.set, fences)
+    return context

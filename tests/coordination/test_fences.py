@@ -1,0 +1,268 @@
+"""A write inside a lock's block is applied only while the cluster holds that lock for the block."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+import copycat
+from copycat import blocking
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock
+from copycat.errors import LockLostError, Outcome
+from copycat.plugins import Location
+from copycat.util.fences import enclosing_fences
+from tests.blocking.conftest import cc as cc
+from tests.io.transport.support import wait_until
+
+
+def start_ending_session(client):
+    """Leave the client as after a pause: it doubts its session, which the servers end before any further command."""
+    engine = client._engine
+    engine.leave_direct_mode()
+    engine.session._outbox.append(client.farewell)
+    engine.session.mark_possibly_expired(engine._now(), moves_commands=True)
+    engine._flush()
+
+
+async def replace_session(client):
+    old = client.session_id
+    start_ending_session(client)
+    await wait_until(lambda: client.session_id not in (0, old))
+
+
+def lose(cc):
+    cc._bridge.wait(replace_session, cc._bridge._client)
+
+
+def assert_refused(write, *arguments):
+    with pytest.raises(LockLostError) as raised:
+        write(*arguments)
+    assert raised.value.outcome is Outcome.NOT_APPLIED
+
+
+def reported_at_exit():
+    return pytest.raises(LockLostError, match="was lost")
+
+
+@pytest.fixture
+def lock(cc):
+    return cc.create("lock", blocking.DistributedLock)
+
+
+@pytest.fixture
+def stock(cc):
+    return cc.create("stock", blocking.DistributedMap[str, int])
+
+
+@pytest.mark.parametrize("spelling", ["with", "keyed", "write", "all"])
+def test_every_write_is_refused_until_the_block_ends(cc, lock, stock, spelling):
+    scope = {
+        "with": lock,
+        "keyed": cc.create("keyed", blocking.DistributedLocks).hold(1),
+        "write": cc.create("rules", blocking.DistributedReadWriteLock).write(),
+        "all": blocking.hold_all(lock.hold()),
+    }[spelling]
+    with reported_at_exit(), scope as held:
+        stock.put("a", 1)
+        lose(cc)
+        repr(held)
+        assert_refused(stock.as_dict().__setitem__, "a", 2)
+        assert_refused(stock.start.put("a", 2).get)
+        assert_refused(stock.update, "a", lambda _: 2)
+        assert_refused(cc.transaction, lambda t: t.use(stock).put("a", 2))
+        assert_refused(cc.delete, "stock")
+        assert_refused(cc.create("jobs", blocking.DistributedQueue).put, 1)
+        with cc.create("inner", blocking.DistributedLock):
+            assert_refused(stock.put, "a", 2)
+    assert stock.put("a", 3) == 1
+    assert not enclosing_fences.get()
+
+
+def test_queued_write_does_not_move_to_the_next_session(cc, lock, stock):
+    def write():
+        start_ending_session(cc._bridge._client)
+        return stock._awaited.put("a", 1)
+
+    with reported_at_exit(), lock:
+        assert_refused(cc._bridge.wait, write)
+    assert stock.size() == 0
+    assert cc._bridge.wait(write) is None  # outside a block, it does move
+
+
+def test_prepared_write_is_not_sent_in_the_next_session(cc, lock, stock):
+    bridge = cc._bridge
+    with reported_at_exit(), lock:
+        call = bridge._client._prepare_call(stock._awaited.put, ("a", 1), {})
+        lose(cc)
+        bridge._engine._wants_direct_mode = True
+        bridge.wait(bridge._engine.enter_direct_mode)
+        assert_refused(bridge._execute_prepared_call(bridge._engine, call).result)
+    assert stock.size() == 0
+
+
+def test_write_is_refused_once_a_lease_has_passed_the_lock_on(lock, stock):
+    with reported_at_exit(), lock.hold(lease=0.2), ThreadPoolExecutor() as pool:
+        pool.submit(lock.lock).result()
+        assert_refused(stock.put, "a", 1)
+
+
+def test_write_is_applied_while_the_cluster_keeps_a_doubted_lock(cc, lock, stock):
+    with reported_at_exit(), lock:
+        cc._bridge.wait(cc._bridge._client.give_up, "an outage")
+        stock.put("a", 1)
+
+
+def test_only_code_that_knows_of_the_loss_may_write(cc, lock, stock):
+    with reported_at_exit(), lock as held:
+        lose(cc)
+        try:
+            stock.put("a", 1)
+        except LockLostError:
+            stock.put("handled", 1)
+        try:
+            stock.as_dict()["a"]
+        except KeyError:
+            assert_refused(stock.put, "a", 1)
+        with lock:  # the outer block has still read its values under the lost lock
+            assert_refused(stock.put, "a", 1)
+        assert_refused(stock.put, "a", 1)
+    with reported_at_exit(), lock as held:
+        lose(cc)
+        assert held.lost
+        stock.put("asked", 1)
+    with reported_at_exit(), lock as held, ThreadPoolExecutor() as pool:
+        losing = pool.submit(lose, cc)
+        assert held.wait()
+        losing.result()
+        stock.put("waited", 1)
+
+
+def test_new_attempt_in_a_handler_is_fenced(cc, lock, stock):
+    try:
+        with lock:
+            lose(cc)
+    except LockLostError:
+        with reported_at_exit(), lock:
+            lose(cc)
+            assert_refused(stock.put, "a", 1)
+
+
+def test_new_block_in_a_handler_inside_the_lost_block_is_fenced(cc, lock, stock):
+    with reported_at_exit(), lock:
+        lose(cc)
+        try:
+            stock.put("a", 1)
+        except LockLostError:
+            with reported_at_exit(), cc.create("inner", blocking.DistributedLock):
+                stock.put("a", 2)
+                lose(cc)
+                assert_refused(stock.put, "a", 3)
+
+
+def test_housekeeping_and_jobs_continue_in_a_lost_block(cc, lock, stock):
+    jobs = cc.create("jobs", blocking.DistributedQueue)
+    jobs.put(1)
+    with reported_at_exit(), lock:
+        lose(cc)
+        cc.create("news", blocking.DistributedTopic).on_message(print).close()
+        with jobs.take() as job:
+            jobs.put_back(job)
+        assert jobs.get(timeout=20) == 1
+        assert cc.create("cache", blocking.DistributedCache).ttl("a") == 0
+        with cc.create("group", blocking.DistributedGroup).join("me", "info"):
+            pass
+
+
+def test_acquire_and_permits_fence_nothing(cc, lock, stock):
+    assert lock.acquire()
+    with reported_at_exit(), cc.create("gpus", blocking.DistributedSemaphore).hold(limit=2):
+        lose(cc)
+        stock.put("a", 1)
+
+
+def test_handlers_of_a_server_inside_a_block_are_not_fenced(cc, lock, stock):
+    with reported_at_exit(), lock:
+        lose(cc)
+        asyncio.run(asyncio.to_thread(stock.put, "a", 1))
+        asyncio.run(asyncio.to_thread(stock.update, "a", lambda _: 2))
+        assert_refused(stock.put, "a", 3)
+
+
+def test_fence_ends_when_another_thread_leaves_the_block(cc, lock, stock):
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(3):
+            with ExitStack() as stack:
+                pool.submit(stack.enter_context, lock).result()
+        lose(cc)
+        pool.submit(stock.put, "a", 1).result()
+        assert len(pool.submit(enclosing_fences.get).result()) == 1
+
+
+def test_fence_ends_when_the_block_releases_its_lock(cc, lock, stock):
+    with lock as held:
+        lock.release(held)
+        lose(cc)
+        stock.put("a", 1)
+
+
+def test_another_copycat_is_not_fenced(tmp_path):
+    with blocking.open(tmp_path, shared=True) as cc, reported_at_exit(), cc.create("lock", blocking.DistributedLock):
+        lose(cc)
+        with blocking.open(tmp_path, shared=True) as other:
+            other.create("stock", blocking.DistributedMap).put("a", 1)
+
+
+def test_lock_of_a_plug_in_fences_nothing(tmp_path):
+    with (
+        blocking.open(tmp_path, shared=True) as cc,
+        Location(tmp_path, setting="PLACE").copycat as plug_in,
+        reported_at_exit(),
+        plug_in.create("lock", blocking.DistributedLock),
+    ):
+        lose(plug_in)
+        for each in (cc, plug_in):
+            each.create("stock", blocking.DistributedMap).put("a", 1)
+
+
+async def test_cancelled_body_may_record_the_loss_and_its_tasks_may_outlive_it():
+    async def outlive():
+        await left.wait()
+        await stock.put("later", 1)
+
+    left = asyncio.Event()
+    async with copycat.open() as cc:
+        stock = await cc.create("stock", DistributedMap[str, int])
+        with reported_at_exit():
+            async with await cc.create("lock", DistributedLock):
+                task = asyncio.create_task(outlive())
+                start_ending_session(cc._client)
+                try:
+                    await asyncio.shield(stock.put("stale", 1))
+                finally:
+                    await stock.put("failed", 1)
+        left.set()
+        await task
+        assert {key async for key, _ in stock.items()} == {"failed", "later"}
+
+
+def test_listeners_and_periodic_jobs_do_not_inherit_a_fence(cc, lock, stock):
+    async def write(_):
+        writes.append(await stock._awaited.put("a", 1))
+
+    writes = []
+    bridge = cc._bridge
+    with reported_at_exit(), lock:
+        bridge.wait(bridge._client.on_recovery, write)
+        lose(cc)
+        bridge.wait(bridge.copycat.start_periodic, "job", write, every=86400, first_run_now=True)
+        bridge.wait(wait_until, lambda: len(writes) >= 2)
+        assert_refused(stock.put, "a", 2)
+
+
+def test_positional_seconds_warn_once(lock, caplog):
+    for given in (True, 1, 0.5, 10):
+        assert lock.acquire(given)
+        lock.release()
+    assert ["acquire(0.5)" in each for each in caplog.messages if "blocking=True" in each] == [True]
