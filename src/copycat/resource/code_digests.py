@@ -9,6 +9,10 @@ the upper bits of the digest identify the compiler.
 
 A constant counts by the source of its assignments, because its value may be a process id or a large table. Without
 source it does not count. A name that `__renamed__` declares counts as its stored name.
+
+One model of Django can lead to a whole project, so a search fails after DISTANT_DEFINITIONS_MAX functions and classes
+outside the *near* modules: those of the state machine and of the classes in its annotations. Whether it fails does not
+depend on its order, so all processes then repeat their searches with `stays_near`.
 """
 
 import ast
@@ -17,7 +21,7 @@ import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial, reduce
+from functools import cache, lru_cache, partial, reduce
 from importlib.util import resolve_name
 from inspect import getattr_static
 from operator import xor
@@ -32,8 +36,11 @@ from copycat.raft.machine.tables import PLAIN_TYPES
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, operation_methods
 from copycat.raft.protocol.state_machine import StateMachine
-from copycat.resource.determinism import definitions_in, is_users_module
+from copycat.resource.determinism import definitions_in
 from copycat.util.renames import declared_renames
+from copycat.util.users_code import is_in_site_packages, is_users_module
+
+DISTANT_DEFINITIONS_MAX: Final = 100  # parsing their modules takes about 0.3 s
 
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
@@ -46,18 +53,22 @@ _COMPILER: Final = 10 * sys.version_info.minor + sys.flags.optimize
 _Renames = frozenset[tuple[str, str]]  # pairs of a present name and a stored name
 
 
-def code_digest(machine: type, functions: list[Any], attributes: Collection[str]) -> int:
+class TooMuchCodeError(Exception):
+    """A search has exceeded DISTANT_DEFINITIONS_MAX."""
+
+
+def code_digest(machine: type, functions: list[Any], attributes: Collection[str], *, stays_near: bool = False) -> int:
     """Return a digest of some methods, and of all that they reach except for the initial values of `attributes`."""
-    return _Search(_scope_of(machine), attributes).digest(functions)
+    return _Search(_scope_of(machine, stays_near), attributes).digest(functions)
 
 
-def implicit_digests(machine: type, attributes: Collection[str]) -> dict[str, int]:
+def implicit_digests(machine: type, attributes: Collection[str], *, stays_near: bool = False) -> dict[str, int]:
     """Return digests of what commands may run without naming it: defaults of fields, special methods and validators.
 
     Each has a digest of its own, so that a new field or class is no edit.
     """
     found: dict[str, set[int]] = {}
-    scope = _scope_of(machine)
+    scope = _scope_of(machine, stays_near)
     for cls in scope.classes:
         for name in () if cls in machine.__mro__ else (*_field_names(cls), *_implicit_methods(cls)):
             search = _Search(scope, attributes)
@@ -91,20 +102,27 @@ def is_edited(old: int, new: int) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _scope_of(machine: Any) -> "_Scope":
+def _scope_of(machine: Any, stays_near: bool) -> "_Scope":
     """Return the user's classes whose objects a command may meet, although only another method names them."""
     hints, modules = annotations_and_modules(machine)
     takes_anything = any(each._argument_modules for each in operation_methods(machine))
     named = KnownClasses(hints, modules).imported if takes_anything else classes_in(hints)
-    declared = _Scope(machine, [machine, *named])
+    near_modules = {*modules, *(each.__module__ for each in named)}
+    declared = _Scope(machine, [machine, *named], near_modules, stays_near)
     search = _Search(declared, ())
-    members = [each for base in _users_bases(machine, machine) for each in vars(base).items()]
+    members = [each for base in declared.bases_of(machine) for each in vars(base).items()]
     search.digest([each for name, each in members if name == "__init__" or not name.endswith("__")])
     bases = (declared.classes | search.other_classes).difference(machine.__mro__)
     # `__subclasses__` would depend on what else this process has imported.
     visible = [each for name in {*modules, *(e.__module__ for e in bases)} for each in _variables_of(name).values()]
     subclasses = [each for each in visible if issubclass(type(each), type) and _inherits(each, bases)]
-    return _Scope(machine, [machine, *bases, *subclasses])
+    return _Scope(machine, [machine, *bases, *subclasses], near_modules, stays_near)
+
+
+def _is_searched(module: str, machine: type) -> bool:
+    """Return whether digests cover a module. One more module than in 0.13 would look like an edit at the upgrade."""
+    is_in_package = str(module).partition(".")[0] == machine.__module__.partition(".")[0]
+    return is_in_package or (not is_in_site_packages(module) and is_users_module(module, machine))
 
 
 def _inherits(cls: type, bases: set[type]) -> bool:
@@ -116,11 +134,16 @@ def _inherits(cls: type, bases: set[type]) -> bool:
 class _Scope:
     """What all searches for one state machine share: the classes in which any attribute may be looked up."""
 
-    def __init__(self, machine: type, classes: list[type]) -> None:
+    def __init__(self, machine: type, classes: list[type], near_modules: set[str], stays_near: bool) -> None:
         self.machine = machine
-        self.classes = {base for each in classes for base in _users_bases(each, machine)}
+        self.near_modules = near_modules
+        self.includes = cache(lambda name: (name in near_modules or not stays_near) and _is_searched(name, machine))
+        self.classes = {base for each in classes for base in self.bases_of(each)}
         self.renames = frozenset((new, old) for e in self.classes for old, new in declared_renames(e).items() if new)
         self._bindings: dict[int, _Bindings] = {}
+
+    def bases_of(self, cls: type) -> list[type]:
+        return [each for each in cls.__mro__ if self.includes(each.__module__)]
 
     def bindings_of(self, module: dict[str, Any]) -> "_Bindings":
         if id(module) not in self._bindings:
@@ -149,6 +172,7 @@ class _Search:
         self._names = set[str]()  # of attributes, which may belong to any of the classes and modules
         self.other_classes = set[type]()
         self._modules = set[ModuleType]()
+        self._distant_count = 0
         self._left: list[Any] = []
         self._seen_values: dict[int, object] = {}
         self._seen_variables = set[tuple[int, str]]()
@@ -180,14 +204,16 @@ class _Search:
         machine = self._machine
         kind: Any = type(value)
         if issubclass(kind, type):
-            self.other_classes.update(bases := _users_bases(value, machine))
+            self.other_classes.update(bases := self._scope.bases_of(value))
+            self._count_definition(value.__module__)
             for base in bases:
                 if base not in machine.__mro__:
                     self._left += [vars(base)[name] for name in _implicit_methods(base)]
         elif kind is ModuleType:
-            if is_users_module(value.__name__, machine):
+            if self._scope.includes(value.__name__):
                 self._modules.add(value)
-        elif kind is FunctionType and is_users_module(value.__globals__.get("__name__", ""), machine):
+        elif kind is FunctionType and self._scope.includes(home := value.__globals__.get("__name__", "")):
+            self._count_definition(home)
             self._add_code(value.__globals__, _describe_function(value, self._scope.renames))
             self._left += _enclosed_values(value)
         elif issubclass(kind, Method):
@@ -195,6 +221,11 @@ class _Search:
             self._found.update(map(_Code, _namesake_orders(value, machine)))
         else:
             self._left += _wrapped_functions(value)
+
+    def _count_definition(self, module: str) -> None:
+        self._distant_count += module not in self._scope.near_modules and self._scope.includes(module)
+        if self._distant_count > DISTANT_DEFINITIONS_MAX:
+            raise TooMuchCodeError
 
     def _add_code(self, module: dict[str, Any], code: _Code) -> None:
         self._found.add(code)
@@ -225,13 +256,13 @@ class _Search:
         # A library's object, as in `app = create_app()`, would lead to the whole program.
         home = str(type(module[name]).__module__)
         is_standard = home.partition(".")[0] in sys.stdlib_module_names
-        is_data = name.isupper() or is_standard or is_users_module(home, self._machine)
+        is_data = name.isupper() or is_standard or self._scope.includes(home)
         for code in bindings.assignments.get(name, ()):
             text = f"{name} {code.text}"
             self._add_code(module, code._replace(text=text) if is_data else _Code(text))
         for origin, original in (*bindings.imports.get(name, ()), *bindings.imports.get("*", ())):
             with suppress(ImportError, KeyError):  # the statement has not run
-                if is_users_module(absolute := resolve_name(origin, module.get("__package__")), self._machine):
+                if self._scope.includes(absolute := resolve_name(origin, module.get("__package__"))):
                     self._add_variable(vars(sys.modules[absolute]), name if original == "*" else original)
 
 
@@ -297,11 +328,6 @@ def _source(file: str, module: dict[str, Any]) -> str:
 
 def _variables_of(module: str) -> dict[str, Any]:
     return getattr(sys.modules.get(module), "__dict__", {})
-
-
-@lru_cache(maxsize=4096)
-def _users_bases(cls: type, machine: type) -> list[type]:
-    return [each for each in cls.__mro__ if is_users_module(each.__module__, machine)]
 
 
 def _field_names(cls: type) -> Collection[str]:

@@ -36,6 +36,7 @@ from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
 from copycat.util.loss_rules import is_cache_name, is_read_as_data, may_hold_data
+from copycat.util.users_code import is_users_module
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +54,6 @@ _ADVICE_BY_FUNCTION: Final = {
 _CLOCK_CALLS: Final = {("strftime", 1), ("localtime", 0), ("gmtime", 0), ("ctime", 0), ("asctime", 0)}
 """The functions of the module `time` that read the clock if they get only so many arguments."""
 
-_LIBRARIES: Final = ("copycat", "attr", "msgspec", "pydantic")  # wherever they are installed
 _HOOKS: Final = ("configure", "register", "expire", "close", "upgrade", "restored_from_backup")
 _MUTATOR: Final = re.compile(
     r"add|clear|discard|insert|remove|setdefault|sort|reverse|rotate|subtract|move_to_end|\w*update|(append|extend|pop)(left|item)?"
@@ -121,6 +121,21 @@ def _is_used_by_commands(machine: type[StateMachine], name: str) -> bool:
         sources = _Search(machine, ()).reachable_sources(())
     nodes = (node for each in sources for node in ast.walk(each.tree))
     return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
+
+
+@lru_cache(maxsize=1024)
+def find_effects_of_hooks(machine: Any) -> tuple[bool, bool]:
+    """Return whether the hook of a record changes a global, and whether it puts that record there."""
+    changes_global = False
+    with logging_search_errors(machine):
+        search = _Search(machine, ())
+        for each in search.reachable_sources(()):
+            if "post_init" in getattr(each.tree, "name", "") and any(search._changed_globals(each)):
+                changes_global = True
+                # `BY_NAME[self.name] = self` or `ALL.append(self)`
+                if re.search(r"(?m)= self$|\.(add|append\w*|insert|setdefault)\(.*\bself\)", ast.unparse(each.tree)):
+                    return True, True
+    return changes_global, False
 
 
 def has_varying_default(machine: type, record: type, field: str) -> bool:
@@ -504,14 +519,6 @@ def is_ignored(cls: type, member: str) -> bool:
             if member in names and source.is_ignored(node):
                 return True
     return False
-
-
-def is_users_module(module: str, machine: type) -> bool:
-    """Return whether a module is in the package of a state machine, or else in no library."""
-    package = str(module).partition(".")[0]
-    file = getattr(sys.modules.get(module), "__file__", None) or ""
-    is_library = package in _LIBRARIES or package in sys.stdlib_module_names or "-packages" in file
-    return package == machine.__module__.partition(".")[0] or not is_library
 
 
 def _first_line(node: ast.expr | ast.stmt) -> int:

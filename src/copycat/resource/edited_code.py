@@ -7,7 +7,7 @@ real schema thus stays that of release 0.12, which ignores the schemas of types 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import msgspec
@@ -33,6 +33,7 @@ class _Digests(msgspec.Struct, kw_only=True, frozen=True):
     """The digests of one class.
 
     Attributes:
+        version: Negative if the search has stayed near, so that no release compares digests of different searches.
         commands: By operation id.
         hooks: Of the session hooks together.
         configure: Of that hook, which may start timers in a new resource.
@@ -194,24 +195,27 @@ def _code_key(key: Capability) -> Capability:
 
 
 @lru_cache(maxsize=1024)
-def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...]) -> _Digests:
+def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...], *, stays_near: bool = False) -> _Digests:
     # Only programs with classes of their own load `ast`.
-    from copycat.resource.code_digests import code_digest, implicit_digests
+    from copycat.resource.code_digests import TooMuchCodeError, code_digest, implicit_digests
 
     commands: dict[int, list[Any]] = {}
     for each in operation_methods(cls):
         if issubclass(each.operation, Command):
             commands.setdefault(each.operation_id, []).append(each)
     renames = declared_renames(cls)
+    digest = partial(code_digest, cls, attributes=attributes, stays_near=stays_near)
     try:
         return _Digests(
-            version=cls.latest_version,
-            commands={number: code_digest(cls, each, attributes) for number, each in sorted(commands.items())},
-            hooks=code_digest(cls, _own_hooks(cls, *_HOOKS), attributes),
-            configure=code_digest(cls, _own_hooks(cls, "configure"), attributes),
-            implicit=implicit_digests(cls, attributes),
-            methods={n: code_digest(cls, [getattr(cls, renames.get(n) or n)], attributes) for n in methods},
+            version=-cls.latest_version if stays_near else cls.latest_version,
+            commands={number: digest(each) for number, each in sorted(commands.items())},
+            hooks=digest(_own_hooks(cls, *_HOOKS)),
+            configure=digest(_own_hooks(cls, "configure")),
+            implicit=implicit_digests(cls, attributes, stays_near=stays_near),
+            methods={name: digest([getattr(cls, renames.get(name) or name)]) for name in methods},
         )
+    except TooMuchCodeError:
+        return _digests(cls, attributes, methods, stays_near=True)
     except Exception as error:  # advice must never keep a member from starting
         if is_interruption(error):
             raise

@@ -108,7 +108,7 @@ class EditCheck(Derived):
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool:
         """Return whether any comparison with these schemas has a finding, so that the data is worth a look."""
-        return any(self._compare(key, schema, None) for key, schema in recorded.items())
+        return any(self._compare(*each, None) for each in recorded.items()) or bool(self._pickled_misreadings())
 
     def note_commands(self, blob: bytes) -> None:
         """Take a batch of commands that a start replays as evidence."""
@@ -146,7 +146,12 @@ class EditCheck(Derived):
             if not texts and is_thorough:
                 texts = self._unreadable_timers(hosts)
             found += _describe(hosts[0].current_description, texts)
-        return found
+        return found + self._pickled_misreadings() if is_thorough else found
+
+    def _pickled_misreadings(self) -> list[str]:
+        """Describe the first resource whose restored pickles are misread."""
+        states = _with_states([*self._context.user_defined_hosts.values()])
+        return next((_describe(host.current_description, e.pickled_edits) for host, e in states if e.pickled_edits), [])
 
     def suspected_misreadings(self) -> list[str]:
         """Like `misreadings`, but for a state that could not be restored, and thus shows no evidence."""

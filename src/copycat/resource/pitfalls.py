@@ -239,7 +239,9 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
         return True
     calls_super = name in function.__code__.co_names
     if name in ("snapshot", "restore") and not calls_super:
-        return not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
+        codes = (inspect.unwrap(each.function).__code__ for each in operation_methods(cls))
+        is_for_undo = any({"snapshot", "restore"} <= {*each.co_names} for each in codes)
+        return is_for_undo or not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
     parameters = [*signature.parameters.values()][1:]
     if not pattern or not parameters or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         return False

@@ -90,15 +90,15 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     """
 
     cls: type
-    version: int
-    streams: list[str]
     attributes: dict[str, TypeHint]
-    defaults: dict[str, InitialValue]
-    commands: dict[str, dict[str, TypeHint]]
-    arguments_min: dict[str, int]
-    queries: dict[str, dict[str, TypeHint]]
-    results: dict[str, TypeHint]
-    methods: dict[str, dict[str, TypeHint]]
-    required: dict[str, int]
+    version: int = 1
+    streams: list[str] = []
+    defaults: dict[str, InitialValue] = {}
+    commands: dict[str, dict[str, TypeHint]] = {}
+    arguments_min: dict[str, int] = {}
+    queries: dict[str, dict[str, TypeHint]] = {}
+    results: dict[str, TypeHint] = {}
+    methods: dict[str, dict[str, TypeHint]] = {}
+    required: dict[str, int] = {}
     pickles: bool = False
     has_varying_default: Callable[[type, str], bool] | None = None

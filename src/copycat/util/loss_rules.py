@@ -85,6 +85,14 @@ def is_stateless(value: Any) -> bool:
     )
 
 
+def is_lock_or_logger(cls: type) -> bool:
+    """Return whether objects of a class are left to the hook that assigns them, even with `pickle=True`.
+
+    Example: `self.lock = threading.Lock()` in `__post_init__`, which would otherwise make all such records pickled.
+    """
+    return cls.__module__ in ("_thread", "logging") and cls.__name__ in ("lock", "RLock", "Logger", "RootLogger")
+
+
 def is_disposable(name: str, cls: type) -> bool:
     """Return whether an attribute with this name and class is a lock, a logger or a cache, whoever has assigned it.
 

@@ -12,6 +12,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
+from functools import lru_cache
 from gc import get_referents
 from itertools import chain, cycle, islice
 from types import NoneType
@@ -27,6 +28,7 @@ from copycat.io.exact.schema import (
     Alternative,
     classes_under_any,
     decode_schema,
+    describe_classes,
     implies_new_class,
     standard_container,
     untagged_form,
@@ -621,6 +623,24 @@ class EditFinder:
             )
 
 
+class _PickledEditFinder(EditFinder):
+    def _add_lost_class(self, old: Alternative, shape: Shape, place: _Place, advice: str) -> None:
+        """Add nothing, because a pickle names the class of each object."""
+
+
+@lru_cache(maxsize=64)
+def find_class_edits(schema: str, classes: tuple[type, ...]) -> list[str]:
+    """Say how the present classes would misread the objects that were pickled with a schema of `describe_classes`."""
+    if describe_classes(classes) in (schema, ""):
+        return []
+    names = decode_schema(schema).attributes
+    declared = Declarations(cls=object, attributes=dict(zip(names, classes, strict=True)))
+    facts = {f"class {short_name(each)}" for each in names}
+    findings = _PickledEditFinder(schema, declared, KnownClasses(classes)).compare_data(())
+    harmful = (each for each in findings if each.effect in (Effect.MISREAD, Effect.LOST_FIELD))
+    return [each.text for each in harmful if each.evidence is None or each.evidence & facts]
+
+
 def find_evidence(
     values: Iterable[tuple[Any, TypeHint]], classes: KnownClasses, objects_max: int, *, pickles: bool = False
 ) -> set[str]:
@@ -645,6 +665,8 @@ def find_evidence(
         elif has_fields(cls):
             facts.add(f"class {cls.__name__}")
             inner = [(getattr(value, name, None), each) for name, each in shape.fields(cls).items()]
+            if pickles:
+                inner = chain(inner, zip(record_class(cls).other_attributes(value).values(), cycle([shape_of(Any)])))
         elif isinstance(value, enum.Enum):
             parts = [value, *value] if isinstance(value, enum.Flag) else [value]
             facts.update(f"member {cls.__name__}.{each.name}" for each in parts)

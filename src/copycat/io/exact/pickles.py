@@ -17,7 +17,7 @@ import pickle
 import sys
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -32,9 +32,12 @@ import msgspec
 
 from copycat.errors import CopycatError, DecodeError, SerializationError, SnapshotError
 from copycat.io.comparison import attributes_of, has_native_base
+from copycat.io.exact.edit_finder import find_class_edits
 from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, record_class
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
+from copycat.io.exact.schema import decode_schema, describe_classes
 from copycat.io.exact.stored_names import warn_of_dropped_fields
+from copycat.io.exact.trial import StrictTrial
 from copycat.io.exact.writer import (
     PIECE_BYTES,
     Attribute,
@@ -42,7 +45,6 @@ from copycat.io.exact.writer import (
     ExactWriter,
     describe_unsupported,
     is_constant_factory,
-    is_from_library,
 )
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
@@ -50,6 +52,7 @@ from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART
 from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
 from copycat.util.typedefs import TypeHint
+from copycat.util.users_code import is_in_site_packages, is_users_module
 
 if TYPE_CHECKING:
     from copycat.io.exact.codec import ExactEncoding
@@ -78,10 +81,12 @@ class PickleFallback:
     def __init__(
         self, exact: "ExactEncoding", machine: Any, factories: Mapping[str, Any], helpers: Mapping[str, Any]
     ) -> None:
+        self.edits: list[str] = []
         self._exact = exact
         self._machine = machine
         self._owner = type(machine).__name__
         self._factories = factories
+        self._avoids_guess = False  # whether an attribute is pickled only because a guess of the writer is wrong
         # A new process has its own version of each of these objects, so a pickle holds only their names.
         scopes = self._scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
         self._named: dict[str, Any] = {
@@ -92,7 +97,14 @@ class PickleFallback:
         }
 
     def capture(
-        self, attributes: _Attributes, undeclared: Collection[str], stored_name: Callable[[str], str], *, verifies: bool
+        self,
+        attributes: _Attributes,
+        undeclared: Collection[str],
+        stored_name: Callable[[str], str],
+        *,
+        verifies: bool,
+        guard: Any,
+        allows_guesses: bool,
     ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
         if verifies:
             for problem in self._find_array_views():
@@ -117,13 +129,19 @@ class PickleFallback:
                 inexact = {*writer.losses, *writer.doubts}
             except Exception:  # users' serializers and properties may raise anything
                 inexact = {writer.attribute}
+            if not inexact and not allows_guesses and not self._avoids_guess:  # one trial covers all attributes
+                inexact = yield from self._find_wrong_guesses(rest, writer)
+                self._avoids_guess = bool(inexact)
             if not inexact:
                 break
+        if guard is not None:
+            guard.start(rest, writer, pieces)
         if pickled:
             part = _Part(
                 module=type(self._machine).__module__,
                 attributes={stored_name(name): name not in undeclared for name in pickled},
                 classes={f"{e.__module__}:{e.__qualname__}": sorted(_initialized_names(e)) for e in pickler.classes},
+                schema=describe_classes(tuple(filter(self._needs_schema, pickler.classes))),
                 data=output.getvalue(),
             )
             refers_to_machine = pickler.refers_to_machine
@@ -131,7 +149,9 @@ class PickleFallback:
             trial: Iterator[None] = iter(())
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
-            if refers_to_machine:  # a key function may read its other attributes, which commands would change
+            # A key function may read the other attributes, which commands would change. And only until this method
+            # returns can the caller try again with guesses.
+            if refers_to_machine or self._avoids_guess:
                 yield from trial
             pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part))
         return pieces, pickled
@@ -166,6 +186,17 @@ class PickleFallback:
                     "pickle=True would restore two separate arrays: store the index of the view, or its `.copy()`"
                 )
                 return
+
+    def _find_wrong_guesses(self, attributes: _Attributes, writer: ExactWriter) -> Generator[None, None, set[str]]:
+        """Return the attributes that a restore would not build again. Pickling the others would restrict edits."""
+        trial = StrictTrial(self._exact._encoding, self._exact._classes, type(self._machine), self._factories, str)
+        return writer.with_copies | (yield from trial.find_changed(attributes, writer))
+
+    def _needs_schema(self, cls: type) -> bool:
+        """Return whether a class is a user's record or Enum that the schema of the state machine does not cover."""
+        is_described = issubclass(cls, enum.Enum) or _choose_reducer(cls) is _Pickler.reduce_record
+        is_users = is_users_module(cls.__module__, type(self._machine))
+        return is_described and is_users and cls not in self._exact._classes.imported
 
     def _writer(self, sample_size: int | None = None) -> ExactWriter:
         exact = self._exact
@@ -240,20 +271,26 @@ class PickleFallback:
                 reason = error if isinstance(error, CopycatError) else f"{error!r}: {advice}"
                 raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be unpickled: {reason}") from error
             yield name, is_declared, value
+        self.edits = unpickler.find_edits()
+        # In a cycle, pickle may hash a record before it has its fields. The exact encoding does not.
+        if self._avoids_guess and not all(map(_finds_its_keys, unpickler.memo.copy().values())):
+            raise SnapshotError(f"{self._owner} cannot be unpickled: a key refers back to its set or dict: store an id")
 
 
-class _Part(msgspec.Struct, kw_only=True, frozen=True):
+class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     """The contents of PICKLE_PART.
 
     Attributes:
         module: The name that the module of the state machine had in the writing process.
         attributes: The stored name of each attribute in `data`, and whether the class declared it.
         classes: The attributes that a new object got, by "module:class".
+        schema: Of the records and Enums that only the pickle reaches. Release 0.13 neither writes nor reads it.
     """
 
     module: str
     attributes: dict[str, bool]
     classes: dict[str, list[str]]
+    schema: str = ""
     data: bytes
 
 
@@ -281,17 +318,32 @@ class _Pickler(pickle.Pickler):
         self.classes: list[type] = []
         self.refers_to_machine = False
         self._names = {id(each): name for name, each in named.items()}
+        self._machine: Any = type(named["self"])
         self._scopes = scopes
         self._constants: dict[int, tuple[str, object]] = {}  # holds each object, so that its id is not reused
         self._reducers: dict[type, Callable[[_Pickler, Any], Any] | None] = {}
         self._additions: list[tuple[Any, dict[str, Any]]] = []
+        self._new_probe = partial(_Pickler, named, scopes)
+        self._kept: dict[tuple[type, str, type], bool] = {}
 
     def dump_attribute(self, value: Any) -> None:
         self.dump(value)
         while additions := self._additions:
             self._additions = []
-            self.dump(additions)
+            self.dump([(owner, {n: e for n, e in own.items() if self._keeps(owner, n, e)}) for owner, own in additions])
         self.dump(None)
+
+    def _keeps(self, owner: object, name: str, value: object) -> bool:
+        """Return False for an unpicklable attribute that the `__getstate__` of a base class omits on purpose."""
+        key = type(owner), name, type(value)
+        if key not in self._kept:
+            self._kept[key] = True
+            if _filters_attributes(type(owner)):
+                try:
+                    self._new_probe(_Output(_SAMPLE_BYTES)).dump(value)
+                except Exception as error:  # users' `__reduce__` may raise anything
+                    self._kept[key] = isinstance(error, _SampleCompleteError)
+        return self._kept[key]
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in self._names:
@@ -300,7 +352,8 @@ class _Pickler(pickle.Pickler):
         cls = type(value)
         if cls not in self._reducers:
             self._reducers[cls] = _choose_reducer(cls)
-            self._constants |= {id(each): (name, each) for name, each in _find_constants(cls, self._scopes)}
+            if is_users_module(cls.__module__, self._machine):
+                self._constants |= {id(each): (name, each) for name, each in _find_constants(cls, self._scopes)}
         if id(value) in self._constants:
             raise SerializationError(
                 f"the {cls.__name__} in {self._constants[id(value)][0]} would come back as a copy that does not equal "
@@ -310,7 +363,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented if reduce is None else reduce(self, value)
 
     def reduce_definition(self, value: Any) -> Any:
-        if _is_nameless(value) and not is_from_library(value):
+        if _is_nameless(value) and is_users_module(value.__module__, self._machine):
             keyword = "class" if isinstance(value, type) else "def"
             raise SerializationError(
                 f"{value.__qualname__} has no name that can be imported: define it with `{keyword}` at the top of a "
@@ -357,8 +410,18 @@ class _Unpickler(pickle.Unpickler):
     def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader) -> None:
         super().__init__(BytesIO(part.data))
         self._part = part
-        self._home = sys.modules.get(type(named["self"]).__module__)
+        self._machine: Any = type(named["self"])
+        self._home = sys.modules.get(self._machine.__module__)
+        self._edits: list[str] = []
         self._contexts: dict[str, object] = {_load_named.__name__: named, _load_fields.__name__: reader}
+
+    def find_edits(self) -> list[str]:
+        """Say how the present classes misread the objects that were loaded."""
+        if schema := self._part.schema:
+            with suppress(Exception):  # users' annotations may raise anything, which must not fail a restore
+                classes = tuple(self._find_definition(*each.split(":")) for each in decode_schema(schema).attributes)
+                return [*self._edits, *find_class_edits(schema, classes)]
+        return self._edits
 
     def load_attribute(self) -> Any:
         value = self.load()
@@ -373,14 +436,27 @@ class _Unpickler(pickle.Unpickler):
         if module == __name__ and name in self._contexts:
             return partial(found, self._contexts[name])
         if (stored := self._part.classes.get(f"{module}:{name}")) is not None and isinstance(found, type):
-            for new in sorted(_initialized_names(found, only_by_user=True).difference(stored)):
-                has_default = hasattr(found, new) and not isinstance(getattr(found, new), MemberDescriptorType)
-                if not has_default and not _has_own(found, "__setstate__"):
-                    raise DecodeError(
-                        f"the stored objects of {name} lack the attribute {new!r}: write `{new} = ...` in the body of "
-                        f"the class, or set it in __setstate__. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are"
-                    )
+            self._check_new_attributes(found, {*stored})
         return found
+
+    def _check_new_attributes(self, cls: type, stored: set[str]) -> None:
+        if _has_own(cls, "__setstate__"):
+            return
+        gone = set() if has_fields(cls) else stored - _initialized_names(cls)
+        for new in sorted(_initialized_names(cls, self._machine) - stored):
+            default = getattr(cls, new, ABSENT)
+            lacks_default = default is ABSENT or isinstance(default, MemberDescriptorType)
+            if gone:  # a default would hide the values of a renamed attribute
+                advice = f"they have {min(gone)!r} instead, so set it in __setstate__"
+            elif lacks_default or not isinstance(default, Hashable):
+                advice = f"set it in __setstate__, or write `{new} = ...` in the class if that value is immutable"
+            else:
+                continue
+            text = f"the stored objects of {cls.__qualname__} lack the attribute {new!r}: {advice}"
+            # An error here also halts a member that installs a snapshot. `_edits` only refuses a start.
+            if lacks_default and not is_in_site_packages(cls.__module__):
+                raise DecodeError(f"{text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are")
+            self._edits.append(text)
 
     def _find_definition(self, module: str, name: str) -> Any:
         # One process runs the module of the state machine as a script, and another imports it.
@@ -407,10 +483,16 @@ def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:
         if type(each) not in SCALAR_OR_NONE_TYPES and id(each) not in visited:
             visited.add(id(each))
             yield each
+            module = type(each).__module__
             if isinstance(each, dict | list | tuple | deque):
                 found += islice(each.values() if isinstance(each, dict) else each, _SAMPLE_SIZE)
-            elif not is_from_library(type(each)):
+            elif not (_package(module) in sys.stdlib_module_names or is_in_site_packages(module)):
                 found += attributes_of(each).values()
+
+
+def _finds_its_keys(value: object) -> bool:
+    keys = set(value) if type(value) is dict else value  # this keeps the stored hashes, which a dict may not compare
+    return not isinstance(keys, set | frozenset | dict) or all(map(keys.__contains__, keys))
 
 
 def _digest(pieces: Iterator[bytes]) -> Generator[None, None, bytes]:
@@ -451,7 +533,7 @@ def _find_constants(cls: type, scopes: Sequence[object]) -> Iterator[tuple[str, 
     Storing only their names would lose what commands change in them, and let an edit rewrite the stored data.
     """
     is_plain = all(getattr(cls, each) is getattr(object, each) for each in ("__eq__", "__reduce__", "__reduce_ex__"))
-    if is_plain and not issubclass(cls, type) and not is_from_library(cls):
+    if is_plain and not issubclass(cls, type):
         for scope in (*scopes, sys.modules.get(cls.__module__, cls), *cls.__mro__):
             for name, held in vars(scope).copy().items():
                 items: Iterable[object]
@@ -469,6 +551,11 @@ def _has_own(cls: type, method: str) -> bool:
     function = getattr(cls, method, None)
     module = getattr(function, "__globals__", {}).get("__name__", "builtins")
     return _package(module) not in _RECORD_LIBRARIES
+
+
+def _filters_attributes(cls: Any) -> bool:
+    used_names = getattr(getattr(cls.__getstate__, "__code__", None), "co_names", ())
+    return cls.__reduce__ is object.__reduce__ and not {"vars", "__dict__"}.isdisjoint(used_names)
 
 
 def _package(module: object) -> str:
@@ -491,9 +578,9 @@ def _added_names(cls: type) -> set[str]:
 
 
 @lru_cache(maxsize=1024)
-def _initialized_names(cls: type, *, only_by_user: bool = False) -> set[str]:
-    """Return the attributes, other than fields, that each new object of a class gets."""
-    bases = [each for each in cls.__mro__ if not (only_by_user and is_from_library(each))]
+def _initialized_names(cls: type, machine: type | None = None) -> set[str]:
+    """Return the attributes, other than fields, that each new object gets. With `machine`, omit libraries."""
+    bases = [each for each in cls.__mro__ if machine is None or is_users_module(each.__module__, machine)]
     if cls not in bases or issubclass(cls, enum.Enum):
         return set()
     if has_fields(cls):

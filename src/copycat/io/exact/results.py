@@ -6,7 +6,7 @@ of a module, and changes only with a new feature level.
 
 import enum
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence, Set
 from copy import copy
 from decimal import Decimal
 from itertools import cycle
@@ -47,8 +47,12 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
     return copies[id(value)][1]
 
 
-def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool]) -> str:
-    """Name the innermost part of a refused result that is refused by itself, and say what to write, if possible."""
+def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], *, is_level_30: bool) -> str:
+    """Name the innermost part of a refused result that is refused by itself, and say what to write, if possible.
+
+    Args:
+        is_level_30: Whether the text must be that of release 0.13.
+    """
     path = "$"
     visited = set[int]()
     while id(value) not in visited and len(visited) < _DEPTH_MAX:
@@ -56,16 +60,16 @@ def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape],
         refused = (part for part in _contents(value, shape) if not is_encodable(*part[1:]))
         if type(value) in (set, frozenset):
             # The order of a set differs between members, so all of them choose the smallest message.
-            found = (find_obstacle(each, inner, is_encodable) for _, each, inner in refused)
-            return min(found, default=_describe_obstacle(value, shape, "$")).replace("`$", f"`{path}", 1)
+            found = (find_obstacle(each, inner, is_encodable, is_level_30=is_level_30) for _, each, inner in refused)
+            return min(found, default=_describe_obstacle(value, shape, "$", is_level_30)).replace("`$", f"`{path}", 1)
         if (part := next(refused, None)) is None:
-            return _describe_obstacle(value, shape, path)
+            return _describe_obstacle(value, shape, path, is_level_30)
         step, value, shape = part
         path += step
     return ""
 
 
-def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
+def _describe_obstacle(value: Any, shape: Shape, path: str, is_level_30: bool) -> str:
     cls = type(value)
     name = cls.__name__
     if value is None:
@@ -73,7 +77,8 @@ def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
     if has_fields(cls) or isinstance(value, enum.Enum):
         if cls in shape.members:
             return ""
-        return f"`{path}` is a {name}: write {name} in its annotation"
+        alternative = "" if is_level_30 else ", or remove the return annotation and import that class in the module"
+        return f"`{path}` is a {name}: write {name} in its annotation{alternative}"
     if cls in MAPPINGS or cls in SEQUENCES or cls in SCALAR_OR_NONE_TYPES:
         if shape.allows(cls):
             return ""
@@ -82,7 +87,9 @@ def _describe_obstacle(value: Any, shape: Shape, path: str) -> str:
         remedy = "return its `.tolist()`"
     elif isinstance(value, Mapping) and not isinstance(value, Set):  # the edges of a graph are both
         remedy = "return `dict(...)` of it"
-    elif isinstance(value, Iterable) and not isinstance(value, str | bytes):
+    elif isinstance(value, Iterable if is_level_30 else Sequence | Set | Iterator) and not isinstance(
+        value, str | bytes
+    ):
         remedy = "return `list(...)` of it"
     else:
         remedy = "return its data as plain values or in a dataclass"

@@ -152,6 +152,15 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
 
 
 @lru_cache(maxsize=64)
+def describe_classes(classes: tuple[type, ...]) -> str:
+    """Return a schema whose attributes are these pickled classes, named "module:class", or "" if there is none."""
+    with suppress(Exception):  # users' annotations may raise anything, which must not fail a snapshot
+        declared = Declarations(cls=object, attributes={f"{e.__module__}:{e.__qualname__}": e for e in classes})
+        return describe(declared, KnownClasses(classes), TypeRegistry()) if classes else ""
+    return ""
+
+
+@lru_cache(maxsize=64)
 def recorded_attributes(schema: str) -> Mapping[str, InitialValue | None]:
     """Return the attributes in a schema with their initial values, by stored name."""
     decoded = decode_schema(schema)

@@ -12,9 +12,10 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from enum import Enum
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from copycat.io.comparison import Difference, Mismatch, differences
@@ -29,10 +30,11 @@ from copycat.io.exact.objects import (
 )
 from copycat.io.exact.reader import ExactReader, Strictness, describe_attribute
 from copycat.io.exact.shapes import ANY, SHARED_PART, KnownClasses, Shape, shape_of
-from copycat.io.exact.writer import Attribute, Capture, CopyFactory, ExactWriter, is_from_library
+from copycat.io.exact.writer import Attribute, Capture, CopyFactory, ExactWriter
 from copycat.io.values import ValueEncoding
 from copycat.util import loss_rules
 from copycat.util.typedefs import TypeHint
+from copycat.util.users_code import is_users_module
 
 SLICE_OBJECTS: Final = 200  # records and items of containers; about 5 ms
 RECORD_OBJECTS_MAX: Final = 2000  # in a record with hooks, which may read all of its contents
@@ -69,6 +71,7 @@ class TrialRestore:
     """Implements `copycat.raft.protocol.exact.LossGuard` for one state machine.
 
     Args:
+        machine: The class of the state machine.
         with_advice: Completes the report of a loss.
     """
 
@@ -76,32 +79,36 @@ class TrialRestore:
         self,
         encoding: ValueEncoding,
         classes: KnownClasses,
-        owner: str,
+        machine: Any,
         factories: Mapping[str, Any],
         with_advice: Callable[[str], str],
     ) -> None:
         self.starts_at_once = True
         self._encoding = encoding
         self._classes = classes
-        self._owner = owner
+        self._machine = machine
         self._factories = factories
         self._with_advice = with_advice
         self._lossy_attribute = ""  # of the latest trial
         self._shared_ids: set[int] = set()  # an outdated id only causes a needless reference
         self._proven_places: set[_Place] = set()
 
-    def start(self, attributes: _Attributes, writer: ExactWriter) -> Iterator[None]:
-        """Return the remaining steps of the trial of the attributes that `writer` has just captured."""
+    def start(self, attributes: _Attributes, writer: ExactWriter, pieces: dict[str, Iterator[bytes]]) -> None:
+        """Start the trial of the attributes that `writer` has just captured, and add its other steps to `pieces`."""
         self._lossy_attribute = ""
-        self._shared_ids = (writer.shared_ids or set()) if writer.doubts else set()
-        doubtful = [Attribute(*each) for each in attributes if each[0] in writer.doubts]
+        doubtful = [Attribute(*each) for each in attributes if each[0] in self._doubts_of(writer)]
+        self._shared_ids = (writer.shared_ids or set()) if doubtful else set()
         trials = [self._try_attribute(each, attributes) for each in doubtful]
         for attribute, steps in zip(doubtful, trials, strict=True):
             if attribute.name in writer.drops:
                 raise self._failure(attribute, writer.drops[attribute.name])
             if self.starts_at_once:
                 next(steps)
-        return (step for steps in trials for step in steps)
+        if doubtful:  # each step becomes an empty piece, so that commands can run between the steps
+            pieces[doubtful[0].name] = chain((b"" for _ in chain(*trials)), pieces[doubtful[0].name])
+
+    def _doubts_of(self, writer: ExactWriter) -> dict[str, str]:
+        return writer.guesses | writer.doubts if self._machine._pickles else writer.doubts
 
     def repeat_failed_trial(self, attributes: _Attributes) -> Iterator[None]:
         for each in attributes:
@@ -154,14 +161,14 @@ class TrialRestore:
         """Restore the attributes in one step, and return the first loss of data in the attribute `name`."""
         try:
             parts = writer.encode_parts(attributes)
-            if name not in writer.doubts:
+            if name not in self._doubts_of(writer):
                 return None
             copy = self._restore(attributes, parts)[name]
         except Exception as error:  # users' hooks may raise anything
             return _Loss((), f"{writer.doubts.get(name, 'it has changed')}. A trial restore has failed: {error!r}")
         original = next(each.value for each in attributes if each.name == name)
         with suppress(Exception):  # so may their `__eq__`, which proves nothing
-            found = [*filter(_loses_data, differences(original, copy))]
+            found = [*filter(self._is_loss, differences(original, copy))]
             if isinstance(writer, _SliceWriter):
                 found = [*writer.discount_cuts(found)]
             if found:
@@ -170,8 +177,11 @@ class TrialRestore:
                 unsteady = {*map(_place_of, differences(copy, second_copy))}
                 for each in found:
                     if not loss_rules.differs_in_each_restore(_place_of(each), unsteady):
-                        return _describe_loss(each, writer, name)
+                        return _describe_loss(each, writer, self._doubts_of(writer)[name])
         return None
+
+    def _is_loss(self, found: Difference) -> bool:
+        return _loses_data(found, self._machine)
 
     def _restore(self, attributes: list[Attribute], parts: dict[str, bytes]) -> dict[str, Any]:
         reader = _QuietReader(
@@ -188,8 +198,27 @@ class TrialRestore:
 
     def _failure(self, attribute: Attribute, loss: str) -> loss_rules.LossySnapshotError:
         self._lossy_attribute = attribute.name
-        where = describe_attribute(self._owner, attribute.name, attribute.hint)
+        where = describe_attribute(self._machine.__name__, attribute.name, attribute.hint)
         return loss_rules.proven_loss(self._with_advice(f"{where} is not restored exactly: {loss}"))
+
+
+class StrictTrial(TrialRestore):
+    """Decides what `pickle=True` must pickle. That fails no snapshot, so no rule needs to excuse a difference."""
+
+    def find_changed(self, attributes: _Attributes, writer: ExactWriter) -> Generator[None, None, set[str]]:
+        """Return the attributes for which a guess of `writer` is wrong. No command may run between the steps."""
+        self._shared_ids = writer.shared_ids or set()
+        found = set()
+        for each in attributes:
+            if each[0] in writer.guesses and each[0] not in writer.with_copies:
+                try:
+                    yield from self._try_attribute(Attribute(*each), attributes)
+                except loss_rules.LossySnapshotError:
+                    found.add(each[0])
+        return found
+
+    def _is_loss(self, found: Difference) -> bool:
+        return found.change is not Mismatch.TIME_ZONE and not isinstance(found.copy, CopyFactory)
 
 
 class _QuietReader(ExactReader):
@@ -301,24 +330,29 @@ class _SliceWriter(ExactWriter):
             self.cut_columns.append(_Column(column, shape, self._is_below_hooks or self._is_in_hooked_record))
 
 
-def _loses_data(found: Difference) -> bool:
+def _loses_data(found: Difference, machine: Any) -> bool:
     """Return whether a difference between the state and its restored copy is a reason to keep the log."""
     if found.change in _MISMATCHES_WITHOUT_LOSS or isinstance(found.copy, CopyFactory):
         return False
     if found.change is Mismatch.CLASS and loss_rules.equals_its_copy(found.original, found.copy):
-        return False
+        return machine._pickles and not isinstance(found.original, Enum)  # a SortedDict also equals a dict
     if loss_rules.is_decimal_bookkeeping(found.original):
         return False
     place = _place_of(found)
     is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
-    if place and (found.copy is None or is_unset_in_helper):
+    # With pickle=True, a collection that a record creates on first use is data, unlike a function or a `self._signer`.
+    kind = type(found.original)
+    is_data = machine._pickles and len(place) == 1 and loss_rules.may_hold_data(kind, is_users=False)
+    if machine._pickles and found.copy is None and loss_rules.is_stateless(found.original):
+        return False
+    if place and (found.copy is None or is_unset_in_helper) and not is_data:
         cls, name = place[-1]
-        is_of_library = not has_fields(cls) and is_from_library(cls)
+        is_of_library = not has_fields(cls) and not is_users_module(cls.__module__, machine)
         if found.path.endswith(name) and loss_rules.may_be_computed_on_first_use(name, is_of_library=is_of_library):
             return False
     for cls, name in place:
         is_cached_hash = has_fields(cls) and name in record_class(cls).cached_hash_names
-        if is_cached_hash or loss_rules.is_disposable(name, type(found.original)):
+        if is_cached_hash or loss_rules.is_disposable(name, kind):
             return False
     return True
 
@@ -331,10 +365,10 @@ def _place_of(found: Difference) -> _Place:
     )
 
 
-def _describe_loss(found: Difference, writer: ExactWriter, attribute: str) -> _Loss:
+def _describe_loss(found: Difference, writer: ExactWriter, doubt: str) -> _Loss:
     """Describe a loss by the attribute that differs. The writer's first report may concern another attribute."""
     place = _place_of(found)
-    reason = next((writer.omissions[each] for each in place if each in writer.omissions), writer.doubts[attribute])
+    reason = next((writer.omissions[each] for each in place if each in writer.omissions), doubt)
     part = f"a {type(found.original).__qualname__}"
     if place:
         part = f"`{'.'.join([place[0][0].__name__, *(name for _, name in place)])}`"

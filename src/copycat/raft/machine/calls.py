@@ -109,7 +109,8 @@ def encode_refused_result(
     except TooLargeError as error:
         raise TooLargeError(f"the result is too large: {error}. {effect}") from error
     except SerializationError as error:
-        reason = exact.explain_refused_result(result, hint, error)
+        is_level_30 = context.is_applying and not context.has_level(Level.STATE_REPAIRS)
+        reason = exact.explain_refused_result(result, hint, error, is_level_30=is_level_30)
         raise SerializationError(f"the result cannot be encoded: {reason}. {effect}") from None
 
 

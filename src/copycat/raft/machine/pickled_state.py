@@ -5,7 +5,8 @@ No other class ever unpickles, and this class does so only while a member's snap
 Source: protocol §7.4; docs/decisions/0025-the-exact-encoding.md.
 """
 
-from functools import cached_property
+import logging
+from functools import cached_property, lru_cache
 from operator import length_hint
 
 from copycat.errors import SnapshotError
@@ -13,7 +14,10 @@ from copycat.raft.machine.tables import Steps
 from copycat.raft.machine.user_state import Attributes, Pieces, UserState
 from copycat.raft.protocol.exact import PickleCodec
 from copycat.raft.protocol.state_machine import Commit, Derived, StateMachine, StatePart
+from copycat.util.loss_rules import LossySnapshotError
 from copycat.util.typedefs import TypeHint
+
+_log = logging.getLogger(__name__)
 
 
 class PickledState(UserState):
@@ -30,18 +34,27 @@ class PickledState(UserState):
     ) -> Steps[tuple[Pieces, list[str]]]:
         undeclared = self._undeclared_names(machine)
         self._pickle_failure = ""
-        try:
-            if is_stored:
-                self._require_keyword_on_all_members()
-            steps = self._pickle_codec(machine).capture(attributes, undeclared, self.stored_name, verifies=is_stored)
-            captured = yield from steps
-        except SnapshotError as error:
-            if undeclared:
-                raise
-            self._pickle_failure = str(error)
-        else:
-            self.problems = []
-            return captured
+        # A trial runs hooks. And an operation that calls `snapshot` must get the same parts in each release.
+        runs_trials = is_stored and not self.hooks_change_globals
+        for allows_guesses in (False, True) if runs_trials else (True,):
+            try:
+                if is_stored:
+                    self._require_keyword_on_all_members()
+                captured = yield from self._pickle_codec(machine).capture(
+                    attributes,
+                    undeclared,
+                    self.stored_name,
+                    verifies=is_stored,
+                    guard=self._guard if runs_trials and allows_guesses else None,
+                    allows_guesses=allows_guesses,
+                )
+            except SnapshotError as error:
+                if allows_guesses and (undeclared or isinstance(error, LossySnapshotError)):
+                    raise
+                self._pickle_failure = str(error)
+            else:
+                self.problems = [self._pickle_failure] if self._pickle_failure else []
+                return captured
         # A state that needs no keyword must not fail because of it, as with an unpicklable helper that hooks build.
         try:
             return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
@@ -69,7 +82,8 @@ class PickledState(UserState):
                 f"the state of {owner} is pickled, because of pickle=True, and only the snapshot of a member is ever "
                 "unpickled: move the data with `copycat backup` and `copycat restore`"
             )
-        attributes = self._pickle_codec(machine).restore(data, accepts_edits=self.accepts_edits)
+        codec = self._pickle_codec(machine)
+        attributes = codec.restore(data, accepts_edits=self.accepts_edits)
         del data  # the codec has a copy
         for stored, is_declared, value in attributes:
             if (name := self.present_name(stored)) is None:
@@ -78,6 +92,9 @@ class PickledState(UserState):
                 self._drop_unknown_attribute(name, b"")
             else:
                 setattr(machine, name, value)
+        self.pickled_edits = codec.edits  # they refuse only a start, because a member must not halt for an edit
+        for text in codec.edits:
+            _warn_of_edit(self._class, text)
 
     def _pickle_codec(self, machine: StateMachine) -> PickleCodec:
         found = {name: getattr(machine, name) for name in (*vars(machine), *self._host.existing_state_part_names())}
@@ -103,3 +120,8 @@ class PickledState(UserState):
             if name not in kinds and not isinstance(getattr(machine, name), Commit)
             if not isinstance(getattr(self._class, name, None), cached_property)
         ]
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_edit(machine: type, text: str) -> None:
+    _log.warning("%s may misread data of another release: %s", machine.__name__, text)

@@ -1,0 +1,48 @@
+"""Tells the user's own code from libraries: in a checkout, in site-packages, and after `pip install --target`."""
+
+import re
+import sys
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+_LIBRARIES: Final = sys.stdlib_module_names | {"copycat", "attr", "msgspec", "pydantic"}  # wherever they are installed
+
+
+def is_users_module(module: str, machine: type | None = None) -> bool:
+    """Return whether a module is in the package or the distribution of a state machine, or is not installed at all."""
+    package = str(module).partition(".")[0]
+    home = "" if machine is None else machine.__module__
+    own_package = home.partition(".")[0]
+    if package == own_package or package in _LIBRARIES:
+        return package == own_package
+    if not (folder := _import_folder(module)):
+        return True
+    # Only a neighbour can be in the same distribution, so a checkout never reads the metadata of site-packages.
+    neighbours = _distributions_in(folder) if folder == _import_folder(home) else {}
+    if package in neighbours:
+        return neighbours[package] == neighbours.get(own_package)
+    return not re.search("(site|dist)-packages", folder) and package not in _distributions_in(folder)
+
+
+def is_in_site_packages(module: str) -> bool:
+    """Return whether release 0.13 took a module for a library. Stored digests and some refusals must keep that test."""
+    return "-packages" in (getattr(sys.modules.get(module), "__file__", None) or "")
+
+
+def _import_folder(module: str) -> str:
+    """Return the entry of `sys.path` from which a module was imported, or "" if it has no file."""
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    parts = re.split(r"[/\\]", file)
+    return "/".join(parts[: -1 - str(module).count(".") - parts[-1].startswith("__init__.")])
+
+
+@lru_cache(maxsize=64)
+def _distributions_in(folder: str) -> dict[str, str]:
+    """Return the distribution of each package that an installer has put into a folder."""
+    found: dict[str, str] = {}
+    with suppress(OSError):
+        for record in sorted(Path(folder).glob("*.dist-info/RECORD")):
+            found |= dict.fromkeys(re.findall(r"(?m)^(\w+)[/.]", record.read_text("utf-8", "replace")), str(record))
+    return found
