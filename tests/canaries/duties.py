@@ -38,8 +38,8 @@ DUTIES: tuple[Canary, ...] = (
     Canary(
         name="Of the events that come together a client keeps the last",
         module="copycat.raft.client.in_flight",
-        before="batches = [batch for batch in decode_events(frame) if batch[0] > self.index]",
-        after="batches = [batch for batch in decode_events(frame) if batch[0] > self.index][-1:]",
+        before="batches = [batch for batch in decode_events(frame) if self._is_new_batch(batch[0])]",
+        after="batches = [batch for batch in decode_events(frame) if self._is_new_batch(batch[0])][-1:]",
         danger="a listener misses what happened while its connection was slow",
         judges=("16", "34"),
     ),

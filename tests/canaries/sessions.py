@@ -21,7 +21,7 @@ SESSIONS = (
     Canary(
         name="Events sent again on a new connection are heard again",
         module="copycat.raft.client.in_flight",
-        before="batches = [batch for batch in decode_events(frame) if batch[0] > self.index]",
+        before="batches = [batch for batch in decode_events(frame) if self._is_new_batch(batch[0])]",
         after="batches = decode_events(frame)",
         danger="listeners hear of the same change twice",
         judges=("16",),

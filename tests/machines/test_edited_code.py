@@ -303,7 +303,8 @@ def totals(cluster):
 
 
 @pytest.mark.parametrize("names", ["a", pytest.param("abc", marks=pytest.mark.slow)])
-def test_kill_after_a_pause_replays_nothing(names):
+@pytest.mark.parametrize("check_interval", [0, 600])
+def test_kill_after_a_pause_replays_nothing(names, check_interval):
     async def scenario(cluster, shop):
         for _ in range(3):
             await shop.add(100)
@@ -314,7 +315,7 @@ def test_kill_after_a_pause_replays_nothing(names):
         assert totals(cluster) == {630}
         assert EDITED not in problems(cluster, "a")
 
-    run(scenario, len(names))
+    run(scenario, len(names), check_interval=check_interval)
 
 
 @pytest.mark.slow

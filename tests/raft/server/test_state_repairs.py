@@ -12,7 +12,7 @@ from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import SnapshotError
-from copycat.io.storage.snapshots import REPLACED_STATES_RETAINED
+from copycat.io.storage.snapshots import REPLACED_STATE_AGE_MS_MIN
 from copycat.raft.protocol.levels import Level
 from copycat.resource import EventStream, StateMachine, command, query
 from copycat.testing.simulator.cluster import SimulationError, simulate
@@ -89,12 +89,13 @@ def saved(cluster, name):
     return [f"{name}/{each}" for each in cluster.nodes[name].disk.list(name) if each.endswith(".replaced")]
 
 
-async def deploy(cluster, name, *, is_orderly=True):
+async def deploy(cluster, name, *, is_orderly=True, cls=FIXED):
     node = cluster.nodes[name]
     if is_orderly:
         node.is_stopping = True
         await node.host.start(node.server.close())
-    cluster.releases.upgrade(name, Release.of(FIXED))
+    cluster.releases.upgrade(name, Release.of(cls))
+    await cluster.until(lambda: driver(cluster, name), 5, "the start")
 
 
 class Customers:
@@ -206,15 +207,140 @@ def test_quorum_wins_without_an_edit_even_after_a_restart_and_otherwise_the_lead
     simulate(scenario, len(rolled), resources=[Dice], options=OPTIONS)
 
 
-def test_repair_names_the_attribute_and_keeps_few_files(caplog):
+async def hand_over(cluster, name):
+    node = cluster.nodes[await cluster.elected()]
+    await node.host.start(node.server.transfer_leadership(name))
+    assert await cluster.elected() == name
+
+
+@pytest.mark.parametrize("case", ["follows", "leads", "stops", "goes back"])
+def test_one_member_with_edited_code_never_overwrites_a_quorum(case):
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        canary = by_role(cluster)[1]
+        await deploy(cluster, canary)
+        await checked(cluster)
+        if case in ("leads", "stops"):
+            await hand_over(cluster, canary)
+            await checked(cluster)
+        await shop.charge(1)
+        await cluster.level()
+        if case in ("stops", "goes back"):
+            await deploy(cluster, canary, cls=OLD)
+            await cluster.level()
+        if case in ("follows", "goes back"):
+            await hand_over(cluster, canary)
+        await checked(cluster)
+        assert await shop.orders() == [(1, 101)]
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+@pytest.mark.parametrize("case", ["edited code leads", "earlier code leads", "both go back"])
+def test_earlier_code_outvotes_a_quorum_only_if_it_has_computed_the_results(case):
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        earlier, *others = by_role(cluster)
+        for name in others:
+            await deploy(cluster, name)
+        await checked(cluster)
+        if case == "edited code leads":
+            await hand_over(cluster, others[0])
+        told = await shop.charge(1)
+        await cluster.level()
+        if case == "edited code leads":
+            await hand_over(cluster, earlier)
+        for name in others if case == "both go back" else ():
+            await deploy(cluster, name, cls=OLD)
+            await cluster.level()
+        await checked(cluster)
+        assert await shop.orders() == [(1, told)]
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+@pytest.mark.parametrize("place", [1, 2])
+def test_earlier_code_leads_until_its_last_member_stops(place):
+    async def scenario(cluster):
+        await (await cluster.client()).create("shop", OLD)
+        names = by_role(cluster)
+        await deploy(cluster, names.pop(place))
+        await checked(cluster)
+        await deploy(cluster, names[0])
+        assert await cluster.elected() == names[1]
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+def test_edit_does_not_explain_a_difference_that_recurs_with_the_same_code():
+    draws = itertools.count()
+
+    class Erratic(OLD, name="test.shop"):
+        @command
+        def charge(self, order: int) -> int:
+            return self.record(order, next(draws))
+
+    async def scenario(cluster):
+        customers = await Customers().start(cluster)
+        for name in "abc":
+            await deploy(cluster, name, cls=Erratic)
+            await asyncio.sleep(1)
+        await asyncio.sleep(16)
+        assert "No edit" in status(cluster, by_role(cluster)[1]).check_problem
+        await customers.finish()
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+@pytest.mark.parametrize(
+    ("bytes_max", "cls", "is_checked"), [(1 << 20, OLD, True), (10, OLD, False), (10, FIXED, True)]
+)
+def test_restart_of_a_large_state_leads_to_a_check_only_after_an_edit(bytes_max, cls, is_checked, monkeypatch):
+    monkeypatch.setattr("copycat.raft.server.state_checks.UNEDITED_CHECK_BYTES_MAX", bytes_max)
+
+    async def scenario(cluster):
+        await (await (await cluster.client()).create("shop", OLD)).charge(1)
+        await asyncio.sleep(3)
+        await deploy(cluster, by_role(cluster)[1], cls=cls)
+        await asyncio.sleep(6)
+        assert bool(status(cluster, cluster.leader()).checked_index) == is_checked
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 600, "observer": None})
+
+
+def test_cluster_that_needed_no_repair_can_go_back():
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        await shop.charge(1)
+        for name in "abc":
+            await cluster.level()
+            await deploy(cluster, name)
+        await checked(cluster)
+        await shop.charge(2)
+        await asyncio.sleep(10)
+        for name in "abc":
+            cluster.releases.upgrade(name, Release.of(OLD))
+        await cluster.level()
+        await checked(cluster)
+        assert await shop.orders() == [(1, 101), (2, 101)]
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5, "observer": None})
+
+
+@pytest.mark.parametrize(("age_ms", "kept"), [(REPLACED_STATE_AGE_MS_MIN, [0, 1, 4]), (1, [2, 3, 4])])
+def test_repair_names_the_attribute_and_keeps_few_files(age_ms, kept, caplog, monkeypatch):
+    monkeypatch.setattr("copycat.io.storage.snapshots.REPLACED_STATE_AGE_MS_MIN", age_ms)
+
     async def scenario(cluster):
         cup = await (await cluster.client()).create("cup", Cup)
         name = by_role(cluster)[1]
+        paths = []
         for _ in range(5):
             await cup.roll({name: 6})
             await checked(cluster)
+            paths.append(max(saved(cluster, name)))
         assert repairs(cluster)[name] == 5
-        assert len(saved(cluster, name)) == REPLACED_STATES_RETAINED
+        assert sorted(saved(cluster, name)) == [paths[each] for each in kept]
 
     simulate(scenario, resources=[Cup], options=OPTIONS)
     assert "resource 'cup' of type 'test.cup' version 1 (self.shown). No edit" in caplog.text
@@ -283,17 +409,16 @@ def test_commands_commit_while_both_followers_receive_a_large_state():
     simulate(scenario, resources=[Dice], options={"check_interval": 3})
 
 
-def test_difference_in_a_built_in_resource_still_halts():
+def test_difference_still_halts_in_a_cluster_without_users_classes():
     async def scenario(cluster):
-        client, box = await opened(cluster)
+        client = await cluster.client()
         await (await client.create("count", DistributedCounter)).add()
         await cluster.level()
         name = by_role(cluster)[1]
         [*driver(cluster, name).executor.machines.hosts.values()][-1].machine._number += 1
-        await box.roll(**{name: 6})
         await halted(cluster, name)
 
-    simulate(scenario, resources=[Dice], options=OPTIONS)
+    simulate(scenario, options=OPTIONS)
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])

@@ -42,6 +42,7 @@ CORRUPT_SUFFIX = ".bad"
 DIVERGED_SUFFIX = ".diverged"
 REPLACED_SUFFIX = ".replaced"
 REPLACED_STATES_RETAINED = 3
+REPLACED_STATE_AGE_MS_MIN = 86_400_000
 PARTIAL_BACKUP_SUFFIX = ".part"  # for a backup that is being written
 
 
@@ -199,21 +200,27 @@ class Snapshots:
         return self._path(header.index, header.term) + DIVERGED_SUFFIX
 
     def copy_newest_as_replaced(self) -> str:
-        """Copy the newest snapshot for an operator before a repair, delete the oldest copies, and return the path.
+        """Copy the newest snapshot for an operator before a repair, delete surplus copies, and return the path.
+
+        The oldest copies stay for a day, because only the first of a series of repairs replaces undamaged data.
 
         Raises:
             OSError: If the file cannot be written.
         """
         file = self._retained_files[0]
         self.save_diverged_state(file.header, file.chunks(), REPLACED_SUFFIX)
-        copies = [
-            name
+        copies = sorted(
+            f"{self.directory}/{name}"
             for name in self._disk.list(self.directory)
             if name.endswith(REPLACED_SUFFIX)
             and parse_snapshot_file_name(self.name, name.removesuffix(REPLACED_SUFFIX))
-        ]
-        for name in sorted(copies)[:-REPLACED_STATES_RETAINED]:
-            self._disk.remove(f"{self.directory}/{name}")
+        )
+        while len(copies) > REPLACED_STATES_RETAINED:
+            try:
+                age_ms = file.header.time - open_snapshot(self._disk, copies[0]).header.time
+            except (CorruptionError, ForeignDirectoryError):
+                age_ms = REPLACED_STATE_AGE_MS_MIN
+            self._disk.remove(copies.pop(-2 if age_ms < REPLACED_STATE_AGE_MS_MIN else 0))
         return file.path + REPLACED_SUFFIX
 
     def save_diverged_state(

@@ -253,6 +253,9 @@ def start_transfer(raft: Raft, member: str, progress: Progress, *, is_repair: bo
             snapshot=_newest_snapshot(raft), is_repair=is_repair, last_progress_ms=raft.now
         )
         _send_chunks(raft, member, progress, progress.outgoing_snapshot)
+    elif not is_repair:
+        # The log was compacted past the follower. Appends that it must reject would crowd out the chunks.
+        progress.outgoing_snapshot.is_repair = False
 
 
 def on_repair_requested(raft: Raft, role: Leader, event: RepairRequested) -> None:

@@ -86,6 +86,7 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
     """Find out whose calls the start is about to replay, and warn if their code was edited."""
     if (check := edit_check_of(executor.machines)) is not None:
         check.code.note_replay(_blocks_after(executor.applied_index, log))
+        check.has_warned |= has_peers and bool(check.code.edited_methods())  # `edited_class` will warn
         if check.code.replayed_edits:
             _log.warning("%s", describe_edited_replay(check.code, has_peers=has_peers))
 

@@ -93,6 +93,11 @@ class StateRepairs:
             driver.snapshots.taker.request_snapshot().add_done_callback(partial(self._save, repair, self._snapshots))
             driver.wake()
 
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the latest repair has not succeeded. Its snapshot may keep arriving after it was given up."""
+        return self._repair is not None or self.failure is not None
+
     def _is_current(self, repair: Repair) -> bool:
         return self._driver.is_running and repair is self._repair and repair.role is self._driver.raft.role
 
