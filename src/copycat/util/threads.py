@@ -169,6 +169,9 @@ exit_callbacks: Final[dict[Callable[[], object], None]] = {}
 early_exit_callbacks: Final[dict[Callable[[], object], None]] = {}
 """Functions to call before `exit_callbacks`, while every Copycat is still open, newest first."""
 
+late_exit_callbacks: Final[dict[Callable[[], object], None]] = {}
+"""Functions to call after `exit_callbacks`, for the servers that are still running, newest first."""
+
 _exit_hook_pid = 0
 _exiting_pid = 0
 
@@ -204,7 +207,7 @@ class _ExitHook:
         is_exit = self._was_called or not threading.main_thread().is_alive()  # not `atexit._clear()`
         if is_exit and self._process_id == os.getpid():
             with ExitStack() as steps:  # so that Ctrl-C skips only the step that it interrupts
-                for step in [_stop_all_threads, *exit_callbacks, *early_exit_callbacks]:
+                for step in [_stop_all_threads, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
                     steps.callback(step)
 
 

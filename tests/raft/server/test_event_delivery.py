@@ -9,6 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import ProtocolError
 from copycat.io.transport.transport import Connection
 from copycat.raft.client.options import ClientState
+from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.entries import ItemKind, iterate_items
 from copycat.raft.protocol.levels import Level
@@ -73,7 +74,8 @@ class Stage:
     def __init__(self) -> None:
         self.sessions = Sessions()
         self.executor: Any = self  # whose sessions are these
-        self.delivery = EventDelivery(self)
+        self.context = ReplicaContext()
+        self.delivery = EventDelivery(self, has_peers=lambda: False)
         self.routes = 0
 
     def session(self, session_id: int = 1, level: int = Level.FIRST) -> ServerSession:

@@ -21,11 +21,13 @@ from copycat.raft.protocol.members import Change
 from copycat.raft.protocol.wire import encode_events, encode_events_part, encode_msgpack
 from copycat.testing.simulator.cluster import engine_of, simulate
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.test_repair_campaign import NEW, OLD
+from copycat_trials.workload.drift import DRIFT_RELEASES
 from tests.raft.server.test_state_checks import OPTIONS, Box, Dice, checked, opened
 from tests.raft.server.test_state_repairs import allow_repairs, by_role, driver, repairs  # noqa: F401
 
 pytestmark = pytest.mark.slow
+
+OLD, NEW = DRIFT_RELEASES.values()
 
 
 async def followers_client(cluster):
@@ -110,13 +112,8 @@ def test_users_timers_on_one_member_move_no_built_in_timer_to_another_index(coun
     simulate(scenario, resources=[OLD])
 
 
-UNSOLVED = pytest.mark.xfail(raises=AssertionError, strict=True, reason="each member decides a transaction by itself")
-
-
-@pytest.mark.parametrize(
-    ("commits", "later"),
-    [(True, []), pytest.param(True, ["next"], marks=UNSOLVED), pytest.param(False, [], marks=UNSOLVED)],
-)
+@pytest.mark.parametrize("later", [[], ["next"]])
+@pytest.mark.parametrize("commits", [True, False])
 def test_worker_at_a_follower_that_disagrees_about_a_transaction_gets_the_committed_jobs(commits, later):
     async def scenario(cluster):
         client, drifting = await followers_client(cluster)

@@ -137,6 +137,7 @@ class Customers:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(("place", "pause", "is_orderly"), [*itertools.product((0, 1, 2), (1.5, 8), (True, False))])
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(seed, place, pause, is_orderly):
@@ -147,7 +148,6 @@ def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(
         for name in names:
             await asyncio.sleep(pause)
             await deploy(cluster, name, is_orderly=is_orderly)
-        await asyncio.sleep(0.5)
         await checked(cluster)  # long before the ten minutes are over
         stored = await customers.finish()
         assert stored == customers.told or not is_orderly
@@ -157,6 +157,7 @@ def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("seed", seeds(10, quick=2))
 def test_faults_at_any_point_of_a_repair_lose_no_call_and_no_event(seed):
     async def scenario(cluster):
@@ -347,6 +348,7 @@ def test_repair_names_the_attribute_and_keeps_few_files(age_ms, kept, caplog, mo
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("outvotes_leader", [False, True])
 def test_class_that_always_differs_is_repaired_ever_less_often(outvotes_leader):
     async def scenario(cluster):
@@ -461,3 +463,54 @@ def test_busy_sole_member_keeps_its_results_and_new_members_repeat_no_old_call()
         assert not any(repairs(cluster).values())
 
     simulate(scenario, 1, resources=[OLD], options=OPTIONS)
+
+
+def test_member_without_memory_for_a_repair_reports_that_and_keeps_serving(monkeypatch):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        name = by_role(cluster)[1]
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.nodes[name].server.memory, "repair_shortage", lambda _size: "it lacks 9 MiB")
+            await box.roll(**{name: 6})
+            await asyncio.sleep(5)
+            assert "cannot be repaired, because it lacks 9 MiB" in status(cluster, name).check_problem
+            assert "states_differ" in [each.name for each in status(cluster, name).problems]
+            await box.roll()
+            await cluster.level()
+            assert faces(cluster) == {0, 6}
+        await checked(cluster)
+        assert faces(cluster) == {0}
+
+    simulate(scenario, resources=[Dice], options=OPTIONS)
+
+
+def test_learner_is_repaired_and_never_wins():
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        for name in "bc":
+            cluster.join(name, vote=False)
+            await asyncio.sleep(3)
+        await box.roll(b=6, c=6)
+        await checked(cluster)
+        assert (faces(cluster), repairs(cluster)) == ({0}, {"a": 0, "b": 1, "c": 1})
+
+    simulate(scenario, 1, resources=[Dice], options=OPTIONS)
+
+
+def test_damaged_built_in_resource_stays_in_the_status_although_an_edit_explains_the_repair():
+    async def scenario(cluster):
+        client = await cluster.client()
+        shop = await client.create("shop", OLD)
+        await (await client.create("count", DistributedCounter)).add()
+        name = by_role(cluster)[1]
+        await deploy(cluster, name)
+        await cluster.level()
+        [*driver(cluster, name).executor.machines.hosts.values()][-1].machine._number += 1
+        for order in range(2):
+            await shop.charge(order)
+            await checked(cluster)
+        assert repairs(cluster)[name] == 2
+        assert "'count'" in status(cluster, name).check_problem
+        assert "different code. That has changed a built-in resource" in status(cluster, name).check_problem
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})

@@ -5,8 +5,8 @@ leader sends its newest snapshot file in chunks. Heartbeats continue, so the tra
 verifies the snapshot, stores it durably and loads it into a new state machine. The snapshot then replaces the
 follower's log and state in one step. A new leader starts over, because each member takes its own snapshots.
 
-A member with an empty log gets the snapshot, too. So does a follower that requests a *repair* of its state. It keeps
-its log, and goes on receiving entries, because the quorum may need it.
+With users' classes, a member with an empty log gets the snapshot, too. So does a follower that requests a *repair* of
+its state. That follower keeps its log, and goes on receiving entries, because the quorum may need it.
 
 Chunks are numbered, and pipelined as far as the link allows (`SendWindow`). The follower handles them in order. Each
 response states the number of the latest chunk handled, and how many bytes the follower has. If bytes up to that chunk

@@ -9,11 +9,14 @@ The applied index therefore never decreases, and the log does not change. The fo
 event of the skipped entries, so the snapshot has these events. If a step fails, or the term ends, the follower
 continues with its own state until a later check.
 
+This has nothing to do with the command `copycat repair`, which is in `raft/offline`.
+
 Source: protocol §8.10; docs/decisions/0014-states-are-compared-while-the-cluster-runs.md.
 """
 
 import asyncio
 import logging
+from collections.abc import Callable, Iterable
 from functools import partial
 
 from msgspec import Struct
@@ -23,11 +26,12 @@ from copycat.raft.core.events import RepairRequested
 from copycat.raft.core.follower import Follower
 from copycat.raft.core.snapshot_transfer import PROGRESS_TIMEOUT_MS, SNAPSHOT_LOAD_BYTES_PER_MS
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.protocol.status import StateCheckResult, StateVerdict
-from copycat.raft.protocol.wire import HEADER_REPAIR_REQUEST, Tag, encode_msgpack, unpack
+from copycat.raft.protocol.status import RepairStep, StateCheckResult, StateVerdict
+from copycat.raft.protocol.wire import HEADER_REPAIR, Tag, encode_msgpack, unpack
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.disk import DiskWorker
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.memory import MemoryMonitor
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +43,7 @@ class Repair(Struct, kw_only=True):
         role: The role in which the repair began. The repair ends with that role.
         difference: Names the resources and attributes that differ.
         is_explained: Whether the members have run different code for these resources.
+        changes_builtin: Whether the data of a built-in resource differs.
         progress_ms: When the repair began, or `received_bytes` last grew.
     """
 
@@ -46,6 +51,7 @@ class Repair(Struct, kw_only=True):
     leader: str
     difference: str
     is_explained: bool
+    changes_builtin: bool
     progress_ms: int
     received_bytes: int = 0
     is_requested: bool = False
@@ -54,30 +60,53 @@ class Repair(Struct, kw_only=True):
 class StateRepairs:
     """Runs both sides of a repair. Use this class only on the event-loop thread.
 
+    Args:
+        check_soon: Makes this leader start a state check soon.
+
     Attributes:
         count: How often this process has replaced its state.
         failure: Why the latest repair failed, until a repair or a check succeeds.
-        unexplained: Describes the latest repair that no edit explains, until the process ends.
+        lasting_problem: Describes the latest repair that has changed a built-in resource, or else the latest that no
+            edit explains, until the process ends.
         saved_path: The file with the former state, or "" once this member has led or has passed a check. Until then,
             further repairs save nothing, so that they do not displace a file whose results callers have seen.
+        equal_indices: On the leader, the latest index at which each member is known to have had the leader's state.
+        waiting_members: On the leader, the followers whose repairs are in progress.
+        last_step_ms: On the leader, when a follower last reported a step of its repair.
+        failed_members: On the leader, the followers whose latest repair has failed.
     """
 
-    def __init__(self, driver: Driver, peers: Peers, snapshots: Snapshots | None, worker: DiskWorker) -> None:
+    def __init__(
+        self,
+        driver: Driver,
+        peers: Peers,
+        snapshots: Snapshots | None,
+        worker: DiskWorker,
+        memory: MemoryMonitor,
+        check_soon: Callable[[], None],
+    ) -> None:
         self.count = 0
         self.failure: str | None = None
-        self.unexplained: str | None = None
+        self.lasting_problem: str | None = None
         self.saved_path = ""
+        self.equal_indices: dict[str, int] = {}
+        self.waiting_members: set[str] = set()
+        self.last_step_ms = 0
+        self.failed_members: set[str] = set()
+        self._has_changed_builtin = False
+        self._memory = memory
+        self._check_soon = check_soon
         self._driver = driver
         self._peers = peers
         self._snapshots = snapshots
         self._worker = worker
         self._repair: Repair | None = None
-        self._requests: dict[str, int] = {}  # the applied index of each follower that waits for a new snapshot
+        self._requests: dict[str, tuple[int, int]] = {}  # the applied index and step of each that needs a snapshot
         self._is_taking_snapshot = False
 
     # -- the follower --------------------------------------------------------------------------------------------------
 
-    def begin(self, leader: str, difference: str, *, is_explained: bool) -> None:
+    def begin(self, leader: str, difference: str, *, is_explained: bool, changes_builtin: bool) -> None:
         """Start a repair, unless one is in progress or `leader` no longer leads."""
         driver = self._driver
         role = driver.raft.role
@@ -85,11 +114,19 @@ class StateRepairs:
             return
         role.awaits_repair = True
         repair = self._repair = Repair(
-            role=role, leader=leader, difference=difference, is_explained=is_explained, progress_ms=driver.now_ms()
+            role=role,
+            leader=leader,
+            difference=difference,
+            is_explained=is_explained,
+            changes_builtin=changes_builtin or driver.executor.context.transactions.deviates,
+            progress_ms=driver.now_ms(),
         )
+        if self._give_up_without_memory():
+            return
         if self._snapshots is None or self.saved_path:
             self._request(repair)
         else:
+            self._tell_leader(RepairStep.SAVING)  # so that both members take their snapshots at the same time
             driver.snapshots.taker.request_snapshot().add_done_callback(partial(self._save, repair, self._snapshots))
             driver.wake()
 
@@ -97,6 +134,12 @@ class StateRepairs:
     def is_unfinished(self) -> bool:
         """Whether the latest repair has not succeeded. Its snapshot may keep arriving after it was given up."""
         return self._repair is not None or self.failure is not None
+
+    def _give_up_without_memory(self) -> bool:
+        shortage = self._memory.repair_shortage(self._driver.snapshots.newest_snapshot_bytes)
+        if shortage:
+            self.give_up(shortage)
+        return bool(shortage)
 
     def _is_current(self, repair: Repair) -> bool:
         return self._driver.is_running and repair is self._repair and repair.role is self._driver.raft.role
@@ -109,8 +152,18 @@ class StateRepairs:
                 return
             if error is not None:
                 self.give_up(f"its own state cannot be saved first: {error}")
-            else:
-                self.saved_path = paths[0]
+                return
+            self.saved_path = paths[0]
+            # After a crash, the member may start from the leader's snapshot without ever reporting the end.
+            _log.warning(
+                "%s differs from %s in %s. It has saved its state in %s, and asks for the leader's state",
+                self._driver.raft.member_id,
+                repair.leader,
+                repair.difference,
+                self.saved_path,
+                extra={"path": self.saved_path},
+            )
+            if not self._give_up_without_memory():  # only now is the present size of the state known
                 self._request(repair)
 
         if snapshot.cancelled():
@@ -122,12 +175,21 @@ class StateRepairs:
 
     def _request(self, repair: Repair) -> None:
         repair.is_requested = True
-        self._send(repair.leader, HEADER_REPAIR_REQUEST.pack(Tag.REPAIR_REQUEST, self._driver.executor.applied_index))
+        self._tell_leader(RepairStep.NEEDS_SNAPSHOT)
+
+    def _tell_leader(self, step: RepairStep) -> None:
+        raft = self._driver.raft
+        if raft.leader is not None and not raft.is_leader:
+            self._send(
+                raft.leader, HEADER_REPAIR.pack(Tag.REPAIR, step, raft.term, self._driver.executor.applied_index)
+            )
 
     def poll(self) -> None:
         """Repeat a request that may have been lost, or end a stalled repair. Call this about once a second."""
         repair = self._repair
         if repair is None or not self._is_current(repair):
+            if self._driver.executor.context.transactions.deviates:
+                self._tell_leader(RepairStep.NEEDS_CHECK)
             return
         now = self._driver.now_ms()
         incoming = repair.role.incoming_snapshot
@@ -147,7 +209,14 @@ class StateRepairs:
             repair.role.awaits_repair = False
             own = self._driver.raft.member_id
             self.failure = f"states differ in {repair.difference}, and {own} cannot be repaired, because {reason}"
+            self._tell_leader(RepairStep.FAILED)
             self._driver.wake()
+
+    def on_agreement(self) -> None:
+        """Forget the earlier repairs, because a check has found this member's state in a quorum."""
+        if not self._driver.raft.awaits_repair:  # otherwise a later check has already found a difference
+            self._repair = self.failure = None
+            self.saved_path = ""
 
     def on_snapshot_installed(self) -> None:
         """Report the end of the repair in progress, if any."""
@@ -156,43 +225,76 @@ class StateRepairs:
         if repair is None:
             return
         self.count += 1
+        if repair.role is self._driver.raft.role:
+            self._tell_leader(RepairStep.INSTALLED)
         cause = "The members have run different code" if repair.is_explained else "No edit of the class explains that"
         text = (
             f"{self._driver.raft.member_id} has replaced its state with that of {repair.leader} at index "
             f"{self._driver.executor.applied_index}, because they differed in {repair.difference}. {cause}"
         )
+        if repair.changes_builtin:
+            text += ". That has changed a built-in resource"
         if self.saved_path:
             text += f". Its former state is in {self.saved_path}"
         _log.error("%s", text, extra={"index": self._driver.executor.applied_index, "path": self.saved_path})
-        if not repair.is_explained:
-            self.unexplained = text
+        self._has_changed_builtin |= repair.changes_builtin
+        if repair.changes_builtin or not (repair.is_explained or self._has_changed_builtin):
+            self.lasting_problem = text
 
     # -- the leader ----------------------------------------------------------------------------------------------------
 
-    def handle_request(self, member: str, frame: bytes) -> None:
-        """Handle a REPAIR_REQUEST frame.
+    def handle_frame(self, member: str, frame: bytes) -> None:
+        """Handle a follower's REPAIR frame.
 
         Raises:
             ProtocolError: When the frame is malformed.
         """
-        _, self._requests[member] = unpack(HEADER_REPAIR_REQUEST, frame)
-        self.serve_requests()
+        _, step, term, index = unpack(HEADER_REPAIR, frame)
+        if term != self._driver.raft.term or not self._driver.raft.is_leader:
+            return
+        self._requests.pop(member, None)
+        self.waiting_members.discard(member)
+        if step != RepairStep.NEEDS_CHECK:
+            self.last_step_ms = self._driver.now_ms()
+        if step in (RepairStep.SAVING, RepairStep.NEEDS_SNAPSHOT):
+            self._requests[member] = index, step
+            self.waiting_members.add(member)
+            self.serve_requests()
+        elif step == RepairStep.INSTALLED:
+            self.on_states_equal([member], index)
+        elif step == RepairStep.FAILED:
+            self.failed_members.add(member)
+        elif step == RepairStep.NEEDS_CHECK and member not in self.failed_members:  # failures keep their backoff
+            self._check_soon()
+
+    def on_states_equal(self, members: Iterable[str], index: int) -> None:
+        """Note that `members` had this leader's state at `index`."""
+        for member in members:
+            self.equal_indices[member] = max(index, self.equal_indices.get(member, 0))
+            self.waiting_members.discard(member)
+            self.failed_members.discard(member)
+
+    def stop_leading(self) -> None:
+        """Forget the followers' repairs, which end with the term."""
+        self._requests.clear()
+        self.waiting_members.clear()
+        self.failed_members.clear()
 
     def serve_requests(self) -> None:
         """Send a snapshot to the followers that wait for one, or prepare it. Call this on every heartbeat."""
         driver = self._driver
         admission = driver.requests.admission
         if admission is None or not driver.is_running:
-            self._requests.clear()
             return
-        for member, index in [*self._requests.items()]:
+        for member, (index, step) in [*self._requests.items()]:
             if index < driver.snapshots.taker.newest_snapshot_index:
                 del self._requests[member]
-                driver.post(RepairRequested(member))
+                if step == RepairStep.NEEDS_SNAPSHOT:
+                    driver.post(RepairRequested(member))
         if not self._requests or self._is_taking_snapshot:
             return
         # The snapshot must be ahead, because a follower's own snapshot at the same index could overwrite its file.
-        if max(self._requests.values()) < driver.executor.applied_index:
+        if max(index for index, _ in self._requests.values()) < driver.executor.applied_index:
             self._is_taking_snapshot = True
             driver.snapshots.taker.request_snapshot().add_done_callback(self._on_snapshot_taken)
         else:
@@ -202,7 +304,7 @@ class StateRepairs:
     def _on_snapshot_taken(self, snapshot: "asyncio.Future[int]") -> None:
         self._is_taking_snapshot = False
         if not snapshot.cancelled() and (error := snapshot.exception()) is not None:
-            for member, index in self._requests.items():
+            for member, (index, _) in self._requests.items():
                 verdict = StateVerdict(index, StateCheckResult.NO_SNAPSHOT, [], str(error))
                 self._send(member, bytes([Tag.STATE_VERDICT]) + encode_msgpack(verdict))
             self._requests.clear()

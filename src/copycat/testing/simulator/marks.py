@@ -45,6 +45,15 @@ from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.members import Configuration, decode_configuration
 from copycat.raft.protocol.messages import AppendResponse, PreVoteResponse, TimeoutNow, VoteResponse
 
+REPAIR_FAULT_KINDS: Final = ("a crash", "a partition", "a leader change", "a membership change", "a disk fault")
+REPAIR_STEPS: Final = ("saved the state", "asked for the snapshot", "received it", "loaded it", "had just ended")
+
+
+def repair_fault_mark(kind: str, step: str) -> str:
+    """Return the mark for a fault during a step of a repair. These marks are too rare to be required in MARKS."""
+    return f"{kind} while a repair {step}"
+
+
 MARKS: Final = (
     "a conflicting tail was truncated",
     "a follower refused what did not follow its log",
@@ -100,6 +109,8 @@ MARKS: Final = (
     "a level rose after members were upgraded",
     "a level rose amid what clients sent",
     "one member held a level back",
+    "a member was repaired",
+    "a leader evicted sessions after a transaction",
 )
 
 MANY_REMOVED_MEMBERS_THRESHOLD = 500
@@ -138,7 +149,7 @@ class Marks:
         self.is_member_down: Callable[[str], bool] = lambda _member: False
 
     def reach(self, mark: str) -> None:
-        """Increment the test-coverage counter named `mark`, which must be in MARKS."""
+        """Increment the test-coverage counter named `mark`, which is in MARKS or from `repair_fault_mark`."""
         self.reached[mark] += 1
 
     def before_step(self, raft: Raft, events: Iterable[Event]) -> None:

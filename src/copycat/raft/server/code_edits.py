@@ -1,0 +1,87 @@
+"""Tracks which members run edited code of users' classes.
+
+The log records the schemas and code digests that all members last had in common, and each member announces its own in
+the handshake. Code that differs from the record counts as *edited*. Digests miss some edits, such as those in
+libraries, so they only help to choose the winner of a difference, and to explain it.
+
+Source: protocol §8.10.
+"""
+
+from collections.abc import Mapping
+
+from copycat.raft.protocol.entries import Capability, schema_digest_capability
+from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
+from copycat.util.class_edits import CODE_SUFFIX
+
+
+class CodeEdits:
+    """What one member knows about the code that has computed the cluster's state.
+
+    Attributes:
+        verified_index: The latest check at which this member agreed with a quorum, and no user's resource was skipped.
+    """
+
+    def __init__(self, driver: Driver, identity: Identity) -> None:
+        self.verified_index = 0
+        self._driver = driver
+        self._identity = identity
+        self._last_index_at_start = driver.raft.log.last_index
+        self._edit_indices: dict[str, int] = {}  # by type: the end of the log when other code was last seen
+        self._other_code_term = 0  # the latest term since `verified_index` whose leader ran other code, or 0
+        self._note_edits()
+
+    def edited_types(self) -> list[str]:
+        """Return the types of which this member has seen other code than its own since `verified_index`."""
+        self._note_edits()
+        return [name for name, index in self._edit_indices.items() if index >= self.verified_index]
+
+    def _note_edits(self) -> None:
+        recorded = self._recorded_schemas()
+        announcements = self._identity.announced_types.values()
+        for key, own in self._driver.executor.machines.schemas.items():
+            name = key[0].removesuffix(CODE_SUFFIX)
+            version = key[1]
+            digest = schema_digest_capability(key, own)
+            peer_differs = any((name, version) in types and digest not in types for types in announcements)
+            if peer_differs or recorded[key] != own:
+                self._edit_indices[f"{name} {version}"] = self._driver.raft.log.last_index
+
+    def _recorded_schemas(self) -> dict[Capability, str]:
+        """Return the log's schema for each of this member's types, or the member's own schema if the log has none."""
+        executor = self._driver.executor
+        return {key: executor.context.schemas.get(key) or own for key, own in executor.machines.schemas.items()}
+
+    def runs_same_code(self, member: str) -> bool:
+        """Return whether `member` runs this member's code, as far as is known."""
+        return self._announces(member, self._driver.executor.machines.schemas)
+
+    def runs_recorded_code(self, member: str) -> bool:
+        """Return whether `member`, which may be this member, runs unedited code, as far as is known."""
+        executor = self._driver.executor
+        if member == self._driver.raft.member_id:
+            return self._recorded_schemas() == executor.machines.schemas
+        return self._announces(member, executor.context.schemas)
+
+    def _announces(self, member: str, schemas: Mapping[Capability, str]) -> bool:
+        types = self._identity.announced_types.get(member)
+        return types is None or all(
+            schema_digest_capability(key, text) in types for key, text in schemas.items() if text
+        )
+
+    def has_only_unedited_results(self) -> bool:
+        """Return whether only the recorded code has computed this state and callers' results since `verified_index`."""
+        own = self._driver.raft.member_id
+        start = self._identity.starts.get(own)
+        # The previous process may have run any code, such as a bad release that was then rolled back.
+        has_restarted = start is not None and start.number > 1 and self.verified_index <= self._last_index_at_start
+        return not has_restarted and not self._other_code_term and self.runs_recorded_code(own)
+
+    def on_leader_known(self, leader: str) -> None:
+        if not self.runs_same_code(leader):
+            self._other_code_term = self._driver.raft.term
+
+    def on_state_verified(self, index: int, term: int) -> None:
+        self.verified_index = index
+        if term > self._other_code_term:
+            self._other_code_term = 0
