@@ -21,6 +21,7 @@ from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import MEMBER_NAMES, SimulatedCluster
 from copycat.testing.simulator.hindrance import Hindrance
 from copycat.testing.simulator.loop import Host
+from copycat.testing.simulator.releases import Release
 from copycat_trials.nemesis import (
     DECIMAL_PLACES,
     Arguments,
@@ -30,6 +31,8 @@ from copycat_trials.nemesis import (
     FaultArgumentPicker,
     FaultTarget,
 )
+from copycat_trials.workload.drift import DRIFT_RELEASES
+from copycat_trials.workload.workload import MACHINES
 
 # -- processes and machines --------------------------------------------------------------------------------------------
 
@@ -799,6 +802,26 @@ def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
     cluster.releases.upgrade(member, replace(latest, options={"level_max": 1}) if kind == "held-back" else None)
 
 
+def _draw_deployment(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:
+    kind = picker.rng.choice(("old", "new", "new"))
+    return {"member": picker.member(), "kind": kind, "orderly": float(picker.rng.random() < 0.5)}
+
+
+def _deploy(cluster: SimulatedCluster, member: str, kind: str, orderly: float) -> EndFaultCallback:
+    """Stop or kill a member, and return a function that starts it with the class `DRIFT_RELEASES[kind]`."""
+    if orderly:
+        cluster.stop(member)
+    else:
+        cluster.crash(member)
+
+    def start() -> None:
+        cluster.crash(member)
+        cluster.releases.upgrade(member, Release.of(*MACHINES, DRIFT_RELEASES[kind]))
+        cluster.revive(member)
+
+    return start
+
+
 # -- faults during bootstrap, and permanent faults ---------------------------------------------------------------------
 
 
@@ -928,6 +951,7 @@ FAULTS: dict[str, Fault] = {
     "hand-over": Fault(draw=_draw_transferee, begin=_transfer_leadership, has_duration=False),
     "unwise-change": Fault(draw=_draw_unsafe_change, begin=_request_unsafe_change),
     "upgrade": Fault(draw=_draw_upgrade, begin=_upgrade, has_duration=False),
+    "deploy": Fault(draw=_draw_deployment, begin=_deploy),
     "silent-heir": Fault(draw=_draw_unresponsive_transferee, begin=_transfer_to_unresponsive_member),
     "pause-client": replace(PAUSE, draw=_draw_client_as_host_argument),
     "suspend-client": replace(SUSPEND, draw=_draw_suspended_client),

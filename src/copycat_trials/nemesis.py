@@ -217,7 +217,7 @@ class Nemesis:
 
         def inject(name: str, left: float) -> None:
             if not self._is_stopped and cluster.now < before:
-                schedule_next(left - self._try_inject(picker, name))
+                schedule_next(left - self.try_inject(picker, name))
 
         schedule_next(times, first)
 
@@ -230,17 +230,17 @@ class Nemesis:
 
         def inject_next() -> None:
             if not self._is_stopped and left:
-                if self._try_inject(picker, left[0]):
+                if self.try_inject(picker, left[0]):
                     del left[0]
                 else:
-                    self._try_inject(picker, "reinforce")
+                    self.try_inject(picker, "reinforce")
                 self.cluster.call_at(
                     round(self.cluster.now + FAULT_SEQUENCE_INTERVAL_SECONDS, DECIMAL_PLACES), inject_next
                 )
 
         self.cluster.call_at(round(at, DECIMAL_PLACES), inject_next)
 
-    def _try_inject(self, picker: FaultArgumentPicker[FaultTarget], name: str) -> bool:
+    def try_inject(self, picker: FaultArgumentPicker[FaultTarget], name: str) -> bool:
         """Draw and inject the named fault, and return whether that was possible in the cluster's current state."""
         now = self.cluster.now
         fault = self._faults[name]

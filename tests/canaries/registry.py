@@ -11,6 +11,7 @@ from tests.canaries.lasting import LASTING
 from tests.canaries.later import LATER
 from tests.canaries.leadership import LEADERSHIP
 from tests.canaries.life import LIFE
+from tests.canaries.repairs import REPAIRS
 from tests.canaries.resources import RESOURCES
 from tests.canaries.returning import RETURNING
 from tests.canaries.rights import RIGHTS
@@ -34,6 +35,7 @@ CANARIES: tuple[Canary, ...] = (
     *STORAGE,
     *STALLS,
     *SCANS,
+    *REPAIRS,
     *DOWNTIME,
     *SESSIONS,
     *RESOURCES,

@@ -22,8 +22,8 @@ RESOURCES = (
     Canary(
         name="Operations are done together although a check refuses",
         module="copycat.resource.manager",
-        before="result = refused or failure or self._apply_steps(steps)",
-        after="result = self._apply_steps(steps)",
+        before="if rejection := refused or failure:",
+        after="if rejection := None:",
         danger="writes are applied whose lock is another's, and transactions whose reads are old",
         judges=("39", "40"),
     ),

@@ -32,7 +32,12 @@ SIMULATIONS = {
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 
-ALONE = {"losses": "with_data_loss", "standstills": "with_leader_stalls", "scans": "with_sessions_ending_in_scans"}
+ALONE = {
+    "losses": "with_data_loss",
+    "standstills": "with_leader_stalls",
+    "scans": "with_sessions_ending_in_scans",
+    "repairs": "with_repairs",
+}
 """Of clusters a part that is searched for itself, because few seeds have it: how their settings are drawn."""
 
 IN_VAIN = re.compile(r"waited [\d.]+ s for")

@@ -61,7 +61,22 @@ SLOW_APPLY_FAULTS = ("slow-commands", "slow-replay")
 SLOW_APPLY_SEED_FRACTION = 0.2
 """The fraction of seeds that add SLOW_APPLY_FAULTS to their other faults."""
 
-SPECIAL_PURPOSE_FAULTS = ("renew", "upgrade", "forget", "long-scan", *SLOW_APPLY_FAULTS)
+REPAIR_SEED_FRACTION = 0.12
+"""The fraction of seeds in which members keep differing in a user's class, and repair each other."""
+WORKLOADS_BESIDE_REPAIRS = (
+    "queue",
+    "expiry",
+    "transactions",
+    "watch",
+    "topic",
+    "map",
+    "election",
+    "workers",
+    "guards",
+    "reads",
+)
+
+SPECIAL_PURPOSE_FAULTS = ("renew", "deploy", "upgrade", "forget", "long-scan", *SLOW_APPLY_FAULTS)
 GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
 """The faults that may start at any time, and any number of times."""
 
@@ -90,7 +105,7 @@ Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 SLOW_LINK_BYTES_PER_ELECTION_TIMEOUT = 800_000  # bytes per election timeout
 
 OPTIONAL_WORKLOADS = tuple(
-    kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "slow-commands", "session-ends")
+    kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "drift", "slow-commands", "session-ends")
 )
 """The workloads that only some seeds run.
 
@@ -120,6 +135,7 @@ SPECIAL_CONDITION_PREDICATES: dict[str, Callable[["Settings"], bool]] = {
     "users without all rights": lambda settings: "rights" in settings.work,
     "writes that rest on a lock": lambda settings: "guards" in settings.work,
     "transactions": lambda settings: "transactions" in settings.work,
+    "members that differ": lambda settings: "drift" in settings.work,
     "tiny bounds": lambda settings: bool(settings.knobs),
     "commands that take time": lambda settings: "slow-commands" in settings.work,
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
@@ -200,7 +216,10 @@ class Settings:
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
-        drawn = cls.draw(Random(f"{seed}/settings")).with_upgrade(Random(f"{seed}/upgrade"))
+        drawn = cls.draw(Random(f"{seed}/settings"))
+        if (rng := Random(f"{seed}/repairs")).random() < REPAIR_SEED_FRACTION:
+            return drawn.with_repairs(rng)
+        drawn = drawn.with_upgrade(Random(f"{seed}/upgrade"))
         if drawn.election_timeout_ms == RaftConfig().election_timeout_ms and not drawn.mixed:
             drawn = replace(drawn, disk_stall=DISK_STALL_SECONDS)
         drawn = drawn.with_optional_workloads(seed).with_random_knobs_and_intervals(Random(f"{seed}/incremental"))
@@ -321,6 +340,26 @@ class Settings:
             faults=DATA_LOSS_FAULTS,
             work=("map", "reads"),
         )
+
+    def with_repairs(self, rng: Random) -> "Settings":
+        """Return a copy of the settings in which a user's class is edited and drifts, beside built-in resources."""
+        faults = [each for each in self.faults if each != "forget"]  # restarts would hide that loss
+        drawn = replace(
+            self,
+            members=rng.choice((2, 3, 3, 3, 5)),
+            clients=3,
+            install_bytes_max=rng.choice((1000, 4000)),
+            forming=0.0,
+            former=0,
+            pace=1.5,
+            work=("drift", "lock", *rng.sample(WORKLOADS_BESIDE_REPAIRS, 2)),
+            fault_pause=rng.choice((2.0, 4.0)),
+            fault_length=min(4.0, self.fault_length),
+            faults=(*faults, *["deploy"] * max(1, len(faults))),
+            last=(),
+        ).with_random_knobs_and_intervals(rng)
+        knobs = [each for each in drawn.knobs if not each.startswith("hashed-sections")]  # edits must be recognized
+        return replace(drawn, knobs=tuple(knobs), check_interval=rng.choice((1.0, 2.0)), backup_interval=0.0)
 
     def with_slow_applying(self) -> "Settings":
         """Return a copy of the settings that adds slow commands and slow replays to the other faults.

@@ -22,6 +22,7 @@ from copycat_trials.workload.claims import (
     SemaphoreWorkload,
 )
 from copycat_trials.workload.counter import CounterWorkload
+from copycat_trials.workload.drift import DriftWorkload
 from copycat_trials.workload.etcd import EtcdWorkload
 from copycat_trials.workload.expiry import ExpiryWorkload
 from copycat_trials.workload.function_cache import FunctionCacheWorkload
@@ -59,6 +60,7 @@ STANDARD_WORKLOADS: dict[str, type[ResourceWorkload]] = {
 WORKLOADS: dict[str, type[ResourceWorkload]] = {
     **STANDARD_WORKLOADS,
     "bulk": BulkWorkload,
+    "drift": DriftWorkload,
     "slow-commands": SlowCommandsWorkload,
     "rights": RightsWorkload,
     "watch": WatchWorkload,

@@ -40,3 +40,14 @@ def test_different_seeds_produce_different_traces_and_settings() -> None:
 def test_previously_isolated_leader_may_step_down_just_after_healing() -> None:
     """The followers still followed the isolated leader. Only the next leader must keep its leadership."""
     assert run_seed(200039, seconds=15).problems == []
+
+
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("seed", [42, 43, 56, 57, 60, 75])
+def test_seed_with_repairs_passes_and_its_script_repeats_it(seed: int) -> None:
+    report = run_seed(seed, seconds=8)
+
+    assert not report.problems, report
+    assert report.marks["a member was repaired"]
+    assert run_seed(seed, seconds=8, actions=report.actions).trace == report.trace
