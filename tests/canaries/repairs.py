@@ -6,16 +6,10 @@ REPAIRS = (
     Canary(
         name="A repair discards the entries after its snapshot",
         module="copycat.raft.core.snapshot_transfer",
-        before="""
-            raft.applied_index = snapshot.index
-            raft.effects.append(InstallSnapshot(snapshot, event.state, keeps_log=True))
-        """,
-        after="""
-            raft.applied_index = snapshot.index
-            raft.effects.append(InstallSnapshot(snapshot, event.state))
-        """,
+        before="raft.effects.append(InstallSnapshot(snapshot, event.state, keeps_log=True))",
+        after="raft.effects.append(InstallSnapshot(snapshot, event.state))",
         danger="a follower loses entries that it has acknowledged",
-        judges=("7", "InvariantError", "LogError"),
+        judges=("7",),
         simulation="repairs",
     ),
     Canary(

@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 from random import Random
 
 from copycat.raft.core.follower import Follower
+from copycat.raft.machine.snapshot import Section
 from copycat.raft.server import state_checks
 from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import SimulatedCluster
@@ -129,8 +130,11 @@ async def wait_for_agreement(cluster: SimulatedCluster, workload: DriftWorkload)
     last_index = max(each.raft.log.last_index for each in _drivers(cluster).values())
 
     def agree() -> bool:
-        drivers = _drivers(cluster).values()
-        return len(drivers) == 1 or all(each.requests.state_checks.checked_index > last_index for each in drivers)
+        members = [each.requests.state_checks for each in _drivers(cluster).values()]
+        index = min(each.checked_index for each in members)
+        # A check skips the sessions while they hold results or events from a snapshot.
+        has_sessions = all(each._own_hashes(index).get(Section.SESSIONS) for each in members)
+        return len(members) == 1 or (index > last_index and has_sessions)
 
     await cluster.until(agree, AGREEMENT_TIMEOUT_SECONDS, "all members to agree")
     cluster.invariants.allows_repairs = False
