@@ -11,7 +11,7 @@ x-member: &member
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  mem_limit: 1g # for 400 MiB in use, or 250 with your own classes: see docs/how-to/deploy.md
+  mem_limit: 1g # for 400 MiB in use, or 200 with your own classes: see docs/reference/limits.md
   stop_grace_period: 30s
   healthcheck:
     test: # without a proxy that the environment may name

@@ -82,7 +82,7 @@ spec:
             failureThreshold: 3
           resources:
             requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 1Gi} # for 400 MiB in use, or 250 with your own classes: see docs/how-to/deploy.md
+            limits: {memory: 1Gi} # for 400 MiB in use, or 200 with your own classes: see docs/reference/limits.md
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -133,7 +133,7 @@ async def test_signal_handlers_of_the_application_do_not_matter(
     finally:
         signal.signal(signal.Signals[number], before)
     assert children
-    assert "has failed" not in caplog.text
+    assert "failed" not in caplog.text
 
 
 async def test_close_kills_the_child(tmp_path, monkeypatch, children):
@@ -191,7 +191,7 @@ async def test_only_a_large_state_is_worth_a_fork(tmp_path, children, caplog, ki
             await shelves.stock(count)
             await cc.take_snapshot()
         assert children
-        assert "has failed" not in caplog.text
+        assert "failed" not in caplog.text
 
 
 @pytest.mark.long
@@ -208,7 +208,7 @@ async def test_child_may_compute_for_longer_than_it_may_be_idle(tmp_path, monkey
         await cc.create("shop", Shop)
         await cc.take_snapshot()
     assert children
-    assert "has failed" not in caplog.text
+    assert "failed" not in caplog.text
 
 
 async def test_warning_has_the_error_of_the_child(tmp_path, monkeypatch, caplog):
@@ -216,7 +216,7 @@ async def test_warning_has_the_error_of_the_child(tmp_path, monkeypatch, caplog)
     async with replica(tmp_path) as cc:
         await cc.create("shop", Shop)
         await cc.take_snapshot()
-    assert "itself: OSError: [Errno 9]" in caplog.text
+    assert "pause commands: OSError: [Errno 9]" in caplog.text
 
 
 @pytest.mark.parametrize("shared", [False, True])
@@ -307,6 +307,18 @@ async def test_pickling_counts_towards_the_pause_of_its_resource(tmp_path, monke
         await cc.create("shelves", PickledShelves)
         await cc.take_snapshot()
         assert "resource 'shelves'" in str(parts)
+
+
+async def test_child_that_pickles_needs_more_room(tmp_path, monkeypatch, children):
+    monkeypatch.setattr(forks, "has_room_for_copies", lambda copies, _: copies <= 5)
+    async with replica(tmp_path, PickledShelves) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+        assert children
+        await cc.create("shelves", PickledShelves)
+        count = len(children)
+        await cc.take_snapshot()
+        assert len(children) == count
 
 
 async def test_fork_is_a_part_of_the_pause_on_its_own(tmp_path, monkeypatch):

@@ -43,6 +43,9 @@ STEPS_PER_HEARTBEAT: Final = 64
 MEMORY_COPIES_PER_CHILD: Final = 3
 """Reading an object writes its reference count, so a child may copy every page. Both processes hold the encoding."""
 
+MEMORY_COPIES_PER_PICKLING_CHILD: Final = 6
+"""A pickling child also holds the pickler's memo, and the objects of a trial restore."""
+
 _FRAME_HEADER: Final = struct.Struct("<qI")  # the id of a state machine, and the length of a chunk of its records
 _END_MARK: Final = _FRAME_HEADER.pack(-1, 0)
 _ERROR_TARGET: Final = -2  # the frame holds the text of an exception
@@ -84,7 +87,7 @@ class Forks:
                 yield None
             if not _is_worth_a_fork(hosts):
                 return None
-            if (obstacle := self._find_obstacle(purpose)) is None:
+            if (obstacle := self._find_obstacle(purpose, hosts)) is None:
                 child = ForkedCapture(hosts)
                 child.start(capture, partial(self._on_child_ended, purpose, child))
                 self._running.add(child)
@@ -115,14 +118,15 @@ class Forks:
         for child in self._running:
             child.stop()
 
-    def _find_obstacle(self, purpose: str) -> str | None:
+    def _find_obstacle(self, purpose: str, hosts: list[MachineHost]) -> str | None:
         if self._scans_to_skip[purpose] >= 0:
             return "a recent child process has failed"
         if len(self._running) >= CHILDREN_MAX:
             return f"{CHILDREN_MAX} child processes are still running"
         if (obstacle := find_fork_obstacle()) is not None:
             return obstacle
-        copies = MEMORY_COPIES_PER_CHILD * (len(self._running) + 1)
+        # A running child may not have reached its peak yet.
+        copies = _copies_for_child(hosts) + sum(_copies_for_child(child.hosts) for child in self._running)
         if not has_room_for_copies(copies, self._memory_limit_bytes):
             return f"{copies:g} further copies of this process would exceed the free memory or memory_limit"
         return None
@@ -134,7 +138,7 @@ class Forks:
         if error is not None and not self.is_closing:
             self._scans_to_skip[purpose] = SCANS_WITHOUT_FORK
             _log.warning(
-                "the child process for %s has failed, so the member does the next %d itself: %s",
+                "the child process for %s failed; the next %d attempts run without forking, and pause commands: %s",
                 purpose,
                 SCANS_WITHOUT_FORK,
                 error,
@@ -199,6 +203,12 @@ class ForkedCapture:
                     self._chunks[target].append(read(length))
         finally:
             end_child(process_id)
+
+
+def _copies_for_child(hosts: list[MachineHost]) -> int:
+    """Return how many further copies of this process may be needed while a child encodes these states."""
+    may_pickle = any(host.machine._pickles for host in hosts)
+    return MEMORY_COPIES_PER_PICKLING_CHILD if may_pickle else MEMORY_COPIES_PER_CHILD
 
 
 def _is_worth_a_fork(hosts: list[MachineHost]) -> bool:
