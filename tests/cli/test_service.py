@@ -5,13 +5,14 @@ import os
 import signal
 import socket
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 from copycat.cli.service import notify_systemd, ping_watchdog_periodically
 from copycat.testing.processes import free_ports
-from tests.cli.support import finish, start
+from tests.cli.support import finish, first_line, one_member, start
 
 pytestmark = pytest.mark.posix
 
@@ -72,11 +73,14 @@ def test_watchdog_pings_are_sent_only_when_systemd_requests_them_for_this_proces
 
 @pytest.mark.long
 @pytest.mark.process
-def test_server_notifies_ready_when_it_listens_even_without_a_leader(tmp_path: Path) -> None:
+@pytest.mark.parametrize("flags", [[], ["--shared"]])
+def test_server_notifies_ready_when_it_listens_even_without_a_leader(flags: list[str], tmp_path: Path) -> None:
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     with listen(str(tmp_path / "notify")) as listener:
         environment = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "200000"}
-        server = start("server", "--id", "a", "--members", members, "--data", str(tmp_path / "a"), **environment)
+        server = start(
+            "server", "--id", "a", "--members", members, "--data", str(tmp_path / "a"), *flags, **environment
+        )
         try:
             assert [listener.recv(100) for _ in range(4)] == [b"READY=1", *[b"WATCHDOG=1"] * 3]
             server.send_signal(signal.SIGTERM)
@@ -86,3 +90,44 @@ def test_server_notifies_ready_when_it_listens_even_without_a_leader(tmp_path: P
             assert server.wait() == 0
         finally:
             finish(server)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_shared_member_is_ready_if_another_process_serves_but_not_if_its_port_is_taken(tmp_path: Path) -> None:
+    members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
+    command = ["server", "--shared", "--id", "a", "--members", members, "--data"]
+    path = str(tmp_path / "notify")
+    with listen(path) as listener, ExitStack() as servers:
+        for _ in range(2):
+            servers.callback(finish, start(*command, str(tmp_path / "a"), NOTIFY_SOCKET=path))
+            assert listener.recv(100) == b"READY=1"
+        failing = start(*command, str(tmp_path / "other"), NOTIFY_SOCKET=path)
+        servers.callback(finish, failing)
+        assert failing.wait() == 1
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.recv(100)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_sighup_ends_no_server_while_it_starts_runs_or_exits(tmp_path: Path) -> None:
+    (tmp_path / "signalling.py").write_text(
+        "import atexit, signal\n"
+        "from copycat.resource import StateMachine, command\n"
+        "class Empty(StateMachine):\n"
+        "    @command\n"
+        "    def touch(self) -> None: pass\n"
+        "signal.raise_signal(signal.SIGHUP)\n"
+        "atexit.register(signal.raise_signal, signal.SIGHUP)\n"
+    )
+    flags = ["--id", "a", "--members", one_member(), "--memory", "--resources", "signalling:Empty"]
+    server = start("server", *flags, PYTHONPATH=str(tmp_path))
+    try:
+        assert " serves " in first_line(server)
+        server.send_signal(signal.SIGHUP)
+        server.send_signal(signal.SIGTERM)
+        assert server.wait() == 0
+    finally:
+        finish(server)

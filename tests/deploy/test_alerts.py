@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from copycat.io.transport.tls import EXPIRY_WARNING_DAYS
+from copycat.io.transport.expiry import EXPIRY_WARNING_DAYS
 from copycat.raft.server import health
 from copycat.raft.server.status import CLOCK_SKEW_MS_MAX, KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate

@@ -109,7 +109,7 @@ class Member:
         self.server: RaftServer = make_server(
             name, members, tls=self._file, storage=storage, config=PATIENT, doors=self._etcd.endpoints, **more
         )
-        tls = ThirdPartyServerCredentials(Path(self._file), require_client_certificate=False)
+        tls = ThirdPartyServerCredentials(Path(self._file), is_member_file=True, require_client_certificate=False)
         self._metrics = HttpServer(MetricsApplication(self.server), "127.0.0.1:0", tls=tls)
 
     async def start(self) -> None:

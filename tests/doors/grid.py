@@ -130,7 +130,7 @@ class Servers:
                 await self.all["a"].transfer_leadership()
             ends.push_async_callback(port.close)
             await port.open(self.all["a"].authorizer)
-            tls = ThirdPartyServerCredentials(Path(files["a"]), require_client_certificate=False)
+            tls = ThirdPartyServerCredentials(Path(files["a"]), is_member_file=True, require_client_certificate=False)
             self.metrics = HttpServer(MetricsApplication(self.all["a"]), "127.0.0.1:0", tls=tls)
             self.metrics.start()
             ends.push_async_callback(self.metrics.stop)

@@ -107,7 +107,7 @@ class HttpListener:
     Args:
         sockets: The listening sockets.
         server: The `uvicorn.Server` whose application handles the requests. It does not listen on any socket itself.
-        tls: The TLS context, or None for plain HTTP.
+        tls: A function that returns the current TLS context, or None for plain HTTP.
         http2_factory: Creates the protocol for an HTTP/2 client. If None, HTTP/2 is treated as an invalid request.
         connections_max: The maximum number of open connections.
     """
@@ -117,7 +117,7 @@ class HttpListener:
         sockets: Sequence[socket.socket],
         server: "uvicorn.Server",
         *,
-        tls: ssl.SSLContext | None,
+        tls: Callable[[], ssl.SSLContext] | None,
         http2_factory: Http2ProtocolFactory | None,
         connections_max: int,
     ) -> None:
@@ -183,7 +183,7 @@ class HttpListener:
                 return
             connection = HttpConnection(self, accepted)
             self.connections.add(connection)
-            self._tasks.start(connection.open(self._tls), name="open")
+            self._tasks.start(connection.open(None if self._tls is None else self._tls()), name="open")
             if is_full:
                 return  # the descriptor of the evicted connection is closed in the next iteration
 

@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from copycat.errors import ConfigurationError
-from copycat.io.transport.tls import DAY_SECONDS, RELOAD_INTERVAL_SECONDS, Credentials, ThirdPartyServerCredentials
+from copycat.io.transport.expiry import DAY_SECONDS
+from copycat.io.transport.tls import RELOAD_INTERVAL_SECONDS, Credentials, ThirdPartyServerCredentials
 from copycat.io.transport.transport import Principal, Role, principal_from_certificate, principal_uri
 from copycat.testing.simulator.loop import SIMULATION_START_WALL_MS, SimulatedClock, VirtualLoop
 from tests.certificates import Certificates
@@ -258,10 +259,10 @@ def test_foreign_credentials_report_the_certificate_expiry_time(
     days: float, asks: bool, certificates: Certificates
 ) -> None:
     credentials = ThirdPartyServerCredentials(certificates.member("a", days=days), request_client_certificate=asks)
-    assert credentials.expires_at == pytest.approx(time.time() + days * DAY_SECONDS, abs=600)
+    assert credentials.expiries[0].expires_at == pytest.approx(time.time() + days * DAY_SECONDS, abs=600)
     certificates.member("a", days=700)
     credentials.reload_if_changed()
-    assert credentials.expires_at == pytest.approx(time.time() + 700 * DAY_SECONDS, abs=600)
+    assert credentials.expiries[0].expires_at == pytest.approx(time.time() + 700 * DAY_SECONDS, abs=600)
 
 
 @pytest.mark.slow

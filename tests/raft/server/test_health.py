@@ -19,6 +19,7 @@ from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
 from copycat.handle import Copycat
+from copycat.io.transport.expiry import Expiry
 from copycat.io.transport.tls import TlsContexts
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.client import RaftClient
@@ -204,6 +205,10 @@ async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat
         server_of(cluster, name).driver.executor.access.etcd_stays_closed = False  # type: ignore[union-attr]  # it runs
 
 
+def ending_at(ends_at: int, ca_name: str | None = None) -> list[Expiry]:
+    return [Expiry(expires_at=ends_at, warns_at=ends_at - 30 * 86_400, ca_name=ca_name)]
+
+
 @asynccontextmanager
 async def old_certificate(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
     server = server_of(cluster, leader)
@@ -212,7 +217,9 @@ async def old_certificate(cluster: SimulatedCluster, leader: str) -> AsyncIterat
     def good_for(days: int) -> Any:
         ends_at = server.health.now_ms() // 1000 + days * 86_400
         return SimpleNamespace(
-            contexts=TlsContexts(client_context=context, server_context=context, principal=owner, expires_at=ends_at)
+            contexts=TlsContexts(
+                client_context=context, server_context=context, principal=owner, expiries=ending_at(ends_at)
+            )
         )
 
     server._credentials = good_for(days=20)
@@ -382,7 +389,7 @@ def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
         server = server_of(cluster, await cluster.elected())
         health, day = server.health, 86_400
         ends_at = health.now_ms() // 1000 + 20 * day
-        health.certificate_expiry_getters["--etcd-tls"] = lambda: ends_at
+        health.certificate_expiry_getters["--etcd-tls"] = lambda: ending_at(ends_at)
         await asyncio.sleep(1)
         (problem,) = server.status().problems
         assert problem.text.startswith("certificate: that of --etcd-tls ends on 20")
@@ -392,6 +399,9 @@ def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
         (problem,) = server.status().problems
         assert problem.text == "certificate: that of --etcd-tls has ended"
         assert server.status().why_not_ready is None  # clients of Copycat come in by another one
+        health.certificate_expiry_getters["--etcd-tls"] = lambda: ending_at(ends_at, "clients")
+        await asyncio.sleep(1)
+        assert server.status().problems[0].text == "certificate: that of the CA 'clients' of --etcd-tls has ended"
         ends_at += 800 * day
         await asyncio.sleep(1)
         assert server.status().problems == []

@@ -13,10 +13,11 @@ import asyncio
 import logging
 import re
 import ssl
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -30,6 +31,15 @@ from copycat.errors import (
     TransportError,
 )
 from copycat.io.transport.connection import FramedConnection, describe_error, limit_read_size
+from copycat.io.transport.expiry import (
+    DAY_SECONDS,
+    Expiry,
+    due_expiry,
+    earliest_expiry,
+    find_expiries,
+    run_in_memory_handshake,
+    verify_against,
+)
 from copycat.io.transport.transport import (
     PeerCertificate,
     Principal,
@@ -53,14 +63,7 @@ RELOAD_INTERVAL_SECONDS: Final = 60.0
 
 _PEM_CERTIFICATE_PATTERN: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 
-DAY_SECONDS = 86_400
-EXPIRY_WARNING_DAYS = 30
-
-X509_V_FLAG_NO_CHECK_TIME = 0x200000
-"""The bit in `SSLContext.verify_flags` that makes OpenSSL accept expired certificates.
-
-Source: OpenSSL, x509_vfy.h.
-"""
+CA_RENEWAL_ADVICE: Final = "renew or change the CA, and put its new certificate into the files of all members and users"
 
 TLS_HANDSHAKE_FIRST_BYTE = b"\x16"
 """The first byte of a TLS handshake, which never starts a plaintext Copycat connection."""
@@ -95,35 +98,45 @@ class CertificateReloader(Generic[T]):
     def __init__(self, path: Path, read: Callable[[Path, T | None], T]) -> None:
         self.path = path
         self._load_files = read
-        self._file_mtimes_and_inodes = _read_mtimes_and_inodes(path)
+        self._file_versions = _read_file_versions(path)
+        self._failure: str | None = None  # why the present files cannot be used
+        self._lock = threading.Lock()  # SIGHUP and the periodic check may reload on different threads
         self.last_loaded = read(path, None)
 
-    def reload_if_changed(self) -> bool:
-        """Reload the files if they have changed, and return whether new files were loaded.
+    def reload_if_changed(self, *, force: bool = False) -> bool:
+        """Reload the files if they have changed or the previous attempt failed, and return whether they were loaded.
 
-        If the new files cannot be used, a warning is logged and the previous certificate stays in use.
+        If the new files cannot be used, one warning is logged and the previous certificate stays in use. The same files
+        can become usable later, for example when their validity begins.
+
+        Args:
+            force: Whether to treat the files as changed.
         """
-        state = _read_mtimes_and_inodes(self.path)
-        if state == self._file_mtimes_and_inodes:
-            return False
-        self._file_mtimes_and_inodes = state
-        try:
-            self.last_loaded = self._load_files(self.path, self.last_loaded)
-        except ConfigurationError as error:
-            log.warning("%s; until that is fixed, the previous certificate is used", error)
-            return False
-        return True
+        with self._lock:
+            versions = _read_file_versions(self.path)
+            has_changed = force or versions != self._file_versions
+            if not has_changed and self._failure is None:
+                return False
+            self._file_versions = versions
+            try:
+                self.last_loaded = self._load_files(self.path, self.last_loaded)
+            except ConfigurationError as error:
+                if has_changed or str(error) != self._failure:
+                    log.warning("%s; until that is fixed, the previous certificate is used", error)
+                self._failure = str(error)
+                return False
+            self._failure = None
+            return True
 
 
-def load_certificates(context: ssl.SSLContext, path: Path) -> None:
-    """Load the key, the certificate and the trusted CAs at `path` into `context`.
+def load_certificates(context: ssl.SSLContext, path: Path, trusted: Sequence[str] = ()) -> None:
+    """Load the key and the certificate at `path`, and the PEM texts of the trusted CAs, into `context`.
 
     Call this inside `translate_certificate_errors`.
     """
-    trusted = _read_trusted_certificates(path)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the listed CAs even if they are not root CAs
     context.load_cert_chain(*certificate_and_key_paths(path), password=refuse_encrypted_key)
-    context.load_verify_locations(cadata=trusted)
+    if trusted:
+        context.load_verify_locations(cadata="\n".join(trusted))
 
 
 @contextmanager
@@ -152,36 +165,37 @@ def certificate_and_key_paths(path: Path) -> tuple[Path, Path]:
     return (path / CERTIFICATE_FILE, path / KEY_FILE) if path.is_dir() else (path, path)
 
 
-def _read_mtimes_and_inodes(path: Path) -> list[tuple[int, int]]:
-    """Return the modification time and inode of each certificate file, to detect when the files change."""
-    state = []
-    for file in dict.fromkeys(
-        [*certificate_and_key_paths(path), path / CA_CERTIFICATE_FILE if path.is_dir() else path]
-    ):
-        try:
-            status = file.stat()
-            state.append((status.st_mtime_ns, status.st_ino))
-        except OSError:
-            state.append((0, 0))
-    return state
+def _read_file_versions(path: Path) -> list[tuple[int, int, int]]:
+    """Return the times and the inode of each certificate file, to detect changes, or [] if a file is inaccessible."""
+    try:
+        files = [*certificate_and_key_paths(path), path / CA_CERTIFICATE_FILE] if path.is_dir() else [path]
+        # `cp -p` can keep both the modification time and the inode.
+        return [(status.st_mtime_ns, status.st_ctime_ns, status.st_ino) for status in map(Path.stat, files)]
+    except OSError:
+        return []
 
 
-def _read_trusted_certificates(path: Path) -> str:
-    """Return the trusted CA certificates at `path` as PEM text.
+def _find_pem_certificates(text: str) -> list[str]:
+    # `ssl` raises TypeError for a text that is not ASCII, and SSLError for any other damage.
+    return _PEM_CERTIFICATE_PATTERN.findall(text.encode("ascii", "replace").decode())
+
+
+def _read_trusted_certificates(path: Path) -> list[str]:
+    """Return the trusted CA certificates at `path` as PEM texts.
 
     Raises:
         ConfigurationError: If there are no CA certificates, or a file is missing from the directory.
         OSError: If a file cannot be read.
     """
     if not path.is_dir():
-        certificates = _PEM_CERTIFICATE_PATTERN.findall(path.read_text("utf-8"))[1:]
+        certificates = _find_pem_certificates(path.read_text("utf-8"))[1:]
     elif missing := [name for name in (CERTIFICATE_FILE, KEY_FILE, CA_CERTIFICATE_FILE) if not (path / name).exists()]:
         raise ConfigurationError(
             f"{path} cannot be read for TLS: it is a directory without {', '.join(missing)}; name a file in it, "
             "such as admin.pem"
         )
     else:
-        certificates = _PEM_CERTIFICATE_PATTERN.findall((path / CA_CERTIFICATE_FILE).read_text("utf-8"))
+        certificates = _find_pem_certificates((path / CA_CERTIFICATE_FILE).read_text("utf-8"))
     if not certificates:
         raise ConfigurationError(
             f"{path} has no CA certificate: "
@@ -191,7 +205,24 @@ def _read_trusted_certificates(path: Path) -> str:
                 else "append the CA certificate to the file"
             )
         )
-    return "\n".join(certificates)
+    return certificates
+
+
+def _read_expiries(
+    path: Path, trusted: Sequence[str], own: PeerCertificate | None = None, *, has_clients_ca: bool = False
+) -> list[Expiry]:
+    """Return the expiries of the certificate at `path` and of its CAs, or [] if they are unknown. See `find_expiries`.
+
+    Args:
+        own: The parsed certificate, if the caller has it. That saves a handshake.
+    """
+    presented = _find_pem_certificates(certificate_and_key_paths(path)[0].read_text("utf-8", "replace"))
+    verify = partial(verify_against, partial(load_certificates, path=path))
+    if own is None and presented:
+        own = verify(presented[0])
+    if own is None:
+        return []
+    return find_expiries(own, presented[1:], trusted, verify, has_clients_ca=has_clients_ca)
 
 
 def _describe_certificate_error(error: ssl.SSLError, expected_contents: str) -> str:
@@ -215,35 +246,44 @@ class TlsContexts(Struct, frozen=True, kw_only=True):
 
     Attributes:
         principal: The member or user that the certificate identifies, or None for an application's own SSL context.
-        expires_at: The certificate's expiry time in seconds since 1970, or None for an application's own SSL context.
+        expiries: When the certificate and its CAs expire. It is empty for an application's own SSL context.
     """
 
     client_context: ssl.SSLContext
     server_context: ssl.SSLContext
     principal: Principal | None = None
-    expires_at: int | None = None
+    expiries: Sequence[Expiry] = ()
+
+    @property
+    def _expiry(self) -> Expiry | None:
+        return earliest_expiry(each for each in self.expiries if each.is_required)
 
     @property
     def expiry_date(self) -> str | None:
-        """The expiry date of this process's certificate, such as 2028-12-31, or None if it is unknown."""
-        return None if self.expires_at is None else datetime.fromtimestamp(self.expires_at, UTC).date().isoformat()
+        """The last day on which both the certificate and its CA are valid, or None if it is unknown."""
+        return None if self._expiry is None else self._expiry.date
 
     def renewal_advice(self, now_ms: int) -> str | None:
-        """Return instructions for renewing this process's certificate if it expires soon, and otherwise None."""
-        if self.expires_at is None or self.principal is None or not expires_soon(self.expires_at, now_ms):
+        """Return instructions for renewing this process's certificate or CA if it expires soon, and otherwise None."""
+        due = due_expiry(self.expiries, now_ms)
+        if due is None or self.principal is None:
             return None
         role = self.principal.role.value
         name = self.principal.name
+        if due.ca_name is not None:
+            return f"the certificate of the CA {due.ca_name!r} of {role} {name} ends on {due.date}: {CA_RENEWAL_ADVICE}"
         return (
-            f"the certificate of {role} {name} ends on {self.expiry_date}: renew it where ca.key is, with "
+            f"the certificate of {role} {name} ends on {due.date}: renew it where ca.key is, with "
             f"copycat certificates --{role}s {name} --renew"
         )
 
     def describe_expiry(self, now_ms: int) -> str | None:
-        """Return an explanation if this process's certificate has expired, and otherwise None."""
-        if self.expires_at is None or self.expires_at > now_ms / 1000:
+        """Return an explanation if this process's certificate or its CA has expired, and otherwise None."""
+        expiry = self._expiry
+        if expiry is None or expiry.expires_at > now_ms / 1000:
             return None
-        return f"its certificate expired on {self.expiry_date}, so every peer that verifies it refuses the connection"
+        subject = "its certificate" if expiry.ca_name is None else f"the certificate of its CA {expiry.ca_name!r}"
+        return f"{subject} expired on {expiry.date}, so every peer that verifies it refuses the connection"
 
 
 class Credentials:
@@ -291,14 +331,17 @@ class Credentials:
         """Stop checking the certificate files for changes."""
         self._is_closed = True
 
-    def reload_if_changed(self) -> None:
+    def reload_if_changed(self, *, force: bool = False) -> None:
         """Reload the certificate files if they have changed, and warn once a day if the certificate expires soon.
 
         If the new files cannot be used, the reason is logged and the previous certificate stays in use.
+
+        Args:
+            force: Whether to treat the files as changed.
         """
         if self._reloader is None:
             return
-        if self._reloader.reload_if_changed():
+        if self._reloader.reload_if_changed(force=force):
             self.contexts = self._reloader.last_loaded
             log.info("%s was renewed, and is valid until %s", self._reloader.path, self.contexts.expiry_date)
         now_ms = self.clock.wall_ms()
@@ -318,11 +361,6 @@ def _warn_once_a_day(path: Path, advice: str, now_ms: int) -> None:
     if now_ms - _last_warning_ms_by_path.get(path, 0) >= DAY_SECONDS * 1000:
         _last_warning_ms_by_path[path] = now_ms
         log.warning("%s: %s", path, advice)
-
-
-def expires_soon(expires_at: int, now_ms: int) -> bool:
-    """Return whether a certificate that expires at `expires_at` (in seconds since 1970) is due for a warning."""
-    return expires_at - now_ms / 1000 <= EXPIRY_WARNING_DAYS * DAY_SECONDS
 
 
 def _reload_contexts(path: Path, before: TlsContexts | None) -> TlsContexts:
@@ -354,10 +392,19 @@ def load_tls_contexts(path: Path) -> TlsContexts:
     listening.verify_mode = ssl.CERT_OPTIONAL  # a client without one gets a readable refusal later
     listening.num_tickets = 0  # clients never resume TLS sessions
     with translate_certificate_errors(path, EXPECTED_PEM_CONTENTS):
+        trusted = _read_trusted_certificates(path)
         for context in (dialling, listening):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-            load_certificates(context, path)
-        described = _run_in_memory_handshake(dialling, listening, is_server_verified=False)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust the listed CAs even if they are not root CAs
+            load_certificates(context, path, trusted)
+        dialling.verify_mode = ssl.CERT_NONE  # a user's certificate need not be valid for a server
+        try:
+            described = run_in_memory_handshake(dialling, listening)[1].getpeercert()
+        except ssl.SSLCertVerificationError as error:
+            if "expired" in error.verify_message:
+                _raise_if_ca_expired_first(path, trusted)
+            raise
+        dialling.verify_mode = ssl.CERT_REQUIRED
         principal = principal_from_certificate(described)
         if principal is None:
             raise ConfigurationError(
@@ -365,9 +412,19 @@ def load_tls_contexts(path: Path) -> TlsContexts:
                 "alternative name: create it with `copycat certificates`"
             )
         if principal.role is Role.MEMBER:
-            _run_in_memory_handshake(dialling, listening, is_server_verified=True)
-    ends_at = int(ssl.cert_time_to_seconds(described["notAfter"]))
-    return TlsContexts(client_context=dialling, server_context=listening, principal=principal, expires_at=ends_at)
+            run_in_memory_handshake(dialling, listening)
+        expiries = _read_expiries(path, trusted, described)
+    return TlsContexts(client_context=dialling, server_context=listening, principal=principal, expiries=expiries)
+
+
+def _raise_if_ca_expired_first(path: Path, trusted: Sequence[str]) -> None:
+    """Name an expired CA, for which OpenSSL has the same message as for an expired certificate."""
+    first = earliest_expiry(each for each in _read_expiries(path, trusted) if each.is_required)
+    if first is not None and first.ca_name is not None:
+        raise ConfigurationError(
+            f"{path} cannot be used for TLS: the certificate of its CA {first.ca_name!r} expired on {first.date}: "
+            f"{CA_RENEWAL_ADVICE}"
+        )
 
 
 class ThirdPartyServerCredentials:
@@ -376,14 +433,15 @@ class ThirdPartyServerCredentials:
     Unlike in `Credentials`, the certificate need not identify a Copycat member or user.
 
     Args:
+        is_member_file: Whether the members' port uses `path`, too. This listener then trusts the same CAs, and refuses
+            the same files. In any other file, only a root CA is trusted: an intermediate CA there may belong to the
+            server's own chain, and sign certificates for strangers.
         request_client_certificate: Whether to request a client certificate from one of the trusted CAs.
         require_client_certificate: Whether to refuse a client that presents no certificate when one is requested.
         protocols: The supported ALPN protocol names, in order of preference. If it is empty, ALPN is not used.
 
     Attributes:
-        context: The SSL context for the listener. Each new connection uses only the most recently loaded files, so a CA
-            that has been removed from them is no longer trusted.
-        expires_at: The certificate's expiry time, in seconds since 1970.
+        expiries: When the certificate and its CAs expire.
 
     Raises:
         ConfigurationError: If the files cannot be used. The message explains why.
@@ -393,6 +451,7 @@ class ThirdPartyServerCredentials:
         self,
         path: Path,
         *,
+        is_member_file: bool = False,
         request_client_certificate: bool = True,
         require_client_certificate: bool = True,
         protocols: Sequence[str] = (),
@@ -400,11 +459,19 @@ class ThirdPartyServerCredentials:
         self._requests_client_certificate = request_client_certificate
         self._verify_mode = ssl.CERT_REQUIRED if require_client_certificate else ssl.CERT_OPTIONAL
         self._alpn_protocols = protocols
-        self.expires_at: int | None = None
+        self._is_member_file = is_member_file
+        self._member_contexts: TlsContexts | None = None
+        self.expiries: Sequence[Expiry] = ()
         self._reloader = CertificateReloader(path, self._load_context)
         self.reload_if_changed = self._reloader.reload_if_changed
-        self.context = self._new_context()
-        self.context.sni_callback = self._select_newest_context  # called for every connection, even without SNI
+
+    @property
+    def context(self) -> ssl.SSLContext:
+        """The SSL context from the most recent usable files. Read it for each new connection.
+
+        Each context has its own cache of TLS 1.2 sessions, so the client of a removed CA cannot resume its session.
+        """
+        return self._reloader.last_loaded
 
     def _new_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -417,74 +484,16 @@ class ThirdPartyServerCredentials:
 
     def _load_context(self, path: Path, _before: ssl.SSLContext | None) -> ssl.SSLContext:
         context = self._new_context()
+        if self._is_member_file:
+            self._member_contexts = _reload_contexts(path, self._member_contexts)
+            context.verify_flags = self._member_contexts.server_context.verify_flags
         with translate_certificate_errors(
             path, EXPECTED_PEM_CONTENTS if self._requests_client_certificate else "a key and its certificate"
         ):
-            if self._requests_client_certificate:
-                load_certificates(context, path)
-            else:
-                context.load_cert_chain(*certificate_and_key_paths(path), password=refuse_encrypted_key)
-            self.expires_at = _server_certificate_expiry(context)
+            trusted = _read_trusted_certificates(path) if self._requests_client_certificate else []
+            load_certificates(context, path, trusted)
+            self.expiries = _read_expiries(path, trusted, has_clients_ca=not self._is_member_file)
         return context
-
-    def _select_newest_context(
-        self, connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: ssl.SSLContext
-    ) -> None:
-        connection.context = self._reloader.last_loaded
-
-
-def _server_certificate_expiry(listening: ssl.SSLContext) -> int | None:
-    """Return the expiry time of a server context's certificate in seconds since 1970, or None if it is unknown.
-
-    Python's `ssl` parses only certificates that it has verified. So one in-memory handshake fetches the raw
-    certificate, and a second handshake verifies and parses it, with the certificate itself as the trusted CA.
-    """
-    dialling = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    dialling.check_hostname = False
-    dialling.verify_mode = ssl.CERT_NONE
-    shown = _start_in_memory_handshake(dialling, listening)[0].getpeercert(binary_form=True)
-    dialling.verify_mode = ssl.CERT_REQUIRED
-    dialling.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | X509_V_FLAG_NO_CHECK_TIME
-    dialling.load_verify_locations(cadata=shown or b"")
-    try:
-        described = _start_in_memory_handshake(dialling, listening)[0].getpeercert() or {}
-    except ssl.SSLCertVerificationError:
-        return None
-    return int(ssl.cert_time_to_seconds(str(described["notAfter"])))
-
-
-def _start_in_memory_handshake(
-    dialling: ssl.SSLContext, listening: ssl.SSLContext
-) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Run an in-memory TLS handshake until the client has the server's certificate, and return (client, server).
-
-    Raises:
-        ssl.SSLError: If the handshake fails.
-    """
-    to_server = ssl.MemoryBIO()
-    to_client = ssl.MemoryBIO()
-    server = listening.wrap_bio(to_server, to_client, server_side=True)
-    client = dialling.wrap_bio(to_client, to_server)
-    for side in (client, server, client):
-        with suppress(ssl.SSLWantReadError):
-            side.do_handshake()
-    return client, server
-
-
-def _run_in_memory_handshake(
-    dialling: ssl.SSLContext, listening: ssl.SSLContext, *, is_server_verified: bool
-) -> PeerCertificate:
-    """Complete an in-memory TLS handshake, and return the client's certificate as parsed by the server side.
-
-    Raises:
-        ssl.SSLError: If the handshake fails.
-    """
-    dialling.verify_mode = ssl.CERT_REQUIRED if is_server_verified else ssl.CERT_NONE
-    _, server = _start_in_memory_handshake(dialling, listening)
-    dialling.verify_mode = ssl.CERT_REQUIRED
-    with suppress(ssl.SSLWantReadError):
-        server.do_handshake()
-    return server.getpeercert() or {}
 
 
 class NotTlsError(ConnectionError):
