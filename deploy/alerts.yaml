@@ -56,9 +56,14 @@ groups:
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
       # Certificates that were made on the same day expire on the same day, which stops the whole cluster.
+      # A short-lived certificate always ends within 30 days, so its member decides whether the rotation is late.
       - alert: CopycatCertificateEnds
-        expr: min by (namespace, cluster) (copycat_certificate_end_timestamp_seconds > 0) - time() < 30 * 86400
-        for: 1h
+        expr: >
+          min by (namespace, cluster) (
+            copycat_certificate_end_timestamp_seconds > 0
+            unless ignoring (problem) copycat_problem{problem="certificate_ends"} == 0
+          ) - time() < 30 * 86400
+        for: 1m
         labels: {severity: page}
         annotations:
           summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}a certificate ends in {{ $value | humanizeDuration }}"

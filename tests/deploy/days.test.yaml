@@ -32,6 +32,18 @@ tests:
       - *once
       - {<<: *once, eval_time: 30h}
 
+  - name: a certificate with an hour left wakes somebody only once its member reports that the rotation is late
+    interval: 1m
+    input_series:
+      - {series: 'copycat_certificate_end_timestamp_seconds{instance="a"}', values: "3600x60"}
+      - {series: 'copycat_problem{problem="certificate_ends", instance="a"}', values: "0x30 1x29"}
+      - {series: 'copycat_problem{problem="no_leader", instance="a"}', values: "0x60"}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="CopycatCertificateEnds"}', eval_time: 30m, exp_samples: []}
+      - expr: count(ALERTS{alertname="CopycatCertificateEnds", alertstate="firing"})
+        eval_time: 50m
+        exp_samples: [{labels: "{}", value: 1}]
+
   - name: three certificates that end in twenty days wake somebody once, and none without TLS or with more time
     interval: 4m
     input_series:

@@ -22,6 +22,7 @@ from hatchling.builders.wheel import WheelBuilder
 
 from copycat.cli.command import EXIT_WRONG_USAGE
 from copycat.cli.server import SETTINGS
+from copycat.io.transport.tls import Credentials
 from copycat.raft.inquiry import summary
 from copycat.raft.protocol.members import Member
 from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
@@ -30,6 +31,7 @@ from tests import forked
 from tests.cli.support import COPYCAT, copycat, finish, wait_until
 from tests.cli.test_service import listen
 from tests.deploy.manifests import DEPLOY, Image, commented, documents, of_compose, of_kubernetes, stateful_set, unit
+from tests.issuers import Issued
 from tests.process.support import running
 
 OWN_VARIABLES = {"COPYCAT_CONFIG", *(setting.variable("COPYCAT_") for setting in SETTINGS)}
@@ -171,6 +173,33 @@ def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: st
     assert sorted(yaml.safe_load(made)["data"]) == [f"copycat-{at}.pem" for at in range(count)]
 
 
+@pytest.mark.long
+@pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
+def test_cert_manager_component_gives_each_pod_its_own_certificate(tmp_path: Path) -> None:
+    """The test issues and mounts the certificates itself, and applies nothing to a cluster."""
+    yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
+    shutil.copytree(DEPLOY, tmp_path / "deploy")
+    page = (DEPLOY.parent / "docs/reference/certificates.md").read_text(encoding="utf-8")
+    (addition,) = re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "kustomization.yaml").write_text(blocks("yaml")[0] + addition)
+    objects = [*yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", tmp_path / "mine"], timeout=150))]
+    requests = {each["spec"]["secretName"]: each["spec"] for each in objects if each["kind"] == "Certificate"}
+    (pod,) = [each["spec"]["template"]["spec"] for each in objects if each["kind"] == "StatefulSet"]
+    (container,) = pod["containers"]
+    secrets = {each["name"]: each["secret"]["secretName"] for each in pod["volumes"]}
+    mounts = {each["mountPath"]: secrets[each["name"]] for each in container["volumeMounts"] if each["name"] != "data"}
+    assert set(secrets.values()) <= requests.keys()
+    variables = {each["name"]: each.get("value") for each in container["env"]}
+    assert [*variables].index("COPYCAT_ID") < [*variables].index("COPYCAT_TLS")  # or it is not expanded
+    ca = Issued("ca")
+    for name in of_kubernetes():
+        request = requests[mounts[variables["COPYCAT_TLS"].replace("$(COPYCAT_ID)", name)]]
+        (uri,) = request["uris"]
+        directory = Issued(name, ca, uri=uri, usages=request["usages"]).write_directory(tmp_path / name, [], [ca])
+        assert str(Credentials(directory).contexts.principal) == f"member {name!r}"
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="needs systemd-analyze")
 def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
@@ -184,6 +213,10 @@ def test_unit_file_passes_systemd_analyze_verify(tmp_path: Path) -> None:
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_unit_restarts_after_any_signal_and_outlives_a_killed_child() -> None:
+    assert (unit()["Restart"], unit()["OOMPolicy"]) == (["always"], ["continue"])
 
 
 def test_unit_starts_after_the_clock_is_set() -> None:

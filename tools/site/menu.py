@@ -49,7 +49,7 @@ MENU: Final[Entries] = [
     {
         "Reference": [
             *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
-            *_pages("reference", "state-machines", "celery", "promises", "glossary", "coming-from"),
+            *_pages("reference", "state-machines", "certificates", "celery", "promises", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
             "reference/upgrade-notes.md",
             {"API": []},  # filled with a page for each documented module
