@@ -22,6 +22,16 @@ groups:
           runbook: docs/how-to/runbooks.md#{{ $labels.problem }}
           runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/{{ $labels.problem }}'
 
+      # A member that differs keeps running, but results may have changed, and later repairs delete its saved states.
+      - alert: CopycatStatesDiffer
+        expr: copycat_problem{problem="states_differ"} == 1
+        for: 15m # a deployment, or the next state check, has resolved an ordinary difference by then
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} has computed other data than its leader: copy its .replaced files"
+          runbook: docs/how-to/runbooks.md#states_differ
+          runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/states_differ'
+
       - alert: CopycatMemberDown
         expr: up{job="copycat"} == 0
         for: 2m

@@ -330,6 +330,16 @@ async def test_fork_is_a_part_of_the_pause_on_its_own(tmp_path, monkeypatch):
     assert "the fork" in parts
 
 
+@pytest.mark.stalls
+async def test_warning_of_a_slow_fork_does_not_advise_splitting(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(machines, "SLOW_SCAN_MS", 0)
+    monkeypatch.setattr(machines.ScanPause, "slowest_part", "the fork")
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        await cc.take_snapshot()
+    assert "the fork took longest. A fork takes longer" in caplog.text
+
+
 def test_server_installs_its_fork_hooks_before_it_imports_users_modules(tmp_path):
     (tmp_path / "early.py").write_text(
         "import os\n"
