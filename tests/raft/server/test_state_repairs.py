@@ -514,3 +514,18 @@ def test_damaged_built_in_resource_stays_in_the_status_although_an_edit_explains
         assert "different code. That has changed a built-in resource" in status(cluster, name).check_problem
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+def test_difference_after_an_edit_is_a_problem_only_if_the_deciding_member_stays_away():
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        _, edited, away = by_role(cluster)
+        await deploy(cluster, edited)
+        await hand_over(cluster, edited)
+        cluster.crash(away)
+        await shop.charge(1)
+        await asyncio.sleep(10)
+        assert status(cluster, edited).check_problem is None
+        await cluster.until(lambda: status(cluster, edited).check_problem, 70, "a report", every=1)
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
