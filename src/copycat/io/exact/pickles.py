@@ -13,6 +13,7 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 import enum
+import logging
 import pickle
 import sys
 import threading
@@ -56,6 +57,8 @@ from copycat.util.users_code import is_in_site_packages, is_users_module
 
 if TYPE_CHECKING:
     from copycat.io.exact.codec import ExactEncoding
+
+_log = logging.getLogger(__name__)
 
 _PROTOCOL: Final = 5  # fixed, because members may run different versions of Python
 _SAMPLE_SIZE: Final = 16
@@ -272,6 +275,8 @@ class PickleFallback:
                 raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be unpickled: {reason}") from error
             yield name, is_declared, value
         self.edits = unpickler.find_edits()
+        for text in self.edits:
+            _warn_of_edit(machine.__class__, text)
         # In a cycle, pickle may hash a record before it has its fields. The exact encoding does not.
         if self._avoids_guess and not all(map(_finds_its_keys, unpickler.memo.copy().values())):
             raise SnapshotError(f"{self._owner} cannot be unpickled: a key refers back to its set or dict: store an id")
@@ -473,6 +478,11 @@ class _Unpickler(pickle.Unpickler):
                 f"{module}.{name} is stored, but not found ({error}): install the version of the library that has it. "
                 f"If you have moved or renamed it, write `from ... import ... as {name}` in {module}"
             ) from error
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_edit(machine: type, text: str) -> None:
+    _log.warning("%s may misread data of another release: %s", machine.__name__, text)
 
 
 def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:

@@ -5,8 +5,7 @@ No other class ever unpickles, and this class does so only while a member's snap
 Source: protocol §7.4; docs/decisions/0025-the-exact-encoding.md.
 """
 
-import logging
-from functools import cached_property, lru_cache
+from functools import cached_property
 from operator import length_hint
 
 from copycat.errors import SnapshotError
@@ -16,8 +15,6 @@ from copycat.raft.protocol.exact import PickleCodec
 from copycat.raft.protocol.state_machine import Commit, Derived, StateMachine, StatePart
 from copycat.util.loss_rules import LossySnapshotError
 from copycat.util.typedefs import TypeHint
-
-_log = logging.getLogger(__name__)
 
 
 class PickledState(UserState):
@@ -93,8 +90,6 @@ class PickledState(UserState):
             else:
                 setattr(machine, name, value)
         self.pickled_edits = codec.edits  # they refuse only a start, because a member must not halt for an edit
-        for text in codec.edits:
-            _warn_of_edit(self._class, text)
 
     def _pickle_codec(self, machine: StateMachine) -> PickleCodec:
         found = {name: getattr(machine, name) for name in (*vars(machine), *self._host.existing_state_part_names())}
@@ -120,8 +115,3 @@ class PickledState(UserState):
             if name not in kinds and not isinstance(getattr(machine, name), Commit)
             if not isinstance(getattr(self._class, name, None), cached_property)
         ]
-
-
-@lru_cache(maxsize=1024)
-def _warn_of_edit(machine: type, text: str) -> None:
-    _log.warning("%s may misread data of another release: %s", machine.__name__, text)
