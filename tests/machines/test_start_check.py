@@ -138,7 +138,7 @@ async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, mon
 
     monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
     await run(tmp_path, new)
-    assert "drops its stored attribute 'paid'" in caplog.text
+    assert "does not read its stored attribute 'paid'" in caplog.text
 
 
 @pytest.mark.slow
@@ -307,3 +307,43 @@ def test_sample_of_the_grid_has_no_silent_case(tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
 
     assert done.stdout.splitlines()[-1].startswith("12 ")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["stopped", "killed"])
+async def test_refused_start_claims_no_loss_and_says_how_long_the_override_is_needed(tmp_path, caplog, name):
+    async with copycat.open(tmp_path / "stopped", resources=[(old := program()).Shop]) as cc:
+        await buy(cc, old)
+        shutil.copytree(tmp_path / "stopped", tmp_path / "killed")
+
+    with pytest.raises(EditedClassError, match="=1 until the member has taken a snapshot"):
+        await run(tmp_path / name, program(EDITS["field renamed"].changes))
+
+    assert "A renamed field needs __renamed__" in caplog.text
+    assert "drops" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installs_snapshot", [False, True])
+def test_old_member_suggests_no_rename_for_a_new_field(caplog, installs_snapshot):
+    old, new = program(), program(EDITS["field added"].changes)
+    cluster = Members(new.Shop, old.Shop)
+    if installs_snapshot:
+        cluster.members.pop()
+    work(cluster, new)
+    if installs_snapshot:
+        cluster.members[0].snapshot()
+        cluster.members[0].start(old.Shop)
+
+    assert "If a newer release has added the field" in caplog.text
+    assert "__renamed__" not in caplog.text
+
+
+@pytest.mark.slow
+def test_rollback_of_a_new_field_names_the_newer_release_before_the_removal(caplog):
+    cluster = Members((new := program(EDITS["field added"].changes)).Shop)
+    work(cluster, new)
+    cluster.restart(0, program().Shop, snapshots=True)
+
+    assert "if a newer release has added it, start that release" in caplog.text
+    assert "for a rename" not in caplog.text

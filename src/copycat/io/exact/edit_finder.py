@@ -756,9 +756,13 @@ def _scalars_in(value: object) -> list[str]:
 
 
 def _describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
+    if not gained:  # nothing can be the new name, and this class may be the earlier one
+        return (
+            f"{owner} has lost the {what} {name!r}: if a newer release has added it, start that release. If you have "
+            f'removed it, write __renamed__ = {{"{name}": None}} in {owner} to drop the data'
+        )
     advice = _rename_advice(owner, name, gained if len(lost) == 1 else [])
-    gain = f", and gained {gained}" if gained else ""
-    return f"{owner} has lost the {what} {name!r}{gain}: {advice}"
+    return f"{owner} has lost the {what} {name!r}, and gained {gained}: {advice}"
 
 
 def _rename_advice(owner: str, name: str, candidates: list[str]) -> str:

@@ -12,6 +12,7 @@ from copycat.io.exact.shapes import ANY, Shape, shape_of
 from copycat.io.records import has_renames, is_pydantic_class, is_root_model
 from copycat.io.registry import type_name
 from copycat.util.interruptions import is_interruption
+from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger(__name__)
@@ -59,14 +60,21 @@ def warn_of_unknown_fields(value: Any, hint: TypeHint) -> None:
 
 @lru_cache(maxsize=1024)
 def warn_of_dropped_fields(kind: RecordClass, keys: tuple[str, ...]) -> None:
-    """Log, once, the keys of a stored record that its class does not read."""
-    if dropped := unknown_keys(kind, keys):
-        _log.warning(
-            "%s has no field %s, so a process that runs with this class drops those stored values. A renamed field "
-            "needs __renamed__",
-            type_name(kind.cls),
-            " or ".join(map(repr, dropped)),
-        )
+    """Log, once, the keys of a stored record that its class does not read.
+
+    A start reads the data before it decides to refuse an edit, so the warning must not say that anything is lost.
+    """
+    if not (unread := unknown_keys(kind, keys)):
+        return
+    has_unstored_field = any(kind.key_in(keys, name) not in keys for name in kind.stored_names)
+    if declared_renames(kind.cls).keys() >= {*unread}:
+        advice = "The class declares their removal"
+    elif has_unstored_field:
+        advice = "A renamed field needs __renamed__"
+    else:  # no field of this class can be the new name
+        advice = "If a newer release has added the field, deploy that release here before you set the field"
+    names = " or ".join(map(repr, unread))
+    _log.warning("%s has no field %s, so it does not read those values. %s", type_name(kind.cls), names, advice)
 
 
 def unknown_keys(kind: RecordClass, keys: Collection[str]) -> list[str]:

@@ -88,7 +88,8 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
         check.code.note_replay(_blocks_after(executor.applied_index, log))
         check.has_warned |= has_peers and bool(check.code.edited_methods())  # `edited_class` will warn
         if check.code.replayed_edits:
-            _log.warning("%s", describe_edited_replay(check.code, has_peers=has_peers))
+            text = describe_edited_replay(check.code, has_peers=has_peers)
+            _log.warning("%s", text, extra={"event": "edited_class"})
 
 
 def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
@@ -170,7 +171,7 @@ def refuse(misreadings: list[str], remark: str = "") -> None:
     if misreadings and not accepts_edits():
         raise EditedClassError(
             f"{'. Likewise, '.join(misreadings)}. This start has changed no data. To turn the refusal into a warning, "
-            f"copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1 for one start.{remark}"
+            f"copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1 until the member has taken a snapshot.{remark}"
         )
 
 
