@@ -172,9 +172,9 @@ def test_snapshot_that_loses_no_data_succeeds(name):
 
 @pytest.mark.parametrize("name", LOSSY)
 def test_snapshot_only_warns_if_the_loss_is_accepted(name, monkeypatch):
-    with pytest.raises(SnapshotError, match=r"pickle=True.*COPYCAT_ACCEPT_LOSS=1"):
+    with pytest.raises(SnapshotError, match=r"pickle=True.*COPYCAT_LOSSY_SNAPSHOTS=1"):
         filled(LOSSY[name]).members[0].snapshot()
-    monkeypatch.setenv("COPYCAT_ACCEPT_LOSS", "1")
+    monkeypatch.setenv("COPYCAT_LOSSY_SNAPSHOTS", "1")
     member = filled(LOSSY[name]).members[0]
 
     member.snapshot()

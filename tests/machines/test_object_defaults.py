@@ -86,7 +86,7 @@ def test_changed_default_keeps_the_log_without_pickle(make, change):
     cluster.members[0].snapshot()
     cluster.call(cls.use())
     assert cluster.machines[0].held is cls.held
-    with pytest.raises(SnapshotError, match=r"write `self\.held = .*COPYCAT_ACCEPT_LOSS"):
+    with pytest.raises(SnapshotError, match=r"write `self\.held = .*COPYCAT_LOSSY_SNAPSHOTS"):
         cluster.members[0].snapshot()
 
 
@@ -138,7 +138,7 @@ def test_changed_object_of_a_class_in_c_keeps_the_log_unless_that_is_accepted(ma
     with pytest.raises(SnapshotError, match="pickle=True"):
         cluster.members[0].snapshot()
 
-    monkeypatch.setenv("COPYCAT_ACCEPT_LOSS", "1")
+    monkeypatch.setenv("COPYCAT_LOSSY_SNAPSHOTS", "1")
     cluster.restart(0)
     cluster.members[0].snapshot()
 

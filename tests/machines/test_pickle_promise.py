@@ -357,3 +357,15 @@ def test_advice_for_the_result_of_a_command_changes_only_with_the_level(shop, le
         Members(cls, level=level).call(cls.read())
 
     assert (advice in str(caught.value)) == (level is Level.STATE_REPAIRS)
+
+
+@pytest.mark.parametrize(("present", "former"), [("1", ""), ("", "1"), ("1", "0")])
+def test_either_variable_allows_a_lossy_snapshot_and_the_present_name_wins(shop, monkeypatch, present, former):
+    cls = shop(HOOKED.format("self.rule = min"), "self.item = Item(); self.item.rule = lambda: 1")
+    monkeypatch.setenv("COPYCAT_LOSSY_SNAPSHOTS", present)
+    monkeypatch.setenv("COPYCAT_ACCEPT_LOSS", former)
+    assert restarted(cls).machines[0].item.rule is min
+
+    monkeypatch.setenv("COPYCAT_LOSSY_SNAPSHOTS", "0")
+    with pytest.raises(SnapshotError, match="COPYCAT_LOSSY_SNAPSHOTS=1"):
+        restarted(cls)

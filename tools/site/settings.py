@@ -53,8 +53,9 @@ A command takes a setting from its flag, else from the environment, else from a 
 arguments only, and six variables. `COPYCAT_TLS` is the file of `tls=`. In a shared directory, `COPYCAT_KEEPER=0`
 turns off the [keeper](../how-to/share-a-directory.md#the-keeper), and `COPYCAT_LOCAL_READS=0` turns off [local
 reads](../how-to/share-a-directory.md#local-reads). `COPYCAT_ACCEPT_EDITS=1` starts a member despite [an edited
-class](../how-to/change-a-state-machine.md#the-check). `COPYCAT_ACCEPT_LOSS=1` lets a member take snapshots that [lose
-data](../how-to/runbooks.md#unsafe_state). `COPYCAT_FORK=1` stands for
+class](../how-to/change-a-state-machine.md#the-check). `COPYCAT_LOSSY_SNAPSHOTS=1` lets a member take snapshots that
+[lose data](../how-to/runbooks.md#unsafe_state); if it is not set, `COPYCAT_ACCEPT_LOSS=1` does that, too.
+`COPYCAT_FORK=1` stands for
 [`fork=True`](../how-to/limit-disk-and-memory.md#snapshots-in-a-child-process).
 
 <!-- make fix writes this page -->

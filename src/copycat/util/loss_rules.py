@@ -5,7 +5,7 @@ backups of a program that works, so whatever these rules excuse causes only a wa
 them to the attributes of records, and `copycat.raft.machine.class_values` to the values in the body of a class.
 
 Add no rule. Each rule can hide a real loss, and users can say what they mean with `cached_property`, `ClassVar`,
-`pickle=True` or COPYCAT_ACCEPT_LOSS.
+`pickle=True` or COPYCAT_LOSSY_SNAPSHOTS.
 
 Source: docs/decisions/0025-the-exact-encoding.md.
 """
@@ -17,7 +17,8 @@ from typing import Any, Final
 
 from copycat.errors import SnapshotError
 
-ACCEPT_LOSS_ENV_VAR: Final = "COPYCAT_ACCEPT_LOSS"
+LOSSY_SNAPSHOTS_ENV_VAR: Final = "COPYCAT_LOSSY_SNAPSHOTS"
+FORMER_LOSSY_SNAPSHOTS_ENV_VAR: Final = "COPYCAT_ACCEPT_LOSS"  # `copycat repair` reads it as --accept-loss
 
 _MODULES_WITHOUT_DATA: Final = ("thread", "threading", "asyncio.locks", "logging")
 
@@ -30,7 +31,7 @@ def proven_loss(problem: str) -> LossySnapshotError:
     """Return the error that fails a snapshot. `problem` names the loss, and says what to write."""
     return LossySnapshotError(
         f"{problem}. The log is kept, so nothing is lost yet. To take snapshots without that data, start the members "
-        f"with {ACCEPT_LOSS_ENV_VAR}=1"
+        f"with {LOSSY_SNAPSHOTS_ENV_VAR}=1"
     )
 
 

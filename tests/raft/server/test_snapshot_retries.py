@@ -106,7 +106,7 @@ def test_proven_loss_is_shown_and_retried_without_a_capture_until_it_ends(monkey
         pantry = await (await cluster.client()).create("pantry", Pantry)
         server = cluster.nodes[cluster.leader()].server
         await pantry.turn(1)
-        with pytest.raises(SnapshotError, match="COPYCAT_ACCEPT_LOSS"):
+        with pytest.raises(SnapshotError, match="COPYCAT_LOSSY_SNAPSHOTS"):
             await server.take_snapshot()
         for _ in range(40):
             await asyncio.sleep(1)
