@@ -183,5 +183,5 @@ def _values_in_bodies(cls: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=1024)
 def _initial_forms(_cls: Any) -> dict[tuple[str, bool], object]:
-    """Return the first form of each value of a class, by its name and whether the form is an outline."""
+    """Return the cache of the initial fingerprints of a class's attributes, keyed by `(name, is_outline)`."""
     return {}
