@@ -1,6 +1,8 @@
 """With `pickle=True`, a restart keeps what plain pickle keeps, and edits are refused wherever a class is defined."""
 
+import re
 import sys
+from importlib.machinery import ModuleSpec
 from itertools import count
 from textwrap import dedent
 from types import ModuleType
@@ -8,15 +10,17 @@ from types import ModuleType
 import pytest
 
 from copycat.errors import CopycatError, SnapshotError
+from copycat.io.exact.guesses import StrictTrial
 from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.protocol.levels import Level
-from copycat.raft.server.start_check import edit_check_of
+from copycat.raft.server.start_check import edit_check_of, may_be_undone
 from copycat.resource.edited_code import _digests
 from copycat.util.users_code import is_users_module
 from tests.machines.members import Members
 
 HEAD = """
-import collections, decimal, enum, functools, hmac, logging, struct, threading, typing, uuid, pydantic
+import collections, datetime, decimal, enum, functools, hmac, logging, struct, threading, typing, uuid, weakref
+import attrs, msgspec, pydantic
 from dataclasses import dataclass, field
 class Plain:
     def __init__(self, content=None):
@@ -255,7 +259,14 @@ HIDDEN = "del Status, Right, Spot, Line"
         ("float", "decimal.Decimal", r"float \| Decimal"),
         ("= None", "= None; id: uuid.UUID = field(default_factory=uuid.uuid4)", "constant default"),
         ("Spot(3)]", "Spot(3)]; self.notes = []\n    notes = []", "if that value is immutable"),
-        ("    def __init__(self):\n        self.parts", "    all = ()\n    def __init__(self): self.all", "'parts'"),
+        (
+            "    def __init__(self):\n        self.parts",
+            "    all = ()\n    def __init__(self, all): self.all",
+            "'parts'",
+        ),
+        ("tags: list", "tags: dict", "holds a list"),
+        ("tags: list", "tags: dict | None", "holds a list"),
+        ("= None", "= None; day: object = field(default_factory=datetime.date.today)", "constant default"),
     ],
 )
 def test_edit_of_a_class_that_only_a_pickle_reaches_refuses_only_a_start(shop, monkeypatch, caplog, old, new, advice):
@@ -264,6 +275,7 @@ def test_edit_of_a_class_that_only_a_pickle_reaches_refuses_only_a_start(shop, m
     (follower := cluster.members[0]).start(edited)  # as when it installs the leader's snapshot
     assert "may misread data" in caplog.text
     assert edit_check_of(follower.executor.machines).may_affect_data({})
+    assert may_be_undone(follower.executor.machines)
 
     with pytest.raises(EditedClassError, match=advice):
         cluster.restart(0, edited)
@@ -369,3 +381,262 @@ def test_either_variable_allows_a_lossy_snapshot_and_the_present_name_wins(shop,
     monkeypatch.setenv("COPYCAT_LOSSY_SNAPSHOTS", "0")
     with pytest.raises(SnapshotError, match="COPYCAT_LOSSY_SNAPSHOTS=1"):
         restarted(cls)
+
+
+def is_pickled(cluster):
+    return b"$pickle" in b"".join(cluster.members[0].chunks)
+
+
+def problems_of(cluster):
+    (live := cluster.members[1]).snapshot()
+    return " ".join(live.host.user_state.problems)
+
+
+ORDERS = """
+def logged(function):
+    return functools.wraps(function)(lambda: function())
+@logged
+def cheap(): return 1
+@logged
+def dear(): return 2
+def constant(number): return lambda: number
+@dataclass
+class Line:
+    def __post_init__(self): self.rule = min
+@dataclass
+class Item:
+    size: int = 1
+    notes: list = field(default_factory=list)
+    lines: dict = field(default_factory=lambda: {1: Line()})
+    def total(self): ...
+    def __post_init__(self):
+        %s
+def stamp(item): item.notes.append("made")
+"""
+MANY = "self.item = [Item() for _ in range(3)]; first = self.item[0]; "
+
+
+@pytest.mark.parametrize(
+    "hook",
+    [
+        "self.rule = [min, max][self.size]",
+        "self.rule = lambda: self.size",
+        "self.rule = {'total': self.total, 'note': self.notes.append}",
+        "self.rule = functools.partial(max, self.size); self.lock = threading.Lock()",
+        "self.rule = Plain; self.notes.append(len(self.lines))",
+        "self.lines[1].rule = max",
+    ],
+)
+def test_unchanged_functions_need_no_trial_restore(shop, monkeypatch, hook):
+    monkeypatch.setattr(StrictTrial, "_try_attribute", None)
+
+    assert not is_pickled(restarted(shop(ORDERS % hook, MANY + "self.other = first")))
+
+
+@pytest.mark.parametrize("change", ["self.notes.append('made')", "stamp(self)"])
+def test_hook_that_runs_for_a_snapshot_never_changes_the_state(shop, change):
+    cluster = restarted(shop(ORDERS % f"{change}; self.rule = max"))
+
+    assert not is_pickled(cluster)
+    assert not problems_of(cluster)
+    assert [each.item.notes for each in cluster.machines] == [["made"]] * 2
+
+
+@pytest.mark.parametrize(
+    ("hook", "change", "check"),
+    [
+        ("self.rule = cheap", "first.rule = dear", "first.rule() == 2"),
+        ("self.rules = [cheap]", "first.rules.clear()", "first.rules == []"),
+        ("self.rule = [min, max][self.size]", "first.size = 0", "first.rule is max"),
+        ("self.rule = max if self.notes else min", "first.notes.append(1)", "first.rule is min"),
+        ("self.lines[1].rule = max", "first.lines[1] = Line()", "first.lines[1].rule is min"),
+        ("pass", "first.lines[1].rule = max", "first.lines[1].rule is max"),
+        ("self.rule = self.total", "first.rule = self.item[2].total", "first.rule.__self__ is not first"),
+    ],
+)
+def test_function_that_the_hook_would_not_assign_again_is_kept(shop, hook, change, check):
+    machines = restarted(shop(ORDERS % hook, MANY + change)).machines
+
+    assert [eval(check, {"first": each.item[0]}) for each in machines] == [True, True]
+
+
+def test_closure_with_another_value_fails_the_snapshot(shop):
+    with pytest.raises(SnapshotError, match="define it with `def`"):
+        restarted(shop(ORDERS % "self.rule = constant(1)", MANY + "first.rule = constant(2)"))
+
+
+INDEXES = """
+ALL, WEAK, GROUPS = [], weakref.WeakValueDictionary(), {}
+class Index:
+    def __init__(self): self.held = ALL
+    def enrol(self, record): self.held.append(record)
+INDEX = Index()
+def enrol(record): ALL.append(record)
+@dataclass
+class Item:
+    known: typing.ClassVar = ALL
+    def notify(self): ...
+    def join(self): ALL.append(self)
+    @classmethod
+    def note(cls, record): cls.known.append(record)
+    def __post_init__(self):
+        self.helper = hmac.new(b"k", digestmod="md5"); RUNS.append(0); %s
+RUNS = []
+"""
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "WEAK[0] = self",
+        "GROUPS.setdefault(0, []).append((1, self))",
+        "self.known.append(self.notify)",
+        "type(self).latest = self",
+        "INDEX.enrol(self)",
+        "enrol(self)",
+        "self.join()",
+        "self.note(self)",
+    ],
+)
+def test_no_trial_runs_a_hook_that_registers_its_record_in_any_way(shop, line):
+    cluster = Members(cls := shop(INDEXES % line))
+    cluster.call(cls.fill())
+    cluster.members[0].snapshot()
+
+    assert sys.modules["stock"].RUNS == [0]
+
+
+def test_registering_hook_does_not_exempt_the_records_of_another_attribute(shop):
+    models = ORDERS % "ALL.append(self)" + "ALL = []"
+    cluster = restarted(shop(models, "self.item = Item(); self.other = Line(); self.other.rule = max"))
+
+    assert cluster.machines[0].other.rule is max
+
+
+@pytest.mark.parametrize("entries", ["", "enumerate(first.notes)", "enumerate(first.lines.values())"])
+def test_unpicklable_index_that_is_created_on_first_use_is_only_reported(shop, entries):
+    fill = f"first.notes += 'ab'; first._index = Table({entries}); first._index.key = lambda: 1"
+
+    assert "cannot be pickled" in problems_of(restarted(shop(ORDERS % "self._index = None", MANY + fill)))
+
+
+CONTACTS = """
+class Item(pydantic.BaseModel):
+    quota: pydantic.ByteSize = pydantic.ByteSize(5)
+    notes: list = []
+    share: float = 0.5
+"""
+
+
+def test_model_that_validation_builds_again_is_not_pickled(shop):
+    cluster = restarted(shop(CONTACTS))
+
+    assert not is_pickled(cluster)
+    assert cluster.machines[0].item.quota.human_readable() == "5B"
+
+
+@pytest.mark.parametrize("holder", ["Plain(notes)", "[notes]", "Item(); self.other.notes = notes"])
+def test_model_that_needs_validation_keeps_sharing_its_objects(shop, holder):
+    machine = restarted(shop(CONTACTS, f"self.item = Item(); notes = self.item.notes; self.other = {holder}")).machines[
+        0
+    ]
+    machine.item.notes.append("shared")
+
+    assert "shared" in repr(getattr(machine.other, "content", machine.other))
+
+
+def test_unpicklable_model_whose_int_becomes_an_equal_float_is_only_reported(shop):
+    models = CONTACTS + "    _key = pydantic.PrivateAttr(default_factory=lambda: lambda: 1)"
+
+    assert "cannot be pickled" in problems_of(restarted(shop(models, "self.item = Item(); self.item.share = 1")))
+
+
+@pytest.mark.parametrize("use", ["self.item is USUAL", "self.item in (None, USUAL)", "{USUAL: 1}[self.item]"])
+def test_constant_of_an_installed_application_fails_snapshots_only_if_it_is_compared(shop, site_packages, use):
+    models, fill = "USUAL = Plain(1)", "self.item = USUAL"
+    cluster = restarted(shop(models, fill, "USUAL.content == 1", folder=site_packages("used")))
+    assert "the Plain in USUAL would come back as a copy" in problems_of(cluster)
+
+    with pytest.raises(SnapshotError, match="the Plain in USUAL"):
+        restarted(shop(models, fill, use, folder=site_packages("compared")))
+
+
+def test_getstate_of_a_base_class_omits_a_cache_that_only_a_later_object_has_filled(shop):
+    base = "class Base:\n    def __getstate__(self): return {k: v for k, v in vars(self).items() if k != 'own'}"
+    subclass = "class Item(Base):\n    def __init__(self, *own): self.own = own; self.size = len(own)"
+    cls = shop(base, "self.item = [Item(), Item(lambda: 1)]", hidden=subclass)
+
+    assert [each.size for each in restarted(cls).machines[0].item] == [0, 1]
+
+
+PLAIN_ITEM = "class Item:\n    def __init__(self, cents):\n        self.cents = cents\n"
+OWN_STATE = "@dataclass\nclass Item:\n    cents: int = 0\n    def __getstate__(self): return vars(self)\n"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (PLAIN_ITEM, PLAIN_ITEM + "        self.amount = 0\n", {"cents": 7, "amount": 1}),
+        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount"), {"amount": 8}),
+        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount") + "    amount = 0\n", {"amount": 8}),
+        (
+            PLAIN_ITEM,
+            PLAIN_ITEM.replace("cents", "amount") + "    def __setstate__(self, state): vars(self).update(state)\n",
+            {"amount": 8},
+        ),
+        (OWN_STATE, OWN_STATE.replace("cents", "amount") + "    __renamed__ = {'cents': 'amount'}\n", {"amount": 8}),
+    ],
+    ids=["new", "renamed", "with a default", "with another setstate", "record with getstate"],
+)
+def test_code_in_the_advice_keeps_the_data_through_later_restarts(shop, old, new, expected):
+    cluster = restarted(shop(old, "self.item = Item(7); self.other = Plain(self.item)"))
+    with pytest.raises(CopycatError) as caught:
+        cluster.restart(0, shop(new))
+    advice = re.search("`(def .*?)`", str(caught.value))[1].replace("...", "0")
+
+    cluster.restart(0, shop(f"{new}    {advice}"))
+    cluster.machines[0].item.amount += 1
+    cluster.restart(0, snapshots=True)
+
+    assert vars(cluster.machines[0].item) == expected
+
+
+def test_plain_class_that_loses_one_attribute_and_gains_another_is_only_reported(shop, caplog):
+    cluster = restarted(shop(PLAIN_ITEM + "        self.fax = 5", "self.item = Item(7)"))
+    cluster.restart(0, shop(PLAIN_ITEM + "        self.note = ''\n    note = ''"))
+
+    assert "if it was called 'fax'" in caplog.text
+    assert vars(cluster.machines[0].item) == {"cents": 7, "fax": 5}
+
+
+def test_going_back_before_the_removal_of_a_field_with_a_random_default_is_only_reported(shop, caplog):
+    cluster = restarted(shop(MODELS.replace("= None", "= None; __renamed__ = {'id': None}"), hidden=HIDDEN))
+    earlier = MODELS.replace("= None", "= None; id: uuid.UUID = field(default_factory=uuid.uuid4)")
+    cluster.restart(0, shop(earlier, hidden=HIDDEN))
+
+    assert "invent another value" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "fill", ["self.item = Item()", "self.added = Item()", "self.item = functools.partial(print, Item())"]
+)
+@pytest.mark.parametrize(("old", "new"), [("tags: list", "tags: dict"), ("PAID = enum.auto()", "PAID = 3; LOST = 2")])
+def test_edit_of_an_imported_class_is_refused_wherever_a_pickle_holds_it(shop, fill, old, new):
+    cluster = restarted(shop(MODELS, fill))
+    with pytest.raises(EditedClassError, match=r"holds a list|PAID = 2"):
+        cluster.restart(0, shop(MODELS.replace(old, new), fill))
+
+
+def test_pickled_attribute_that_turns_from_a_list_into_a_dict_is_refused(shop):
+    cluster = restarted(shop("", "self.held.append(Plain())", more="held: list[Plain] = []"))
+    with pytest.raises(EditedClassError, match=r"Shop\.held holds a list"):
+        cluster.restart(0, shop("", more="held: dict[int, Plain] = {}"))
+
+
+def test_installed_application_that_runs_with_python_m_keeps_its_own_package(load, monkeypatch):
+    main = load("store.main", "class Shop: __module__ = '__main__'", "site-packages")
+    main.__spec__ = ModuleSpec("store.main", None)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    modules = [load(name, folder="site-packages").__name__ for name in ("store.models", "tiny")]
+
+    assert [each for each in ("__main__", *modules) if is_users_module(each, main.Shop)] == ["__main__", "store.models"]

@@ -123,21 +123,6 @@ def _is_used_by_commands(machine: type[StateMachine], name: str) -> bool:
     return any(isinstance(node, ast.Attribute) and node.attr == name for node in nodes)
 
 
-@lru_cache(maxsize=1024)
-def find_effects_of_hooks(machine: Any) -> tuple[bool, bool]:
-    """Return whether the hook of a record changes a global, and whether it puts that record there."""
-    changes_global = False
-    with logging_search_errors(machine):
-        search = _Search(machine, ())
-        for each in search.reachable_sources(()):
-            if "post_init" in getattr(each.tree, "name", "") and any(search._changed_globals(each)):
-                changes_global = True
-                # `BY_NAME[self.name] = self` or `ALL.append(self)`
-                if re.search(r"(?m)= self$|\.(add|append\w*|insert|setdefault)\(.*\bself\)", ast.unparse(each.tree)):
-                    return True, True
-    return changes_global, False
-
-
 def has_varying_default(machine: type, record: type, field: str) -> bool:
     """Return whether the source gives a field a value from the clock, a random number or the process id."""
     found = []

@@ -108,7 +108,7 @@ class EditCheck(Derived):
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool:
         """Return whether any comparison with these schemas has a finding, so that the data is worth a look."""
-        return any(self._compare(*each, None) for each in recorded.items()) or bool(self._pickled_misreadings())
+        return any(self._compare(*each, None) for each in recorded.items()) or bool(self.pickled_misreadings())
 
     def note_commands(self, blob: bytes) -> None:
         """Take a batch of commands that a start replays as evidence."""
@@ -146,9 +146,9 @@ class EditCheck(Derived):
             if not texts and is_thorough:
                 texts = self._unreadable_timers(hosts)
             found += _describe(hosts[0].current_description, texts)
-        return found + self._pickled_misreadings() if is_thorough else found
+        return found + self.pickled_misreadings() if is_thorough else found
 
-    def _pickled_misreadings(self) -> list[str]:
+    def pickled_misreadings(self) -> list[str]:
         """Describe the first resource whose restored pickles are misread."""
         states = _with_states([*self._context.user_defined_hosts.values()])
         return next((_describe(host.current_description, e.pickled_edits) for host, e in states if e.pickled_edits), [])
@@ -253,6 +253,8 @@ class EditCheck(Derived):
                     if not state.is_blank(state.stored_name(name), value):
                         facts.add(f"attribute {state.stored_name(name)}")
                     yield value, hint
+                for name in state.undeclared_names(host.machine):
+                    yield getattr(host.machine, name), Any
                 for method, timers in self._context.timers.pending_by_method(host.target).items():
                     hints = self._declared[key].methods.get(method, {}).values()
                     with suppress(DecodeError):

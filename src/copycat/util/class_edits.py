@@ -45,8 +45,8 @@ class Finding(Struct, kw_only=True, frozen=True):
     Attributes:
         text: What happens, and what to write instead.
         evidence: The facts of which any one shows that data is affected. None means that the schema alone shows it.
-            A fact is HAS_PEERS, "call COMMAND", "attribute NAME", "class NAME", "member ENUM.NAME", or "tag NAME" for a
-            class whose objects are stored with its name.
+            A fact is HAS_PEERS, "call COMMAND", "attribute NAME", "class NAME", "member ENUM.NAME", "tag NAME" for a
+            class whose objects are stored with its name, or "not ANNOTATION" for a container that does not fit.
     """
 
     effect: Effect

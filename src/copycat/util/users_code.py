@@ -12,9 +12,9 @@ _LIBRARIES: Final = sys.stdlib_module_names | {"copycat", "attr", "msgspec", "py
 
 def is_users_module(module: str, machine: type | None = None) -> bool:
     """Return whether a module is in the package or the distribution of a state machine, or is not installed at all."""
-    package = str(module).partition(".")[0]
+    package = _import_name(module).partition(".")[0]
     home = "" if machine is None else machine.__module__
-    own_package = home.partition(".")[0]
+    own_package = _import_name(home).partition(".")[0]
     if package == own_package or package in _LIBRARIES:
         return package == own_package
     if not (folder := _import_folder(module)):
@@ -23,6 +23,7 @@ def is_users_module(module: str, machine: type | None = None) -> bool:
     neighbours = _distributions_in(folder) if folder == _import_folder(home) else {}
     if package in neighbours:
         return neighbours[package] == neighbours.get(own_package)
+    # `pip install --target` leaves its metadata beside the packages, in a folder with any name.
     return not re.search("(site|dist)-packages", folder) and package not in _distributions_in(folder)
 
 
@@ -31,11 +32,19 @@ def is_in_site_packages(module: str) -> bool:
     return "-packages" in (getattr(sys.modules.get(module), "__file__", None) or "")
 
 
+def _import_name(module: str) -> str:
+    """Return the name of a module, but "shop.main" for the `__main__` of `python -m shop.main`."""
+    spec = getattr(sys.modules.get(module), "__spec__", None) if module in ("__main__", "__mp_main__") else None
+    return str(module if spec is None else spec.name)
+
+
 def _import_folder(module: str) -> str:
     """Return the entry of `sys.path` from which a module was imported, or "" if it has no file."""
     file = getattr(sys.modules.get(module), "__file__", None) or ""
     parts = re.split(r"[/\\]", file)
-    return "/".join(parts[: -1 - str(module).count(".") - parts[-1].startswith("__init__.")])
+    is_package = parts[-1].startswith("__init__.")
+    depth = 1 + _import_name(module).count(".") + is_package  # 3 for shop/models/__init__.py
+    return "/".join(parts[:-depth])
 
 
 @lru_cache(maxsize=64)

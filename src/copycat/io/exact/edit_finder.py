@@ -8,14 +8,14 @@ A comment of the form `before` -> `after` gives an example of the edit that a ru
 """
 
 import enum
+import sys
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
-from functools import lru_cache
 from gc import get_referents
 from itertools import chain, cycle, islice
-from types import NoneType
+from types import FunctionType, ModuleType, NoneType
 from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 import msgspec
@@ -68,6 +68,8 @@ class _Place(NamedTuple):
 
 class EditFinder:
     """Makes one comparison of a recorded schema with a class."""
+
+    _effect_of_refilling_dropped_field = Effect.MISREAD
 
     def __init__(self, schema: str, declared: Declarations, classes: KnownClasses) -> None:
         self._schema = decode_schema(schema)
@@ -430,6 +432,8 @@ class EditFinder:
             else:
                 facts = [place.holder]
             self._add(Effect.UNREADABLE, text, facts)
+            if self._declared.pickles and not place.call:  # a pickle is loaded whatever the annotation says
+                self._add(Effect.MISREAD, text, [f"not {hint}"])
         elif has_fields(cls := candidates[0]):
             # `order: dict` -> `order: Order`
             self._add(Effect.INTENDED, f"{place.text} reads a stored {old.name} as {hint}, which keeps only its fields")
@@ -572,7 +576,7 @@ class EditFinder:
                 elif _has_varying_default(cls, name, self._declared):
                     # The record gains `id: UUID = field(default_factory=uuid4)`.
                     self._add(
-                        Effect.MISREAD,
+                        self._effect_of_refilling_dropped_field if keys[name] in old.dropped else Effect.MISREAD,
                         f"{inner.text} is new, and each process would invent another value for the stored objects: "
                         "give that field a constant default, such as None",
                         [inner.holder, f"class {owner}", *([CALL + place.call] if place.call else [])],
@@ -624,21 +628,35 @@ class EditFinder:
 
 
 class _PickledEditFinder(EditFinder):
+    """Compares the classes that only a pickle reaches. Their schema has one attribute for each class."""
+
+    # Release 0.13 lets a program go back to the release before the removal of such a field.
+    _effect_of_refilling_dropped_field = Effect.INTENDED
+
     def _add_lost_class(self, old: Alternative, shape: Shape, place: _Place, advice: str) -> None:
         """Add nothing, because a pickle names the class of each object."""
 
 
-@lru_cache(maxsize=64)
-def find_class_edits(schema: str, classes: tuple[type, ...]) -> list[str]:
-    """Say how the present classes would misread the objects that were pickled with a schema of `describe_classes`."""
+def find_class_edits(
+    schema: str,
+    classes: tuple[type, ...],
+    objects: Iterable[object],
+    has_varying_default: Callable[[type, str], bool] | None,
+) -> list[Finding]:
+    """Say how the present classes misread the `objects` that were pickled with a schema of `describe_classes`."""
     if describe_classes(classes) in (schema, ""):
         return []
-    names = decode_schema(schema).attributes
-    declared = Declarations(cls=object, attributes=dict(zip(names, classes, strict=True)))
-    facts = {f"class {short_name(each)}" for each in names}
-    findings = _PickledEditFinder(schema, declared, KnownClasses(classes)).compare_data(())
-    harmful = (each for each in findings if each.effect in (Effect.MISREAD, Effect.LOST_FIELD))
-    return [each.text for each in harmful if each.evidence is None or each.evidence & facts]
+    attributes = dict(zip(decode_schema(schema).attributes, classes, strict=True))
+    declared = Declarations(
+        cls=object, attributes={**attributes}, pickles=True, has_varying_default=has_varying_default
+    )
+    known = KnownClasses(classes)
+    findings = _PickledEditFinder(schema, declared, known).compare_data(())
+    findings = [each for each in findings if each.effect is not Effect.UNREADABLE]  # the objects have been read
+    facts = set[str]()
+    if any(each.evidence for each in findings):
+        facts = find_evidence(((each, type(each)) for each in objects), known, sys.maxsize)
+    return [each for each in findings if each.evidence is None or each.evidence & facts]
 
 
 def find_evidence(
@@ -658,6 +676,8 @@ def find_evidence(
         value, shape = left.popleft()
         cls = type(value)
         inner: Iterable[tuple[Any, Shape]] = ()
+        if (cls in MAPPINGS or cls in SEQUENCES) and not shape.candidates(cls):
+            facts.add(f"not {describe_hint(shape.hint)}")
         if cls in MAPPINGS:
             inner = zip(chain.from_iterable(value.items()), cycle(shape.items(cls)))
         elif cls in SEQUENCES:
@@ -670,7 +690,7 @@ def find_evidence(
         elif isinstance(value, enum.Enum):
             parts = [value, *value] if isinstance(value, enum.Flag) else [value]
             facts.update(f"member {cls.__name__}.{each.name}" for each in parts)
-        elif pickles and not (callable(value) or str(cls.__module__).startswith("copycat.")):
+        elif pickles and not _is_pickled_by_name(value):
             inner = zip(get_referents(value), cycle([shape_of(Any)]))
         if object in shape.members and (has_fields(cls) or isinstance(value, enum.Enum)):
             facts.add(f"tag {classes.name_of(cls)}")
@@ -680,6 +700,11 @@ def find_evidence(
             budget -= len(items)
             left += (each for each in items if type(each[0]) not in SCALAR_OR_NONE_TYPES)
     return facts
+
+
+def _is_pickled_by_name(value: object) -> bool:
+    is_definition = isinstance(value, type | FunctionType | ModuleType)
+    return is_definition or any(str(each.__module__).startswith("copycat.") for each in type(value).__mro__)
 
 
 def _operations_in(version: int, operations: Mapping[str, T]) -> dict[str, T]:

@@ -18,7 +18,7 @@ import pickle
 import sys
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -26,19 +26,21 @@ from hashlib import blake2b
 from io import BytesIO
 from itertools import chain, islice
 from operator import attrgetter
-from types import FunctionType, MemberDescriptorType
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from copycat.errors import CopycatError, DecodeError, SerializationError, SnapshotError
 from copycat.io.comparison import attributes_of, has_native_base
+from copycat.io.exact.constants import find_constants, is_compared
 from copycat.io.exact.edit_finder import find_class_edits
+from copycat.io.exact.guesses import StrictTrial
 from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, record_class
+from copycat.io.exact.pickled_edits import find_missing_attributes, initialized_names
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
 from copycat.io.exact.stored_names import warn_of_dropped_fields
-from copycat.io.exact.trial import StrictTrial
 from copycat.io.exact.writer import (
     PIECE_BYTES,
     Attribute,
@@ -49,9 +51,10 @@ from copycat.io.exact.writer import (
 )
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
-from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART
+from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, Effect, Finding
 from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
+from copycat.util.loss_rules import FindHookEffect
 from copycat.util.typedefs import TypeHint
 from copycat.util.users_code import is_in_site_packages, is_users_module
 
@@ -64,7 +67,6 @@ _PROTOCOL: Final = 5  # fixed, because members may run different versions of Pyt
 _SAMPLE_SIZE: Final = 16
 _SAMPLE_OBJECTS: Final = 200
 _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sample ends with the first frame
-_CONSTANT_ITEMS_MAX: Final = 1000  # of each table in a module
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _PICKLING_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _RECORD_LIBRARIES: Final = ("builtins", "dataclasses", "attr", "msgspec", "pydantic")
@@ -82,10 +84,17 @@ class PickleFallback:
     """
 
     def __init__(
-        self, exact: "ExactEncoding", machine: Any, factories: Mapping[str, Any], helpers: Mapping[str, Any]
+        self,
+        exact: "ExactEncoding",
+        machine: Any,
+        factories: Mapping[str, Any],
+        helpers: Mapping[str, Any],
+        find_effect: FindHookEffect,
     ) -> None:
         self.edits: list[str] = []
+        self.problems: list[str] = []
         self._exact = exact
+        self._find_effect = find_effect
         self._machine = machine
         self._owner = type(machine).__name__
         self._factories = factories
@@ -115,6 +124,9 @@ class PickleFallback:
         pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
         pieces: _Pieces = {}
+        # The set of pickled attributes grows in rounds. Each round pickles the attributes that are known to be inexact,
+        # and gives all others to a new writer. The writer may find more: an attribute that it cannot store, or that
+        # shares a mutable object with the pickle. A sample finds most of them in advance, so one round is usual.
         inexact = {*undeclared, *self._sample_inexact(attributes, _SAMPLE_SIZE)}
         while True:
             # In the order of `__init__`, because a key function may read an earlier attribute during a restore.
@@ -126,38 +138,60 @@ class PickleFallback:
             writer = self._writer()
             if any(type(each.value) not in SCALAR_OR_NONE_TYPES for each in rest):
                 with paused_collector():
-                    writer.pickled_ids = pickler.memo.copy().keys()
+                    writer.pickled_ids = pickler.memo.copy().keys()  # the memo has each pickled object, by id
             try:
                 pieces = yield from writer.write(rest)
                 inexact = {*writer.losses, *writer.doubts}
             except Exception:  # users' serializers and properties may raise anything
                 inexact = {writer.attribute}
-            if not inexact and not allows_guesses and not self._avoids_guess:  # one trial covers all attributes
+            # Guesses come last, because their check runs hooks, and is wasted on an attribute that is pickled anyway.
+            if not inexact and not allows_guesses:
                 inexact = yield from self._find_wrong_guesses(rest, writer)
-                self._avoids_guess = bool(inexact)
+                self._avoids_guess |= bool(inexact)
             if not inexact:
                 break
         if guard is not None:
             guard.start(rest, writer, pieces)
         if pickled:
-            part = _Part(
-                module=type(self._machine).__module__,
-                attributes={stored_name(name): name not in undeclared for name in pickled},
-                classes={f"{e.__module__}:{e.__qualname__}": sorted(_initialized_names(e)) for e in pickler.classes},
-                schema=describe_classes(tuple(filter(self._needs_schema, pickler.classes))),
-                data=output.getvalue(),
-            )
-            refers_to_machine = pickler.refers_to_machine
+            part = self._describe(pickler, {stored_name(name): name not in undeclared for name in pickled}, output)
+            self.problems = [f"in {self._owner}, {each}" for each in pickler.problems]
+            # The pickle is loaded once as a trial, normally between later commands. But a key function may read other
+            # attributes, which those commands change. And the caller can fall back on guesses only until this returns.
+            must_finish_trial = pickler.refers_to_machine or self._avoids_guess
             del pickler, writer, output  # the trial needs as much memory again
             trial: Iterator[None] = iter(())
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
-            # A key function may read the other attributes, which commands would change. And only until this method
-            # returns can the caller try again with guesses.
-            if refers_to_machine or self._avoids_guess:
+            if must_finish_trial:
                 yield from trial
+            # Each remaining step of the trial becomes an empty piece.
             pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part))
         return pieces, pickled
+
+    def _describe(self, pickler: "_Pickler", attributes: dict[str, bool], output: BytesIO) -> "_Part":
+        """Return the pickle with a description of its classes, from which a later release finds its edits."""
+        machine = type(self._machine)
+        names = {}
+        fields = {}
+        lacking_schema = []
+        for cls in pickler.classes:
+            key = f"{cls.__module__}:{cls.__qualname__}"
+            names[key] = sorted(initialized_names(cls))
+            if not is_users_module(cls.__module__, machine):
+                continue
+            if issubclass(cls, enum.Enum) or _choose_reducer(cls) is _Pickler.reduce_record:
+                if cls not in self._exact._classes.imported:  # the schema in the log has the others
+                    lacking_schema.append(cls)
+            elif has_fields(cls):
+                fields[key] = [*record_class(cls).stored_names]
+        return _Part(
+            module=machine.__module__,
+            attributes=attributes,
+            classes=names,
+            fields=fields,
+            schema=describe_classes(tuple(lacking_schema)),
+            data=output.getvalue(),
+        )
 
     def find_problems(self, attributes: _Attributes, undeclared: Collection[str], sample_size: int) -> Iterator[str]:
         yield from self._find_array_views()
@@ -167,9 +201,20 @@ class PickleFallback:
             except SnapshotError as error:
                 yield str(error)
 
-    def restore(self, data: bytes, *, accepts_edits: bool) -> Iterator[tuple[str, bool, Any]]:
-        part = msgspec.msgpack.decode(data, type=_Part)
-        return self._load(msgspec.structs.replace(part, classes={}) if accepts_edits else part, self._machine)
+    def restore(
+        self, data: bytes, has_varying_default: Callable[[type, str], bool] | None, *, accepts_edits: bool
+    ) -> Iterator[tuple[str, bool, Any]]:
+        unpickler = self._unpickler(msgspec.msgpack.decode(data, type=_Part), self._machine)
+        del data  # the part has a copy
+        yield from self._load(unpickler)
+        for each in unpickler.find_edits(has_varying_default):
+            if each.effect is Effect.UNREADABLE and not accepts_edits:
+                raise SnapshotError(
+                    f"{self._owner} cannot be unpickled: {each.text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are"
+                )
+            _warn_of_edit(self._machine.__class__, each.text)
+            if each.effect is not Effect.INTENDED:
+                self.edits.append(each.text)
 
     def _find_array_views(self) -> Iterator[str]:
         """Report `self.row = self.grid[0]`. After a restore, a write to one array would no longer reach the other."""
@@ -190,16 +235,13 @@ class PickleFallback:
                 )
                 return
 
-    def _find_wrong_guesses(self, attributes: _Attributes, writer: ExactWriter) -> Generator[None, None, set[str]]:
+    def _find_wrong_guesses(self, attributes: list[Attribute], writer: ExactWriter) -> Generator[None, None, set[str]]:
         """Return the attributes that a restore would not build again. Pickling the others would restrict edits."""
-        trial = StrictTrial(self._exact._encoding, self._exact._classes, type(self._machine), self._factories, str)
-        return writer.with_copies | (yield from trial.find_changed(attributes, writer))
-
-    def _needs_schema(self, cls: type) -> bool:
-        """Return whether a class is a user's record or Enum that the schema of the state machine does not cover."""
-        is_described = issubclass(cls, enum.Enum) or _choose_reducer(cls) is _Pickler.reduce_record
-        is_users = is_users_module(cls.__module__, type(self._machine))
-        return is_described and is_users and cls not in self._exact._classes.imported
+        exact = self._exact
+        trial = StrictTrial(
+            exact._encoding, exact._classes, type(self._machine), self._factories, str, self._find_effect
+        )
+        return trial.find_wrong_guesses(attributes, writer)
 
     def _writer(self, sample_size: int | None = None) -> ExactWriter:
         exact = self._exact
@@ -229,7 +271,10 @@ class PickleFallback:
             elif isinstance(error, RecursionError):
                 advice = ": let the objects of a long chain refer to each other by id"
             else:
-                advice = ": keep such an object in a subclass of Derived or StatePart, or omit it in __getstate__"
+                advice = (
+                    ": if it holds data, keep it in a StatePart. If it can be built again, keep it in a subclass of "
+                    "Derived, or omit it in __getstate__"
+                )
             reason = str(error) or repr(error)
             raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error
 
@@ -244,7 +289,8 @@ class PickleFallback:
         """Raise SnapshotError unless the pickle can be loaded. Many classes can be pickled, but not unpickled."""
         stand_in = object.__new__(type(self._machine))
         vars(stand_in).update((name, each) for name, each in vars(self._machine).items() if name not in expected)
-        for name, (*_, value) in zip(expected, self._load(part, stand_in), strict=True):
+        unpickler = self._unpickler(part, stand_in)
+        for name, (*_, value) in zip(expected, self._load(unpickler), strict=True):
             object.__setattr__(stand_in, name, value)
             found = yield from self._capture_comparable(value)
             if (yield from _digest(expected[name])) != (yield from _digest(found)):
@@ -253,6 +299,9 @@ class PickleFallback:
                     "halt a restored member: let the __getstate__ of each record keep all of its fields"
                 )
             yield
+        # In a cycle, pickle may hash a record before it has its fields. The exact encoding does not.
+        if self._avoids_guess and not all(map(_finds_its_keys, unpickler.memo.copy().values())):
+            raise SnapshotError(f"{self._owner} cannot be unpickled: a key refers back to its set or dict: store an id")
         vars(stand_in).clear()
 
     def _capture_comparable(self, value: Any) -> Generator[None, None, Iterator[bytes]]:
@@ -260,10 +309,12 @@ class PickleFallback:
             return (yield from self._exact.comparable(value))
         return iter(())
 
-    def _load(self, part: "_Part", machine: Any) -> Iterator[tuple[str, bool, Any]]:
+    def _unpickler(self, part: "_Part", machine: Any) -> "_Unpickler":
         reader = ExactReader(self._exact._encoding, self._exact._classes, Strictness.STATE, is_exact=True)
-        unpickler = _Unpickler(part, self._named | {"self": machine}, reader)
-        for name, is_declared in part.attributes.items():
+        return _Unpickler(part, self._named | {"self": machine}, reader)
+
+    def _load(self, unpickler: "_Unpickler") -> Iterator[tuple[str, bool, Any]]:
+        for name, is_declared in unpickler.part.attributes.items():
             try:
                 with paused_collector():
                     value = unpickler.load_attribute()
@@ -274,12 +325,6 @@ class PickleFallback:
                 reason = error if isinstance(error, CopycatError) else f"{error!r}: {advice}"
                 raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be unpickled: {reason}") from error
             yield name, is_declared, value
-        self.edits = unpickler.find_edits()
-        for text in self.edits:
-            _warn_of_edit(machine.__class__, text)
-        # In a cycle, pickle may hash a record before it has its fields. The exact encoding does not.
-        if self._avoids_guess and not all(map(_finds_its_keys, unpickler.memo.copy().values())):
-            raise SnapshotError(f"{self._owner} cannot be unpickled: a key refers back to its set or dict: store an id")
 
 
 class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
@@ -289,12 +334,14 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         module: The name that the module of the state machine had in the writing process.
         attributes: The stored name of each attribute in `data`, and whether the class declared it.
         classes: The attributes that a new object got, by "module:class".
-        schema: Of the records and Enums that only the pickle reaches. Release 0.13 neither writes nor reads it.
+        fields: The fields of each record class that has pickling methods of its own. Release 0.13 ignores them.
+        schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
     """
 
     module: str
     attributes: dict[str, bool]
     classes: dict[str, list[str]]
+    fields: dict[str, list[str]] = {}
     schema: str = ""
     data: bytes
 
@@ -321,34 +368,43 @@ class _Pickler(pickle.Pickler):
     def __init__(self, named: Mapping[str, Any], scopes: Sequence[object], output: _Output) -> None:
         super().__init__(output, _PROTOCOL)
         self.classes: list[type] = []
+        self.problems: list[str] = []
         self.refers_to_machine = False
         self._names = {id(each): name for name, each in named.items()}
         self._machine: Any = type(named["self"])
         self._scopes = scopes
-        self._constants: dict[int, tuple[str, object]] = {}  # holds each object, so that its id is not reused
+        # The names of each constant, by id. The pairs hold the object, so that its id is not reused.
+        self._constants = defaultdict[int, list[tuple[str, object]]](list)
         self._reducers: dict[type, Callable[[_Pickler, Any], Any] | None] = {}
         self._additions: list[tuple[Any, dict[str, Any]]] = []
         self._new_probe = partial(_Pickler, named, scopes)
-        self._kept: dict[tuple[type, str, type], bool] = {}
 
     def dump_attribute(self, value: Any) -> None:
+        """Write a value, then the attributes that `reduce_subclass` has noted, which may lead to more, then None."""
         self.dump(value)
         while additions := self._additions:
             self._additions = []
-            self.dump([(owner, {n: e for n, e in own.items() if self._keeps(owner, n, e)}) for owner, own in additions])
+            self._omit_unpicklable(additions)
+            self.dump(additions)
         self.dump(None)
 
-    def _keeps(self, owner: object, name: str, value: object) -> bool:
-        """Return False for an unpicklable attribute that the `__getstate__` of a base class omits on purpose."""
-        key = type(owner), name, type(value)
-        if key not in self._kept:
-            self._kept[key] = True
+    def _omit_unpicklable(self, additions: list[tuple[Any, dict[str, Any]]]) -> None:
+        """Remove the attributes that the `__getstate__` of a base class omits, if they cannot be pickled.
+
+        Plain pickle loses the picklable ones, too. They are kept, because the base class may not know of them.
+        """
+        holders = defaultdict[tuple[type, str], list[dict[str, Any]]](list)
+        for owner, added in additions:
             if _filters_attributes(type(owner)):
-                try:
-                    self._new_probe(_Output(_SAMPLE_BYTES)).dump(value)
-                except Exception as error:  # users' `__reduce__` may raise anything
-                    self._kept[key] = isinstance(error, _SampleCompleteError)
-        return self._kept[key]
+                state = owner.__getstate__()
+                for name in added.keys() - (state if isinstance(state, dict) else ()):
+                    holders[type(owner), name].append(added)
+        for (_, name), group in holders.items():
+            try:
+                self._new_probe(_Output()).dump([added[name] for added in group])
+            except Exception:  # users' `__reduce__` may raise anything
+                for added in group:
+                    del added[name]
 
     def reducer_override(self, value: Any) -> Any:
         if id(value) in self._names:
@@ -358,14 +414,22 @@ class _Pickler(pickle.Pickler):
         if cls not in self._reducers:
             self._reducers[cls] = _choose_reducer(cls)
             if is_users_module(cls.__module__, self._machine):
-                self._constants |= {id(each): (name, each) for name, each in _find_constants(cls, self._scopes)}
+                for name, constant in find_constants(cls, self._scopes):
+                    self._constants[id(constant)].append((name, constant))
         if id(value) in self._constants:
-            raise SerializationError(
-                f"the {cls.__name__} in {self._constants[id(value)][0]} would come back as a copy that does not equal "
-                f"it: make {cls.__name__} an Enum, or give it an __eq__ and compare with =="
-            )
+            self._report_constant(cls, [name for name, _ in self._constants[id(value)]])
         reduce = self._reducers[cls]
         return NotImplemented if reduce is None else reduce(self, value)
+
+    def _report_constant(self, cls: type, names: list[str]) -> None:
+        problem = (
+            f"the {cls.__name__} in {names[-1]} would come back as a copy that does not equal it: make {cls.__name__} "
+            "an Enum, or give it an __eq__ and compare with =="
+        )
+        # Release 0.13 takes the snapshots of an installed application, and that is right unless the copy is compared.
+        if not is_in_site_packages(cls.__module__) or any(is_compared(each, self._machine) for each in names):
+            raise SerializationError(problem)
+        self.problems = self.problems or [problem]
 
     def reduce_definition(self, value: Any) -> Any:
         if _is_nameless(value) and is_users_module(value.__module__, self._machine):
@@ -414,19 +478,29 @@ class _Pickler(pickle.Pickler):
 class _Unpickler(pickle.Unpickler):
     def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader) -> None:
         super().__init__(BytesIO(part.data))
-        self._part = part
+        self.part = part
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)
-        self._edits: list[str] = []
+        self._classes: dict[str, type] = {}  # the loaded classes, by their keys in the part
         self._contexts: dict[str, object] = {_load_named.__name__: named, _load_fields.__name__: reader}
 
-    def find_edits(self) -> list[str]:
+    def find_edits(self, has_varying_default: Callable[[type, str], bool] | None) -> Iterator[Finding]:
         """Say how the present classes misread the objects that were loaded."""
-        if schema := self._part.schema:
+        for key, cls in self._classes.items():
+            stored = {*self.part.classes[key], *self.part.fields.get(key, ())}
+            fields = {*record_class(cls).stored_names} if has_fields(cls) and key in self.part.fields else set()
+            if gained := (initialized_names(cls, self._machine) | fields) - stored:
+                lost = stored - initialized_names(cls) - fields
+                objects = [*self._loaded_objects([cls])]
+                yield from find_missing_attributes(cls, gained, lost, objects, sets_state=_has_own(cls, "__setstate__"))
+        if schema := self.part.schema:
             with suppress(Exception):  # users' annotations may raise anything, which must not fail a restore
-                classes = tuple(self._find_definition(*each.split(":")) for each in decode_schema(schema).attributes)
-                return [*self._edits, *find_class_edits(schema, classes)]
-        return self._edits
+                classes = tuple(self._classes[each] for each in decode_schema(schema).attributes)
+                yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default)
+
+    def _loaded_objects(self, classes: Collection[type]) -> Iterator[object]:
+        """Yield the objects of some classes. This copies the memo, so iterate only if a class was edited."""
+        yield from (each for each in self.memo.copy().values() if type(each) in classes)
 
     def load_attribute(self) -> Any:
         value = self.load()
@@ -440,32 +514,13 @@ class _Unpickler(pickle.Unpickler):
         found = self._find_definition(module, name)
         if module == __name__ and name in self._contexts:
             return partial(found, self._contexts[name])
-        if (stored := self._part.classes.get(f"{module}:{name}")) is not None and isinstance(found, type):
-            self._check_new_attributes(found, {*stored})
+        if f"{module}:{name}" in self.part.classes and isinstance(found, type):
+            self._classes[f"{module}:{name}"] = found
         return found
-
-    def _check_new_attributes(self, cls: type, stored: set[str]) -> None:
-        if _has_own(cls, "__setstate__"):
-            return
-        gone = set() if has_fields(cls) else stored - _initialized_names(cls)
-        for new in sorted(_initialized_names(cls, self._machine) - stored):
-            default = getattr(cls, new, ABSENT)
-            lacks_default = default is ABSENT or isinstance(default, MemberDescriptorType)
-            if gone:  # a default would hide the values of a renamed attribute
-                advice = f"they have {min(gone)!r} instead, so set it in __setstate__"
-            elif lacks_default or not isinstance(default, Hashable):
-                advice = f"set it in __setstate__, or write `{new} = ...` in the class if that value is immutable"
-            else:
-                continue
-            text = f"the stored objects of {cls.__qualname__} lack the attribute {new!r}: {advice}"
-            # An error here also halts a member that installs a snapshot. `_edits` only refuses a start.
-            if lacks_default and not is_in_site_packages(cls.__module__):
-                raise DecodeError(f"{text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are")
-            self._edits.append(text)
 
     def _find_definition(self, module: str, name: str) -> Any:
         # One process runs the module of the state machine as a script, and another imports it.
-        if module == self._part.module:
+        if module == self.part.module:
             with suppress(AttributeError):
                 return attrgetter(name)(self._home)
             runs_as_script = self._home is sys.modules.get("__main__")
@@ -501,6 +556,7 @@ def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:
 
 
 def _finds_its_keys(value: object) -> bool:
+    """Return False for a set or a dict that holds a key under an outdated hash."""
     keys = set(value) if type(value) is dict else value  # this keeps the stored hashes, which a dict may not compare
     return not isinstance(keys, set | frozenset | dict) or all(map(keys.__contains__, keys))
 
@@ -537,25 +593,6 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
     return _Pickler.reduce_subclass if _added_names(cls) else None
 
 
-def _find_constants(cls: type, scopes: Sequence[object]) -> Iterator[tuple[str, object]]:
-    """Yield the objects of a user's class that a module or class holds, and that no copy would equal.
-
-    Storing only their names would lose what commands change in them, and let an edit rewrite the stored data.
-    """
-    is_plain = all(getattr(cls, each) is getattr(object, each) for each in ("__eq__", "__reduce__", "__reduce_ex__"))
-    if is_plain and not issubclass(cls, type):
-        for scope in (*scopes, sys.modules.get(cls.__module__, cls), *cls.__mro__):
-            for name, held in vars(scope).copy().items():
-                items: Iterable[object]
-                if type(held) is dict:  # `TIERS = {"gold": Tier()}`
-                    items = held.values()
-                elif type(held) in (list, tuple, set):  # `TIERS = [Tier()]`
-                    items = held
-                else:  # `GOLD = Tier()`
-                    items = [held]
-                yield from ((name, each) for each in [*islice(items, _CONSTANT_ITEMS_MAX)] if type(each) is cls)
-
-
 def _has_own(cls: type, method: str) -> bool:
     """Return whether a class has a method in Python that no library for records has given it."""
     function = getattr(cls, method, None)
@@ -564,6 +601,7 @@ def _has_own(cls: type, method: str) -> bool:
 
 
 def _filters_attributes(cls: Any) -> bool:
+    """Return whether a class is pickled with a `__getstate__` that chooses among all attributes of its object."""
     used_names = getattr(getattr(cls.__getstate__, "__code__", None), "co_names", ())
     return cls.__reduce__ is object.__reduce__ and not {"vars", "__dict__"}.isdisjoint(used_names)
 
@@ -585,18 +623,6 @@ def _added_names(cls: type) -> set[str]:
     methods = [each for body in bodies for each in body.values() if type(each) is FunctionType]
     with_default = {name for body in bodies for name, each in body.items() if type(each) in SCALAR_OR_NONE_TYPES}
     return _assigned_names(methods) | {name for name in with_default if not name.startswith("__")}
-
-
-@lru_cache(maxsize=1024)
-def _initialized_names(cls: type, machine: type | None = None) -> set[str]:
-    """Return the attributes, other than fields, that each new object gets. With `machine`, omit libraries."""
-    bases = [each for each in cls.__mro__ if machine is None or is_users_module(each.__module__, machine)]
-    if cls not in bases or issubclass(cls, enum.Enum):
-        return set()
-    if has_fields(cls):
-        return record_class(cls).derived_names
-    constructors = (vars(each).get("__init__") for each in bases)
-    return _assigned_names([each for each in constructors if type(each) is FunctionType])
 
 
 def _load_named(named: Mapping[str, Any], name: str) -> Any:

@@ -12,13 +12,14 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from enum import Enum
+from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from copycat.io.comparison import Difference, Mismatch, differences
+from copycat.errors import SerializationError
+from copycat.io.comparison import Difference, Mismatch, attributes_of, differences
 from copycat.io.exact.objects import (
     MAPPINGS,
     SEQUENCES,
@@ -33,6 +34,7 @@ from copycat.io.exact.shapes import ANY, SHARED_PART, KnownClasses, Shape, shape
 from copycat.io.exact.writer import Attribute, Capture, CopyFactory, ExactWriter
 from copycat.io.values import ValueEncoding
 from copycat.util import loss_rules
+from copycat.util.loss_rules import FindHookEffect, HookEffect
 from copycat.util.typedefs import TypeHint
 from copycat.util.users_code import is_users_module
 
@@ -75,6 +77,8 @@ class TrialRestore:
         with_advice: Completes the report of a loss.
     """
 
+    _excuses_unsteady_values = True
+
     def __init__(
         self,
         encoding: ValueEncoding,
@@ -82,6 +86,7 @@ class TrialRestore:
         machine: Any,
         factories: Mapping[str, Any],
         with_advice: Callable[[str], str],
+        find_effect: FindHookEffect,
     ) -> None:
         self.starts_at_once = True
         self._encoding = encoding
@@ -89,6 +94,8 @@ class TrialRestore:
         self._machine = machine
         self._factories = factories
         self._with_advice = with_advice
+        self._find_effect = find_effect
+        self._omitted_columns: set[tuple[type, str, type]] = set()  # what each slice omits, even if it can be stored
         self._lossy_attribute = ""  # of the latest trial
         self._shared_ids: set[int] = set()  # an outdated id only causes a needless reference
         self._proven_places: set[_Place] = set()
@@ -163,18 +170,26 @@ class TrialRestore:
             parts = writer.encode_parts(attributes)
             if name not in self._doubts_of(writer):
                 return None
-            copy = self._restore(attributes, parts)[name]
+            # A possible loss of data is worth a counter that advances, but a guess about a function is not. And a copy
+            # must never replace a record in an index, because later commands would then change that copy.
+            effect_max = HookEffect.CHANGES_GLOBAL if name in writer.doubts else HookEffect.NONE
+            copy = self._restore(attributes, parts, effect_max)[name]
+        except _SkippedHookError:
+            return None
         except Exception as error:  # users' hooks may raise anything
             return _Loss((), f"{writer.doubts.get(name, 'it has changed')}. A trial restore has failed: {error!r}")
         original = next(each.value for each in attributes if each.name == name)
+        compare = partial(differences, with_closures=self._machine._pickles)
         with suppress(Exception):  # so may their `__eq__`, which proves nothing
-            found = [*filter(self._is_loss, differences(original, copy))]
+            found = [*filter(self._is_loss, compare(original, copy))]
             if isinstance(writer, _SliceWriter):
                 found = [*writer.discount_cuts(found)]
+            if found and not self._excuses_unsteady_values:
+                return _describe_loss(found[0], writer, self._doubts_of(writer)[name])
             if found:
                 # The second writer of a slice cuts elsewhere, which shows what hooks build from a cut container.
-                second_copy = self._restore(attributes, second_writer.encode_parts(attributes))[name]
-                unsteady = {*map(_place_of, differences(copy, second_copy))}
+                second_copy = self._restore(attributes, second_writer.encode_parts(attributes), effect_max)[name]
+                unsteady = {*map(_place_of, compare(copy, second_copy))}
                 for each in found:
                     if not loss_rules.differs_in_each_restore(_place_of(each), unsteady):
                         return _describe_loss(each, writer, self._doubts_of(writer)[name])
@@ -183,8 +198,8 @@ class TrialRestore:
     def _is_loss(self, found: Difference) -> bool:
         return _loses_data(found, self._machine)
 
-    def _restore(self, attributes: list[Attribute], parts: dict[str, bytes]) -> dict[str, Any]:
-        reader = _QuietReader(
+    def _restore(self, attributes: list[Attribute], parts: dict[str, bytes], effect_max: HookEffect) -> dict[str, Any]:
+        reader = _TrialReader(
             self._encoding,
             self._classes,
             Strictness.STATE,
@@ -192,6 +207,7 @@ class TrialRestore:
             factories=self._factories,
             shared=parts.get(SHARED_PART),
         )
+        reader.may_run_hooks = lambda cls: self._find_effect(cls) <= effect_max
         values = {name: reader.read(parts[name], shape_of(hint)) for name, _, hint in attributes}
         reader.finish()
         return values
@@ -202,26 +218,18 @@ class TrialRestore:
         return loss_rules.proven_loss(self._with_advice(f"{where} is not restored exactly: {loss}"))
 
 
-class StrictTrial(TrialRestore):
-    """Decides what `pickle=True` must pickle. That fails no snapshot, so no rule needs to excuse a difference."""
-
-    def find_changed(self, attributes: _Attributes, writer: ExactWriter) -> Generator[None, None, set[str]]:
-        """Return the attributes for which a guess of `writer` is wrong. No command may run between the steps."""
-        self._shared_ids = writer.shared_ids or set()
-        found = set()
-        for each in attributes:
-            if each[0] in writer.guesses and each[0] not in writer.with_copies:
-                try:
-                    yield from self._try_attribute(Attribute(*each), attributes)
-                except loss_rules.LossySnapshotError:
-                    found.add(each[0])
-        return found
-
-    def _is_loss(self, found: Difference) -> bool:
-        return found.change is not Mismatch.TIME_ZONE and not isinstance(found.copy, CopyFactory)
+class _SkippedHookError(Exception):
+    """A trial has met a record whose hooks it must not run."""
 
 
-class _QuietReader(ExactReader):
+class _TrialReader(ExactReader):
+    may_run_hooks: Callable[[type], bool]
+
+    def _fill_record(self, record: Any, kind: RecordClass, form: dict[str, Any], shape: Shape) -> None:
+        if kind.hooks and not self.may_run_hooks(kind.cls):
+            raise _SkippedHookError
+        super()._fill_record(record, kind, form, shape)
+
     def _on_refusal(self, record: Any, refusal: Exception) -> None:
         """Ignore a hook's exception, which a shortened container may cause. The comparison finds any loss."""
 
@@ -247,6 +255,7 @@ class _SliceWriter(ExactWriter):
         self.hides_objects_from_hooks = self._is_below_hooks = is_below_hooks
         self.link_count = 0
         self._earlier = earlier
+        self._omitted_by_snapshot = trial._omitted_columns
         self._kept_items = kept_items
         self._is_in_hooked_record = False
 
@@ -287,6 +296,12 @@ class _SliceWriter(ExactWriter):
             return (yield from super()._capture_records(column, kind, shape, depth))
         finally:
             self._is_in_hooked_record = was_in_hooked_record
+
+    def _capture_other_attribute(self, values: list[Any], kind: RecordClass, name: str, depth: int) -> Capture:
+        # One list of functions makes the snapshot omit the lists of the neighbouring records, too, even the empty ones.
+        if (kind.cls, name, type(values[0])) in self._omitted_by_snapshot:
+            raise SerializationError("it cannot be stored for another record")
+        return super()._capture_other_attribute(values, kind, name, depth)
 
     def _capture_contents(self, column: list[Any], cls: Any, shape: Shape, depth: int) -> Capture:
         if depth == 0:
@@ -335,17 +350,17 @@ def _loses_data(found: Difference, machine: Any) -> bool:
     if found.change in _MISMATCHES_WITHOUT_LOSS or isinstance(found.copy, CopyFactory):
         return False
     if found.change is Mismatch.CLASS and loss_rules.equals_its_copy(found.original, found.copy):
-        return machine._pickles and not isinstance(found.original, Enum)  # a SortedDict also equals a dict
+        # A SortedDict also equals a dict, but a dict does not stay sorted.
+        is_special_container = found.original.__hash__ is None and type(found.original) not in (*MAPPINGS, *SEQUENCES)
+        return bool(machine._pickles) and is_special_container
     if loss_rules.is_decimal_bookkeeping(found.original):
         return False
     place = _place_of(found)
     is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
-    # With pickle=True, a collection that a record creates on first use is data, unlike a function or a `self._signer`.
     kind = type(found.original)
-    is_data = machine._pickles and len(place) == 1 and loss_rules.may_hold_data(kind, is_users=False)
     if machine._pickles and found.copy is None and loss_rules.is_stateless(found.original):
         return False
-    if place and (found.copy is None or is_unset_in_helper) and not is_data:
+    if place and (found.copy is None or is_unset_in_helper) and not (machine._pickles and _is_own_collection(found)):
         cls, name = place[-1]
         is_of_library = not has_fields(cls) and not is_users_module(cls.__module__, machine)
         if found.path.endswith(name) and loss_rules.may_be_computed_on_first_use(name, is_of_library=is_of_library):
@@ -355,6 +370,12 @@ def _loses_data(found: Difference, machine: Any) -> bool:
         if is_cached_hash or loss_rules.is_disposable(name, kind):
             return False
     return True
+
+
+def _is_own_collection(found: Difference) -> bool:
+    """Return whether a record has created a collection with data of its own, unlike a `self._signer` or an index."""
+    is_collection = len(_place_of(found)) == 1 and loss_rules.may_hold_data(type(found.original), is_users=False)
+    return is_collection and not loss_rules.is_index_of(found.original, attributes_of(found.owner).values())
 
 
 def _place_of(found: Difference) -> _Place:

@@ -29,30 +29,36 @@ class PickledState(UserState):
     def _capture_objects(
         self, machine: StateMachine, attributes: Attributes, *, is_stored: bool
     ) -> Steps[tuple[Pieces, list[str]]]:
-        undeclared = self._undeclared_names(machine)
+        undeclared = self.undeclared_names(machine)
         self._pickle_failure = ""
-        # A trial runs hooks. And an operation that calls `snapshot` must get the same parts in each release.
-        runs_trials = is_stored and not self.hooks_change_globals
-        for allows_guesses in (False, True) if runs_trials else (True,):
+        # Each attempt keeps less than the one before, and an attempt that fails is reported:
+        # 1. Pickle all that the exact encoding would change, including what it has guessed wrongly.
+        # 2. Leave the guesses to the hooks. The loss guard fails the snapshot if that loses data.
+        # 3. Pickle nothing, as a class without the keyword does. Again the loss guard decides.
+        # An operation that calls `snapshot` must get the same parts in each release, so it skips the first attempt.
+        for allows_guesses in (False, True) if is_stored else (True,):
+            codec = self._pickle_codec(machine)
             try:
                 if is_stored:
                     self._require_keyword_on_all_members()
-                captured = yield from self._pickle_codec(machine).capture(
+                captured = yield from codec.capture(
                     attributes,
                     undeclared,
                     self.stored_name,
                     verifies=is_stored,
-                    guard=self._guard if runs_trials and allows_guesses else None,
+                    guard=self._guard if is_stored and allows_guesses else None,
                     allows_guesses=allows_guesses,
                 )
             except SnapshotError as error:
-                if allows_guesses and (undeclared or isinstance(error, LossySnapshotError)):
+                # The exact encoding cannot store an undeclared attribute, and would only repeat a proven loss.
+                is_final = allows_guesses and (undeclared or isinstance(error, LossySnapshotError))
+                if is_final:
                     raise
                 self._pickle_failure = str(error)
             else:
-                self.problems = [self._pickle_failure] if self._pickle_failure else []
+                if is_stored:  # any other capture has not verified the guesses, and must not clear their report
+                    self.problems = [*filter(None, [self._pickle_failure]), *codec.problems]
                 return captured
-        # A state that needs no keyword must not fail because of it, as with an unpicklable helper that hooks build.
         try:
             return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
         except SnapshotError as error:
@@ -70,7 +76,7 @@ class PickledState(UserState):
             )
 
     def _find_problems(self, machine: StateMachine, attributes: Attributes, sample_size: int) -> list[str]:
-        return [*self._pickle_codec(machine).find_problems(attributes, self._undeclared_names(machine), sample_size)]
+        return [*self._pickle_codec(machine).find_problems(attributes, self.undeclared_names(machine), sample_size)]
 
     def _unpickle(self, machine: StateMachine, data: bytes) -> None:
         owner = self._class.__name__
@@ -80,7 +86,7 @@ class PickledState(UserState):
                 "unpickled: move the data with `copycat backup` and `copycat restore`"
             )
         codec = self._pickle_codec(machine)
-        attributes = codec.restore(data, accepts_edits=self.accepts_edits)
+        attributes = codec.restore(data, self.has_varying_default, accepts_edits=self.accepts_edits)
         del data  # the codec has a copy
         for stored, is_declared, value in attributes:
             if (name := self.present_name(stored)) is None:
@@ -98,7 +104,7 @@ class PickledState(UserState):
             for name, each in found.items()
             if isinstance(each, Derived | StatePart) or each is self._host
         }
-        return self.exact.with_pickle(machine, self._factories, helpers)
+        return self.exact.with_pickle(machine, self._factories, helpers, self.find_hook_effect)
 
     def _attribute_names(self, machine: StateMachine, kinds: dict[str, TypeHint]) -> list[str]:
         names = super()._attribute_names(machine, kinds)
@@ -106,8 +112,7 @@ class PickledState(UserState):
             return names
         return [name for name in names if name in kinds or isinstance(getattr(machine, name), StatePart)]
 
-    def _undeclared_names(self, machine: StateMachine) -> list[str]:
-        """Return the attributes that are pickled although nothing declares them. State checks ignore them."""
+    def undeclared_names(self, machine: StateMachine) -> list[str]:
         kinds = self.annotations(machine)
         return [
             name

@@ -63,6 +63,8 @@ class EditCheck(Protocol):
 
     def suspected_misreadings(self) -> list[str]: ...
 
+    def pickled_misreadings(self) -> list[str]: ...
+
 
 def edit_check_of(machines: Machines) -> EditCheck | None:
     """Return the check of users' classes. There is none without such classes, or for a single state machine."""
@@ -126,7 +128,7 @@ def may_be_undone(machines: Machines) -> bool:
     """Return whether the user may want to undo this start, which a snapshot would make permanent."""
     if (check := edit_check_of(machines)) is None:
         return False
-    has_edited_declarations = check.has_warned or bool(check.past_misreadings)
+    has_edited_declarations = check.has_warned or bool(check.past_misreadings or check.pickled_misreadings())
     return has_edited_declarations or bool(check.code.replayed_edits) or check.code.replays_unrecorded_code
 
 
