@@ -41,6 +41,7 @@ from copycat.util.renames import declared_renames
 from copycat.util.users_code import is_in_site_packages, is_users_module
 
 DISTANT_DEFINITIONS_MAX: Final = 100  # parsing their modules takes about 0.3 s
+IMPLICIT_DEFINITIONS_MAX: Final = 30_000  # summed over the searches of `implicit_digests`; about 0.5 s
 
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
@@ -65,16 +66,22 @@ def code_digest(machine: type, functions: list[Any], attributes: Collection[str]
 def implicit_digests(machine: type, attributes: Collection[str], *, stays_near: bool = False) -> dict[str, int]:
     """Return digests of what commands may run without naming it: defaults of fields, special methods and validators.
 
-    Each has a digest of its own, so that a new field or class is no edit.
+    Each has a digest of its own, so that a new field or class is no edit. If many classes refer to each other, each
+    search reaches all of them. The result is then empty, so that edits of this code go unnoticed, but `open` is quick.
     """
     found: dict[str, set[int]] = {}
     scope = _scope_of(machine, stays_near)
-    for cls in scope.classes:
+    definition_count = 0
+    # The order is fixed, so that each process meets the same one of the two limits first.
+    for cls in sorted(scope.classes, key=lambda each: (str(each.__module__), each.__qualname__)):
+        if definition_count > IMPLICIT_DEFINITIONS_MAX:
+            return {}
         for name in () if cls in machine.__mro__ else (*_field_names(cls), *_implicit_methods(cls)):
             search = _Search(scope, attributes)
             search.add_member(cls, name)
             if search.is_started:
                 found.setdefault(f"{cls.__name__}.{name}", set()).add(search.digest([]))
+                definition_count += search.definition_count
         if is_pydantic_class(cls):
             for name, digest in _validation_digests(cls, scope, attributes):
                 found.setdefault(f"the validation of {name}", set()).add(digest)
@@ -180,6 +187,10 @@ class _Search:
     @property
     def is_started(self) -> bool:
         return bool(self._found or self._left)
+
+    @property
+    def definition_count(self) -> int:
+        return len(self._found) + len(self.other_classes)
 
     def digest(self, functions: list[Any]) -> int:
         self._left += functions
