@@ -1,5 +1,7 @@
 """With `pickle=True`, a restart keeps what plain pickle keeps, and edits are refused wherever a class is defined."""
 
+import pickle
+import random
 import re
 import sys
 from importlib.machinery import ModuleSpec
@@ -18,9 +20,11 @@ from copycat.resource.edited_code import _digests
 from copycat.util.users_code import is_users_module
 from tests.machines.members import Members
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import collections, datetime, decimal, enum, functools, hmac, logging, struct, threading, typing, uuid, weakref
-import attrs, msgspec, pydantic
+import attrs, pydantic
 from dataclasses import dataclass, field
 class Plain:
     def __init__(self, content=None):
@@ -354,11 +358,14 @@ def test_search_for_digests_stays_near_if_it_reaches_too_much_code(shop, length,
     assert (first.version > 0) == is_followed
 
 
-def test_timer_reports_what_its_argument_loses(shop, caplog):
-    fill = "self.executor.schedule(5, self.ship, Item())"
-    restarted(shop(HOOKED.format("self.box = Plain()"), fill, more="def ship(self, item: Item): ..."))
+@pytest.mark.parametrize(
+    ("change", "paths"), [("item.box.content = 1", ["$.box.content"]), ("item.rule = max", ["$.rule"]), ("pass", [])]
+)
+def test_timer_reports_what_its_argument_loses(shop, caplog, change, paths):
+    fill = f"item = Item(); {change}; self.executor.schedule(5, self.ship, item)"
+    restarted(shop(HOOKED.format("self.box = Plain(); self.rule = min"), fill, more="def ship(self, item: Item): ..."))
 
-    assert "pass an id instead: Item.box is reset" in caplog.text
+    assert {*re.findall(r"timer Shop.ship are never pickled, so pass an id: .*`(.*)`", caplog.text)} == {*paths}
 
 
 @pytest.mark.parametrize("level", [Level.PLAIN_RESULTS, Level.STATE_REPAIRS])
@@ -369,6 +376,7 @@ def test_advice_for_the_result_of_a_command_changes_only_with_the_level(shop, le
         Members(cls, level=level).call(cls.read())
 
     assert (advice in str(caught.value)) == (level is Level.STATE_REPAIRS)
+    assert ("Shop.read" in str(caught.value)) == (level is Level.STATE_REPAIRS)
 
 
 @pytest.mark.parametrize(("present", "former"), [("1", ""), ("", "1"), ("1", "0")])
@@ -640,3 +648,78 @@ def test_installed_application_that_runs_with_python_m_keeps_its_own_package(loa
     modules = [load(name, folder="site-packages").__name__ for name in ("store.models", "tiny")]
 
     assert [each for each in ("__main__", *modules) if is_users_module(each, main.Shop)] == ["__main__", "store.models"]
+
+
+@pytest.mark.parametrize(("count", "implicit_count"), [(3, 3), (30, 0)])
+def test_searches_from_special_methods_are_bounded_in_a_near_module(shop, monkeypatch, count, implicit_count):
+    monkeypatch.setattr("copycat.resource.code_digests.IMPLICIT_DEFINITIONS_MAX", 500)
+    ring = "".join(f"class Link{n}:\n    def __str__(self): return Link{(n + 1) % count}\n" for n in range(count))
+    digests = _digests(shop("", "Link0()", hidden=ring), (), ())
+
+    assert len(digests.implicit) == implicit_count
+    assert digests.commands != _digests(shop("", "Link0()", hidden=ring.replace("return", "yield")), (), ()).commands
+
+
+def test_factory_keeps_the_class_of_its_result(shop):
+    cls = shop(MODELS + "def new_line(): return Line()", "self.item = collections.defaultdict(new_line)", hidden=HIDDEN)
+
+    assert type(restarted(cls).machines[0].item["new"]).__name__ == "Line"
+
+
+# What a record's attribute starts as, and what a command may do with it.
+CHANGES = [
+    ("1", "? /= 3"),
+    ("[]", "?.append(self.other)"),
+    ("None", "? = self.other"),
+    ("None", "? = [item]"),
+    ("abs", "? = round"),
+    ("cheap", "? = dear"),
+    ("[cheap]", "?.clear()"),
+    ("{}", "?['fee'] = functools.partial(pow, 2)"),
+    ("Table", "? = Plain"),
+    ("Plain()", "?.content = self.other"),
+    ("Table()", "?[1] = 2"),
+    ("Line()", "?.rule = sum"),
+    ("decimal.Decimal('2.0')", "? *= 2"),
+    ("collections.deque(maxlen=1)", "?.extend('ab')"),
+    ("bytearray()", "?.append(1)"),
+]
+RECORDS = [
+    "@dataclass\nclass Record:\n    one: object\n    def __post_init__(self): self._two = {}",
+    "@attrs.define(slots=False)\nclass Record:\n    one: object\n    def __attrs_post_init__(self): self._two = {}",
+    "class Record(pydantic.BaseModel):\n    one: object\n    _two = None\n"
+    "    def model_post_init(self, _): self._two = {}",
+    "class Record:\n    def __init__(self, one): self.one = one; self._two = {}",
+]
+
+
+def graph_of(root):
+    """List the objects that `root` reaches, each with its class and with the positions of its contents."""
+    objects, rows = [root], []
+
+    def position(value):
+        if not (isinstance(value, list | dict) or type(value).__module__ == "stock"):
+            return repr(value)
+        if all(each is not value for each in objects):
+            objects.append(value)
+        return [*map(id, objects)].index(id(value))
+
+    for each in objects:
+        if isinstance(each, list | dict):
+            contents = each.items() if isinstance(each, dict) else enumerate(each)
+        else:
+            contents = sorted((vars(each) | getattr(each, "__pydantic_private__", {})).items())
+        rows.append((type(each), [(key, position(value)) for key, value in contents]))
+    return rows
+
+
+@pytest.mark.parametrize("seed", [*range(30), *(pytest.param(n, marks=pytest.mark.nightly) for n in range(30, 300))])
+def test_restart_of_a_random_class_equals_a_round_trip_through_plain_pickle(shop, seed):
+    rng = random.Random(seed)
+    one, two = rng.choices(CHANGES, k=2)
+    steps = [f"self.other = []; self.item = [Record(one={one[0]}) for _ in range({rng.choice([1, 3, 20])})]"]
+    for name, (_, change) in rng.choices([("one", one), ("_two", two), ("_two", two)], k=rng.randrange(4)):
+        steps += f"item = self.item[{rng.choice([0, -1])}]", change.replace("?", f"item.{name}")
+    restored, live = restarted(shop(ORDERS % "pass" + rng.choice(RECORDS).format(two[0]), "; ".join(steps))).machines
+
+    assert graph_of([restored.item, restored.other]) == graph_of(pickle.loads(pickle.dumps([live.item, live.other])))

@@ -138,7 +138,7 @@ async def test_override_drops_an_attribute_that_the_snapshot_holds(tmp_path, mon
 
     monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
     await run(tmp_path, new)
-    assert "does not read its stored attribute 'paid'" in caplog.text
+    assert "drops its stored attribute 'paid'" in caplog.text
 
 
 @pytest.mark.slow

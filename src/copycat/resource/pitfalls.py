@@ -239,9 +239,7 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
         return True
     calls_super = name in function.__code__.co_names
     if name in ("snapshot", "restore") and not calls_super:
-        codes = (inspect.unwrap(each.function).__code__ for each in operation_methods(cls))
-        is_for_undo = any({"snapshot", "restore"} <= {*each.co_names} for each in codes)
-        return is_for_undo or not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
+        return _calls_own_restore(cls) or not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
     parameters = [*signature.parameters.values()][1:]
     if not pattern or not parameters or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         return False
@@ -250,6 +248,17 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
     if hint is not signature.empty and text not in ("Any", "object"):
         return not re.fullmatch(pattern, text)
     return not (parameters[0].name.startswith("_") or re.fullmatch(pattern, parameters[0].name))
+
+
+def _calls_own_restore(cls: type[StateMachine]) -> bool:
+    """Return whether the other methods of a class call both `snapshot` and `restore`, as they do for an undo."""
+    names = set[str]()
+    for base in set(cls.__mro__).difference(StateMachine.__mro__):
+        for name, member in vars(base).items():
+            function = member.function if issubclass(type(member), Method) else member
+            if type(function) is FunctionType and name not in ("snapshot", "restore"):
+                names.update(inspect.unwrap(function).__code__.co_names)
+    return {"snapshot", "restore"} <= names
 
 
 def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:

@@ -272,8 +272,8 @@ class PickleFallback:
                 advice = ": let the objects of a long chain refer to each other by id"
             else:
                 advice = (
-                    ": if it holds data, keep it in a StatePart. If it can be built again, keep it in a subclass of "
-                    "Derived, or omit it in __getstate__"
+                    ": keep such an object in a subclass of Derived, or omit it in __getstate__, if it can be built "
+                    "again. If it holds data, keep it in a StatePart"
                 )
             reason = str(error) or repr(error)
             raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error

@@ -1,5 +1,7 @@
 """Handles a result that both encodings have refused: replaces what stands for plain values, or names the obstacle.
 
+The obstacle in a refused argument is found in the same way.
+
 The failure of a command is replicated state. Its message therefore depends on neither the order of a set nor the name
 of a module, and changes only with a new feature level.
 """
@@ -17,6 +19,14 @@ from copycat.io.exact.shapes import ANY, Shape
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 
 _DEPTH_MAX: Final = 64  # both encodings refuse a deeper value
+
+
+class Wording(enum.Enum):
+    """What a message about an obstacle is for."""
+
+    ARGUMENT = enum.auto()
+    RESULT = enum.auto()
+    RESULT_AT_LEVEL_30 = enum.auto()  # the text of release 0.13
 
 
 def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int = 0) -> Any:
@@ -47,12 +57,8 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
     return copies[id(value)][1]
 
 
-def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], *, is_level_30: bool) -> str:
-    """Name the innermost part of a refused result that is refused by itself, and say what to write, if possible.
-
-    Args:
-        is_level_30: Whether the text must be that of release 0.13.
-    """
+def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], wording: Wording) -> str:
+    """Name the innermost part of a refused value that is refused by itself, and say what to write, if possible."""
     path = "$"
     visited = set[int]()
     while id(value) not in visited and len(visited) < _DEPTH_MAX:
@@ -60,16 +66,21 @@ def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape],
         refused = (part for part in _contents(value, shape) if not is_encodable(*part[1:]))
         if type(value) in (set, frozenset):
             # The order of a set differs between members, so all of them choose the smallest message.
-            found = (find_obstacle(each, inner, is_encodable, is_level_30=is_level_30) for _, each, inner in refused)
-            return min(found, default=_describe_obstacle(value, shape, "$", is_level_30)).replace("`$", f"`{path}", 1)
+            found = (find_obstacle(each, inner, is_encodable, wording) for _, each, inner in refused)
+            if (message := min(found, default=None)) is None:
+                return _describe_obstacle(value, shape, path, wording)
+            step = "{...}" if wording is Wording.ARGUMENT else ""
+            return message.replace("`$", f"`{path}{step}", 1)
         if (part := next(refused, None)) is None:
-            return _describe_obstacle(value, shape, path, is_level_30)
+            return _describe_obstacle(value, shape, path, wording)
         step, value, shape = part
         path += step
     return ""
 
 
-def _describe_obstacle(value: Any, shape: Shape, path: str, is_level_30: bool) -> str:
+def _describe_obstacle(value: Any, shape: Shape, path: str, wording: Wording) -> str:
+    is_level_30 = wording is Wording.RESULT_AT_LEVEL_30
+    is_argument = wording is Wording.ARGUMENT
     cls = type(value)
     name = cls.__name__
     if value is None:
@@ -77,23 +88,32 @@ def _describe_obstacle(value: Any, shape: Shape, path: str, is_level_30: bool) -
     if has_fields(cls) or isinstance(value, enum.Enum):
         if cls in shape.members:
             return ""
-        alternative = "" if is_level_30 else ", or remove the return annotation and import that class in the module"
+        annotation = "parameter's annotation" if is_argument else "return annotation"
+        alternative = "" if is_level_30 else f", or remove the {annotation} and import that class in the module"
         return f"`{path}` is a {name}: write {name} in its annotation{alternative}"
     if cls in MAPPINGS or cls in SEQUENCES or cls in SCALAR_OR_NONE_TYPES:
         if shape.allows(cls):
             return ""
         return f"`{path}` is a {name}, which its annotation does not allow: correct either"
-    if hasattr(cls, "tolist") and isinstance(value, Iterable):
-        remedy = "return its `.tolist()`"
+    # `list` would lose data of other iterables: of a DataFrame, it gives only the names of the columns.
+    is_listable = isinstance(value, Iterable if is_level_30 else Sequence | Set | Iterator | MappingView)
+    if hasattr(cls, "to_dict") and not is_level_30:  # `tolist` would lose the index of a Series
+        remedy = "its `.to_dict()`"
+    elif hasattr(cls, "tolist") and isinstance(value, Iterable):
+        remedy = "its `.tolist()`"
+    elif is_argument and cls.__module__ == "numpy" and hasattr(cls, "item"):
+        remedy = "its `.item()`"
     elif isinstance(value, Mapping) and not isinstance(value, Set):  # the edges of a graph are both
-        remedy = "return `dict(...)` of it"
-    elif isinstance(value, Iterable if is_level_30 else Sequence | Set | Iterator) and not isinstance(
-        value, str | bytes
-    ):
-        remedy = "return `list(...)` of it"
+        remedy = "`dict(...)` of it"
+    elif is_listable and not isinstance(value, str | bytes):
+        remedy = "`list(...)` of it"
     else:
-        remedy = "return its data as plain values or in a dataclass"
-    return f"`{path}` is a {name}: {remedy}, and annotate it as such. Results are never pickled, even with pickle=True"
+        remedy = "its data as plain values or in a dataclass"
+    verb, values = ("pass", "Arguments") if is_argument else ("return", "Results")
+    return (
+        f"`{path}` is a {name}: {verb} {remedy}, and annotate it as such. {values} are never pickled, even with "
+        "pickle=True"
+    )
 
 
 def _contents(value: Any, shape: Shape) -> Iterator[tuple[str, Any, Shape]]:

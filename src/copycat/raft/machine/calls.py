@@ -98,6 +98,9 @@ def encode_refused_result(
     effect = "The command was applied" if context.is_applying else "The query has changed nothing"
     hint: Any = Any if method is None else method._hints["return"]
     exact = codec._exact((hint,), () if method is None else method._result_modules)
+    # The failure of a command is replicated. Its text therefore needs a level, and has the names in the log.
+    is_level_30 = context.is_applying and not context.has_level(Level.STATE_REPAIRS)
+    where = "" if method is None or is_level_30 else f"{host.machine.type_name}.{method.log_name}: "
     try:
         if isinstance(refusal, TooLargeError):
             raise refusal
@@ -107,11 +110,10 @@ def encode_refused_result(
         tags_unions = exact.has_union_of_records and host.runs_plain_python
         return method.encode_result(codec, result, context.records_commands, tags_unions)
     except TooLargeError as error:
-        raise TooLargeError(f"the result is too large: {error}. {effect}") from error
+        raise TooLargeError(f"{where}the result is too large: {error}. {effect}") from error
     except SerializationError as error:
-        is_level_30 = context.is_applying and not context.has_level(Level.STATE_REPAIRS)
         reason = exact.explain_refused_result(result, hint, error, is_level_30=is_level_30)
-        raise SerializationError(f"the result cannot be encoded: {reason}. {effect}") from None
+        raise SerializationError(f"{where}the result cannot be encoded: {reason}. {effect}") from None
 
 
 def halting_entry_error(host: "MachineHost", error: BaseException, method: str | int) -> HaltingEntryError:
