@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 HEAD = """
 import collections, datetime, decimal, enum, functools, hmac, logging, struct, threading, typing, uuid, weakref
-import attrs, pydantic
+import attrs, math, pydantic
 from dataclasses import dataclass, field
 class Plain:
     def __init__(self, content=None):
@@ -454,6 +454,7 @@ def test_hook_that_runs_for_a_snapshot_never_changes_the_state(shop, change):
     ("hook", "change", "check"),
     [
         ("self.rule = cheap", "first.rule = dear", "first.rule() == 2"),
+        ("self.rule = math.pow", "first.rule = pow", "first.rule is pow"),
         ("self.rules = [cheap]", "first.rules.clear()", "first.rules == []"),
         ("self.rule = [min, max][self.size]", "first.size = 0", "first.rule is max"),
         ("self.rule = max if self.notes else min", "first.notes.append(1)", "first.rule is min"),
@@ -664,6 +665,26 @@ def test_factory_keeps_the_class_of_its_result(shop):
     cls = shop(MODELS + "def new_line(): return Line()", "self.item = collections.defaultdict(new_line)", hidden=HIDDEN)
 
     assert type(restarted(cls).machines[0].item["new"]).__name__ == "Line"
+
+
+@pytest.mark.parametrize(
+    ("models", "fill", "check"),
+    [
+        ("@dataclass\nclass Item(Exception): code: int", "Item(3)", "item.args == (3,)"),
+        ("", "collections.OrderedDict(); self.item.limit = 3", "item.limit == 3"),
+        (HOOKED.format("self.raw += b'x'") + "    raw: bytearray", "Item(bytearray())", "item.raw == b'x'"),
+        (
+            HOOKED.format("self.size = 1") + "def new(): item = Item(); item.size = 2; return item",
+            "collections.defaultdict(new)",
+            "item[0].size == 2",
+        ),
+    ],
+    ids=["exception", "container", "bytearray", "factory"],
+)
+def test_state_outside_the_fields_and_items_is_kept(shop, models, fill, check):
+    machines = restarted(shop(models, f"self.item = {fill}")).machines
+
+    assert [eval(check, {"item": each.item}) for each in machines] == [True, True]
 
 
 # What a record's attribute starts as, and what a command may do with it.

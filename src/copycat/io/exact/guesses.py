@@ -19,7 +19,7 @@ from operator import attrgetter, is_, itemgetter, methodcaller
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from copycat.io.comparison import Difference, Mismatch, first_difference, outline_of_function
+from copycat.io.comparison import Difference, Mismatch, differences, first_difference, outline_of_function
 from copycat.io.exact.objects import (
     ABSENT,
     MAPPINGS,
@@ -38,7 +38,7 @@ from copycat.util.loss_rules import FindHookEffect, HookEffect, LossySnapshotErr
 
 _STEP_OBJECTS: Final = 256  # about a millisecond
 _COPIED_COLUMN_MAX: Final = 200 * _STEP_OBJECTS  # a larger record is left to the trial, which takes it in slices
-_REDUCED_CALLABLES: Final = (BuiltinFunctionType, attrgetter, itemgetter, methodcaller)
+_REDUCED_CALLABLES: Final = (attrgetter, itemgetter, methodcaller)
 
 
 class StrictTrial(TrialRestore):
@@ -250,6 +250,8 @@ class _HookCheck:
             return outline_of_function(value) == outline_of_function(built)
         if cls is MethodType:
             return value.__func__ is built.__func__ and self._is_same(value.__self__, built.__self__)
+        if cls is BuiltinFunctionType:
+            return value.__name__ == built.__name__ and self._is_same(value.__self__, built.__self__)
         if cls is partial:
             if (value.keywords or built.keywords) and not self._is_same(value.keywords, built.keywords):
                 return False
@@ -262,7 +264,7 @@ class _HookCheck:
             return bool(value == built)
         if cls in _REDUCED_CALLABLES:
             return self._is_same(value.__reduce__(), built.__reduce__())
-        return is_lock_or_logger(cls) or first_difference(value, built) is None
+        return is_lock_or_logger(cls) or not any(differences(value, built, with_closures=True))
 
 
 def _group_by_class(column: list[Any]) -> dict[type, list[Any]]:

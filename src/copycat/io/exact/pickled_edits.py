@@ -51,6 +51,7 @@ def find_missing_attributes(
         if held is None:
             continue
         default = getattr(cls, name, ABSENT)
+        class_of_default: Any = type(default)
         lacks_default = default is ABSENT or isinstance(default, MemberDescriptorType)
         if hasattr(default, "__get__") and not lacks_default:  # a property computes it
             continue
@@ -62,7 +63,7 @@ def find_missing_attributes(
             effect = Effect.UNREADABLE  # this also halts a follower, so it applies only where it did in release 0.13
         elif is_renamed or (not sets_state and (lacks_default or not isinstance(default, Hashable))):
             effect = Effect.MISREAD
-        elif former_names or lacks_default or has_identity(default.__class__):
+        elif former_names or lacks_default or has_identity(class_of_default):
             effect = Effect.INTENDED
         else:
             continue

@@ -464,6 +464,8 @@ class _Pickler(pickle.Pickler):
         others = kind.other_attributes(record)
         if kind.is_model:
             others |= {name: each for name in _MODEL_ATTRIBUTES if (each := getattr(record, name)) is not None}
+        if isinstance(record, BaseException):
+            others["args"] = record.args
         return _load_record, (kind.cls,), (fields, others or None), None, None, _load_fields
 
     def reduce_subclass(self, value: Any) -> Any:
