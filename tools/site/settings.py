@@ -40,6 +40,13 @@ PYTHON_NAMES: Final = {
 }
 """The Python parameter name for each setting of `copycat server` whose Python name differs."""
 
+DIFFERENT_DEFAULTS = {
+    "fork": "yes; Python: no",
+    "memory_limit": "Python: no limit",
+    "no_vote": "no; Python: `vote=True`",
+}
+"""The text for the default of each setting of `copycat server` whose Python argument has another default."""
+
 OMITTED_PARAMETERS: Final = {"clock", "config", "disk", "limits", "nonces", "random", "storage"}
 """The parameters to omit, because they are containers of other settings or are replaced only by tests."""
 
@@ -145,7 +152,8 @@ def server_rows() -> Iterator[str]:
         names = format_flag_and_variable(setting, "COPYCAT_") + (
             f"<br>{format_python_usage(argument)}" if argument else ""
         )
-        cells = (names, format_setting_default(setting), setting_description(setting))
+        default = DIFFERENT_DEFAULTS.get(setting.attribute_name) or format_setting_default(setting)
+        cells = (names, default, setting_description(setting))
         rows[setting.attribute_name] = f"| {' | '.join(cells)} |"
     for argument in known.values():
         cells = (format_python_usage(argument), argument.default, argument.description)
