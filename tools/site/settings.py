@@ -40,6 +40,13 @@ PYTHON_NAMES: Final = {
 }
 """The Python parameter name for each setting of `copycat server` whose Python name differs."""
 
+DIFFERENT_DEFAULTS = {
+    "fork": "yes; Python: no",
+    "memory_limit": "Python: no limit",
+    "no_vote": "no; Python: `vote=True`",
+}
+"""The text for the default of each setting of `copycat server` whose Python argument has another default."""
+
 OMITTED_PARAMETERS: Final = {"clock", "config", "disk", "limits", "nonces", "random", "storage"}
 """The parameters to omit, because they are containers of other settings or are replaced only by tests."""
 
@@ -53,8 +60,9 @@ A command takes a setting from its flag, else from the environment, else from a 
 arguments only, and six variables. `COPYCAT_TLS` is the file of `tls=`. In a shared directory, `COPYCAT_KEEPER=0`
 turns off the [keeper](../how-to/share-a-directory.md#the-keeper), and `COPYCAT_LOCAL_READS=0` turns off [local
 reads](../how-to/share-a-directory.md#local-reads). `COPYCAT_ACCEPT_EDITS=1` starts a member despite [an edited
-class](../how-to/change-a-state-machine.md#the-check). `COPYCAT_ACCEPT_LOSS=1` lets a member take snapshots that [lose
-data](../how-to/runbooks.md#unsafe_state). `COPYCAT_FORK=1` stands for
+class](../how-to/change-a-state-machine.md#the-check). `COPYCAT_LOSSY_SNAPSHOTS=1` lets a member take snapshots that
+[lose data](../how-to/runbooks.md#unsafe_state); if it is not set, `COPYCAT_ACCEPT_LOSS=1` does that, too.
+`COPYCAT_FORK=1` stands for
 [`fork=True`](../how-to/limit-disk-and-memory.md#snapshots-in-a-child-process).
 
 <!-- make fix writes this page -->
@@ -144,7 +152,8 @@ def server_rows() -> Iterator[str]:
         names = format_flag_and_variable(setting, "COPYCAT_") + (
             f"<br>{format_python_usage(argument)}" if argument else ""
         )
-        cells = (names, format_setting_default(setting), setting_description(setting))
+        default = DIFFERENT_DEFAULTS.get(setting.attribute_name) or format_setting_default(setting)
+        cells = (names, default, setting_description(setting))
         rows[setting.attribute_name] = f"| {' | '.join(cells)} |"
     for argument in known.values():
         cells = (format_python_usage(argument), argument.default, argument.description)

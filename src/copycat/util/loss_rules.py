@@ -5,19 +5,22 @@ backups of a program that works, so whatever these rules excuse causes only a wa
 them to the attributes of records, and `copycat.raft.machine.class_values` to the values in the body of a class.
 
 Add no rule. Each rule can hide a real loss, and users can say what they mean with `cached_property`, `ClassVar`,
-`pickle=True` or COPYCAT_ACCEPT_LOSS.
+`pickle=True` or COPYCAT_LOSSY_SNAPSHOTS.
 
 Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 import re
-from collections.abc import Container
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from decimal import Context, Rounded
+from enum import IntEnum
 from typing import Any, Final
 
 from copycat.errors import SnapshotError
 
-ACCEPT_LOSS_ENV_VAR: Final = "COPYCAT_ACCEPT_LOSS"
+LOSSY_SNAPSHOTS_ENV_VAR: Final = "COPYCAT_LOSSY_SNAPSHOTS"
+FORMER_LOSSY_SNAPSHOTS_ENV_VAR: Final = "COPYCAT_ACCEPT_LOSS"  # `copycat repair` reads it as --accept-loss
 
 _MODULES_WITHOUT_DATA: Final = ("thread", "threading", "asyncio.locks", "logging")
 
@@ -26,11 +29,22 @@ class LossySnapshotError(SnapshotError):
     """A snapshot could be written, but would lose data. Earlier releases run such a class, so it is not refused."""
 
 
+class HookEffect(IntEnum):
+    """What the hooks of a record class do outside their record. A trial restore would do it again."""
+
+    NONE = 0
+    CHANGES_GLOBAL = 1  # `self.number = next(NUMBERS)`
+    REGISTERS_RECORD = 2  # `BY_NAME[self.name] = self`
+
+
+FindHookEffect = Callable[[type], HookEffect]
+
+
 def proven_loss(problem: str) -> LossySnapshotError:
     """Return the error that fails a snapshot. `problem` names the loss, and says what to write."""
     return LossySnapshotError(
         f"{problem}. The log is kept, so nothing is lost yet. To take snapshots without that data, start the members "
-        f"with {ACCEPT_LOSS_ENV_VAR}=1"
+        f"with {LOSSY_SNAPSHOTS_ENV_VAR}=1"
     )
 
 
@@ -111,6 +125,23 @@ def may_be_computed_on_first_use(name: str, *, is_of_library: bool) -> bool:
     Example: `self._parsed = self._parsed or parse(self.text)`.
     """
     return name.startswith("_") or is_of_library
+
+
+def is_index_of(value: object, others: Iterable[object]) -> bool:
+    """Return whether a collection is empty, or holds just the objects of one of the other attributes of its record.
+
+    Example: `self._sorted = SortedList(self.lines, key=lambda line: line.price)`.
+    """
+    if not isinstance(value, Collection):
+        return False
+    # The keys of a mapping may be computed from its values, but not the reverse: `{name: votes}` is data.
+    items = Counter(map(id, value.values() if isinstance(value, Mapping) else value))
+    for other in others:
+        if other is not value and isinstance(other, Collection) and len(other) == len(value):
+            views = (other, other.values()) if isinstance(other, Mapping) else (other,)
+            if any(Counter(map(id, each)) == items for each in views):
+                return True
+    return not items
 
 
 def equals_its_copy(original: object, copy: object) -> bool:

@@ -63,6 +63,8 @@ class EditCheck(Protocol):
 
     def suspected_misreadings(self) -> list[str]: ...
 
+    def pickled_misreadings(self) -> list[str]: ...
+
 
 def edit_check_of(machines: Machines) -> EditCheck | None:
     """Return the check of users' classes. There is none without such classes, or for a single state machine."""
@@ -88,7 +90,8 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
         check.code.note_replay(_blocks_after(executor.applied_index, log))
         check.has_warned |= has_peers and bool(check.code.edited_methods())  # `edited_class` will warn
         if check.code.replayed_edits:
-            _log.warning("%s", describe_edited_replay(check.code, has_peers=has_peers))
+            text = describe_edited_replay(check.code, has_peers=has_peers)
+            _log.warning("%s", text, extra={"event": "edited_class"})
 
 
 def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
@@ -125,7 +128,7 @@ def may_be_undone(machines: Machines) -> bool:
     """Return whether the user may want to undo this start, which a snapshot would make permanent."""
     if (check := edit_check_of(machines)) is None:
         return False
-    has_edited_declarations = check.has_warned or bool(check.past_misreadings)
+    has_edited_declarations = check.has_warned or bool(check.past_misreadings or check.pickled_misreadings())
     return has_edited_declarations or bool(check.code.replayed_edits) or check.code.replays_unrecorded_code
 
 
@@ -170,7 +173,7 @@ def refuse(misreadings: list[str], remark: str = "") -> None:
     if misreadings and not accepts_edits():
         raise EditedClassError(
             f"{'. Likewise, '.join(misreadings)}. This start has changed no data. To turn the refusal into a warning, "
-            f"copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1 for one start.{remark}"
+            f"copy the directory and set {ACCEPT_EDITS_ENV_VAR}=1 until the member has taken a snapshot.{remark}"
         )
 
 
