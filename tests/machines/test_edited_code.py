@@ -531,3 +531,18 @@ def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
         assert [name for name in "abc" if EDITED in problems(cluster, name)] == []
 
     run(scenario, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1, 3])
+def test_edited_code_is_logged_once_and_stays_in_the_status(members, caplog, no_early_snapshots):
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        await asyncio.sleep(0.2)
+        cluster.releases.upgrade("a", Release.of(program(HARMLESS)))
+        await asyncio.sleep(5)
+        assert EDITED in problems(cluster, "a")
+
+    run(scenario, members)
+    (warning,) = [each for each in caplog.messages if "the code of Shop.add" in each]
+    assert "repeats calls" in warning

@@ -529,3 +529,18 @@ def test_difference_after_an_edit_is_a_problem_only_if_the_deciding_member_stays
         await cluster.until(lambda: status(cluster, edited).check_problem, 70, "a report", every=1)
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+def test_repairs_do_not_repeat_the_warning_of_edited_code(caplog):
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        name = by_role(cluster)[1]
+        await deploy(cluster, name)
+        await checked(cluster)
+        cluster.slow_disk(name, 0.4)
+        while repairs(cluster)[name] < 3:
+            await shop.charge(1)
+            await asyncio.sleep(0.5)
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+    assert caplog.text.count("the code of Shop.charge") == 1
