@@ -1,8 +1,11 @@
 """A write inside a lock's block is applied only while the cluster holds that lock for the block."""
 
 import asyncio
+import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from datetime import timedelta
+from functools import partial
 
 import pytest
 
@@ -10,8 +13,10 @@ import copycat
 from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
-from copycat.errors import LockLostError, Outcome
+from copycat.errors import LeadershipLostError, LockLostError, Outcome, UsageError
 from copycat.plugins import Location
+from copycat.resource import StateMachine, command, query
+from copycat.testing.local import Replicas, connect, local_client
 from copycat.util.fences import enclosing_fences
 from tests.blocking.conftest import cc as cc
 from tests.io.transport.support import wait_until
@@ -42,8 +47,8 @@ def assert_refused(write, *arguments):
     assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
-def reported_at_exit():
-    return pytest.raises(LockLostError, match="was lost")
+def reported_at_exit(kind=LockLostError, message="was lost"):
+    return pytest.raises(kind, match=message)
 
 
 @pytest.fixture
@@ -124,8 +129,6 @@ def test_only_code_that_knows_of_the_loss_may_write(cc, lock, stock):
         try:
             stock.as_dict()["a"]
         except KeyError:
-            assert_refused(stock.put, "a", 1)
-        with lock:  # the outer block has still read its values under the lost lock
             assert_refused(stock.put, "a", 1)
         assert_refused(stock.put, "a", 1)
     with reported_at_exit(), lock as held:
@@ -261,8 +264,133 @@ def test_listeners_and_periodic_jobs_do_not_inherit_a_fence(cc, lock, stock):
         assert_refused(stock.put, "a", 2)
 
 
-def test_positional_seconds_warn_once(lock, caplog):
-    for given in (True, 1, 0.5, 10):
+@pytest.mark.parametrize("mistake", [0.5, 10, 1.0, timedelta(seconds=3), None])
+def test_positional_seconds_warn_once(lock, caplog, mistake):
+    for given in (True, False, 1, 0, mistake, 20):
         assert lock.acquire(given)
         lock.release()
-    assert ["acquire(0.5)" in each for each in caplog.messages if "blocking=True" in each] == [True]
+    assert [f"acquire({mistake!r})" in each for each in caplog.messages if "means blocking=" in each] == [True]
+
+
+def doubt(cc):
+    """Leave the client as after an outage: it has given up its locks, which the servers still keep for it."""
+    cc._bridge.wait(cc._bridge._client.give_up, "an outage")
+
+
+@pytest.mark.parametrize("end", [lose, doubt])
+@pytest.mark.parametrize("spelling", ["with", "timeout", "keyed", "write", "all"])
+def test_lost_block_cannot_enter_its_lock_again(cc, lock, spelling, end):
+    scope = {
+        "with": lambda: cc.create("lock", blocking.DistributedLock),
+        "timeout": partial(lock.hold, timeout=3600),
+        "keyed": partial(cc.create("keyed", blocking.DistributedLocks).hold, 1),
+        "write": cc.create("rules", blocking.DistributedReadWriteLock).write,
+        "all": lambda: blocking.hold_all(lock.hold()),
+    }[spelling]
+    with reported_at_exit(), scope():
+        end(cc)
+        with pytest.raises(LockLostError, match="leave the block"), scope():
+            pass
+
+
+def test_lost_block_is_remembered_after_an_inner_block_and_forgotten_at_its_end(cc, lock, stock):
+    with reported_at_exit(), lock:
+        lose(cc)
+        with cc.create("inner", blocking.DistributedLock):
+            pass
+        with pytest.raises(LockLostError, match="leave the block"):
+            lock.acquire()
+    with lock:
+        stock.put("a", 1)
+
+
+def test_doubted_permit_or_leadership_does_not_wait_for_itself(cc):
+    gpus = cc.create("gpus", blocking.DistributedSemaphore)
+    election = cc.create("leader", blocking.DistributedLeaderElection)
+    with reported_at_exit(LeadershipLostError), gpus.hold(limit=1), election.lead():
+        doubt(cc)
+        with pytest.raises(UsageError, match="wait for itself"), gpus.hold(limit=1):
+            pass
+        with pytest.raises(UsageError, match="wait for itself"):
+            election.run(lambda term: term)
+
+
+async def test_cancelled_body_cannot_enter_its_lock_again():
+    async with copycat.open() as cc:
+        lock = await cc.create("lock", DistributedLock)
+        with reported_at_exit(message="leave the block"):
+            async with lock:
+                cc._client.give_up("an outage")
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    async with lock:
+                        pass
+
+
+def test_first_refusal_of_each_block_is_logged(cc, lock, stock, caplog):
+    for count in (1, 2):
+        with reported_at_exit(), lock:
+            lose(cc)
+            assert_refused(stock.put, "a", 1)
+            assert_refused(stock.start.clear().get)
+        lines = [each for each in caplog.messages if "are refused" in each]
+        assert len(lines) == count
+        assert all(words in lines[-1] for words in ("'lock'", "'stock'", "leave the block", "acquire()"))
+
+
+def test_logging_handler_may_store_the_line_about_the_refusal(cc, lock, stock, monkeypatch):
+    handler = logging.Handler()
+    handler.emit = lambda record: stock._awaited.put(record.path, 1)
+    monkeypatch.setattr(logging.getLogger("copycat.coordination.block_fence"), "handlers", [handler])
+    with reported_at_exit(), lock:
+        lose(cc)
+        assert_refused(stock.start.put("a", 1).get)
+    assert stock.as_dict() == {"lock": 1}
+
+
+def test_transaction_may_read_in_a_lost_block(cc, lock, stock):
+    stock.put("a", 1)
+    with reported_at_exit(), lock:
+        lose(cc)
+        assert cc.transaction(lambda t: [t.use(stock).get(key) for key in "ab"]) == [1, None]
+        with pytest.raises(ZeroDivisionError):
+            cc.transaction(lambda t: t.use(stock).get("a") / 0)
+
+
+class Gauge(StateMachine):
+    level: int = 0
+
+    @command
+    def move(self, level: int) -> None:
+        self.level = level
+
+    @query
+    def show(self) -> int:
+        return self.level
+
+
+def test_writes_to_every_kind_of_resource_are_refused():
+    with blocking.open(resources=[Gauge]) as cc, reported_at_exit(), cc.create("lock", blocking.DistributedLock):
+        lose(cc)
+        gauge = cc.create("gauge", Gauge)
+        assert_refused(gauge.move, 1)
+        assert_refused(gauge.with_timeout(5).move, 1)
+        assert_refused(gauge.delete)
+        assert_refused(cc.create("set", blocking.DistributedSet).as_set().add, 1)
+        assert_refused(cc.create("cache", blocking.DistributedCache).as_dict().setdefault, "a", 1)
+        assert_refused(cc.create("value", blocking.DistributedAtomicValue).set, 1)
+        assert_refused(cc.create("counter", blocking.DistributedCounter).add, 1)
+        assert_refused(cc.create("topic", blocking.DistributedTopic).publish, 1)
+        assert gauge.show() == 0
+
+
+async def test_client_for_users_tests_is_fenced():
+    cc = await connect(Replicas(DistributedLock, DistributedMap))
+    stock = await cc.create("stock", DistributedMap[str, int])
+    with reported_at_exit():
+        async with await cc.create("lock", DistributedLock):
+            await stock.put("a", 1)
+            local_client(cc).expire()
+            assert_refused(stock.put, "a", 2)
+    assert await stock.get("a") == 1

@@ -44,7 +44,7 @@ class StallDetector:
     def has_caused_loss(self, grant: Grant) -> bool:
         """Return whether a watched grant was lost during or just after a stall."""
         return self._is_lost_by_stall[grant] or (
-            self._stalled_seconds + self._lag() >= self._timeout * STALLED_FRACTION_MIN and is_lost(grant)
+            self._stalled_seconds + self._lag() >= self._timeout * STALLED_FRACTION_MIN and grant._peek_lost()
         )
 
     def _lag(self) -> float:
@@ -61,8 +61,3 @@ class StallDetector:
         self._checked_at = None
         if self._is_lost_by_stall:
             self._schedule_check()
-
-
-def is_lost(grant: Grant) -> bool:
-    """Return `grant.lost`, without counting as the holder's observation of the loss."""
-    return bool(vars(Grant)["lost"].fget(grant))  # `Term` overrides the property

@@ -17,10 +17,16 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 ALL_OPERATIONS: Final = range(2**32)
+"""The value of `Resource._unfenced_operations` for a handle whose commands are never fenced."""
 
 
 class Fence(Protocol):
-    """Ties the writes of a block to its lock. Any thread may use it."""
+    """Ties the writes of a block to its lock. Any thread may use it.
+
+    Attributes:
+        grant: The held lock.
+        client: The client whose session holds the lock. The fence does not apply to the writes of other clients.
+    """
 
     grant: Any
     client: Any
@@ -30,6 +36,9 @@ class Fence(Protocol):
 
     def is_lock_gone(self) -> bool:
         """Return whether a write that is queued now would no longer precede the end of the lock."""
+
+    def refuse(self, what: str) -> Exception:
+        """Report that the write `what` is refused, and return the error for its caller."""
 
 
 enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", default=())
@@ -47,7 +56,10 @@ def submit_fenced(client: object, submit: Callable[..., Any], *command: Any, wha
 
 def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
     """Return the error for the write `what`, or None if it may be sent."""
-    return next((each.grant._refusal(what) for each in fences if each.is_lock_gone()), None)
+    for fence in fences:
+        if fence.is_lock_gone():
+            return fence.refuse(what)
+    return None
 
 
 def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
@@ -56,7 +68,10 @@ def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwarg
 
 
 def context_for_loop() -> Context | None:
-    """Return the context for a thread's call on the event loop, which cannot tell which fences cover that thread."""
+    """Return the context in which the event loop runs a call of this thread. None means the thread's own context.
+
+    The context has only the fences that cover the caller, because the event loop cannot determine those itself.
+    """
     fences = enclosing_fences.get()
     return _context_with(tuple(each for each in fences if each.covers_caller())) if fences else None
 
