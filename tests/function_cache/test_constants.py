@@ -5,7 +5,8 @@ from functools import wraps
 
 import pytest
 
-from copycat.function_cache.decorators import Forwarding, find_forwarding
+from copycat.function_cache.decorators import find_forwarding
+from copycat.util.forwarding import Forwarding
 
 
 def greet(*, user):

@@ -14,7 +14,8 @@ import pytest
 
 from copycat import FunctionCache
 from copycat.errors import UsageError
-from copycat.function_cache.decorators import Forwarding, find_forwarding
+from copycat.function_cache.decorators import find_forwarding
+from copycat.util.forwarding import Forwarding
 from tests.frameworks.test_function_cache import warnings_in
 from tests.function_cache import generator
 

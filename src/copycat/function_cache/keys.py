@@ -7,7 +7,6 @@ label contains a new fencing token, so removing the first entry also makes all d
 """
 
 import inspect
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,10 +17,11 @@ from typing import Any
 
 from copycat.errors import SerializationError, UsageError
 from copycat.function_cache.arguments import ArgumentEncoder, KnownClasses
-from copycat.function_cache.decorators import Forwarding, find_forwarding, find_hidden_function
+from copycat.function_cache.decorators import find_forwarding, find_hidden_function
 from copycat.function_cache.names import find_definition, identify_program, qualified_name, short_digest, subclasses_of
 from copycat.io.serializer import Serializer
 from copycat.io.values import encode_plain
+from copycat.util.forwarding import Forwarding, signature_of
 from copycat.util.interruptions import is_interruption
 
 _Positional = tuple[Any, ...]
@@ -245,13 +245,6 @@ class CallIdentifier:
             if cls.__qualname__ == self._class_name and self._inner.__name__ in vars(cls):
                 return not isinstance(vars(cls)[self._inner.__name__], staticmethod)
         return self._first_parameter in ("self", "cls")
-
-
-def signature_of(function: Callable[..., object]) -> inspect.Signature:
-    """Return the signature of a function, even if its annotations name a class that is defined later."""
-    # Python 3.14 evaluates annotations on demand. 3 is Format.FORWARDREF.
-    options: dict[str, Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
-    return inspect.signature(function, **options)
 
 
 def _bind(signature: inspect.Signature, args: _Positional, kwargs: _Keywords) -> inspect.BoundArguments | None:
