@@ -3,6 +3,9 @@
 import inspect
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
+from datetime import date
+from decimal import Decimal
+from http import HTTPMethod, HTTPStatus
 from pprint import pformat
 from unittest.mock import MagicMock, create_autospec
 
@@ -10,7 +13,7 @@ import pytest
 
 import copycat
 from copycat import blocking, collections
-from copycat.errors import SerializationError
+from copycat.errors import DecodeError, SerializationError, TooLargeError
 
 KINDS = [blocking.DistributedMap, blocking.DistributedCache, blocking.DistributedSet]
 
@@ -111,3 +114,36 @@ def test_none_is_absent_and_a_copy_is_plain(cc, kind):
     assert (list(copy(view)), None in view) == (["ann"], False)
     if kind is not blocking.DistributedSet:
         assert (view.get(None, 1), view.pop(None, 2)) == (1, 2)
+
+
+@pytest.mark.parametrize("kind", [blocking.DistributedMap, blocking.DistributedCache])
+def test_key_that_cannot_be_stored_is_absent_as_in_a_dict(cc, kind):
+    entries = cc.create("entries", kind[str, int]).as_dict()
+    members = cc.create("members", blocking.DistributedSet[str]).as_set()
+    for key in (None, ("a", None), 1, 0.5, "x" * 5000, "\udc80", object(), date.min, frozenset()):
+        for mapping, collection in (({}, set()), (entries, members)):
+            assert (mapping.get(key, 7), mapping.pop(key, 8), collection.discard(key)) == (7, 8, None)
+            assert not any((key in mapping, (key, 1) in mapping.items(), key in collection))
+            for call in (mapping.__getitem__, mapping.__delitem__, mapping.pop, collection.remove):
+                with pytest.raises(KeyError):
+                    call(key)
+        with pytest.raises((SerializationError, TooLargeError)):
+            entries.setdefault(key, 1)
+
+
+def test_key_that_a_dict_would_find_is_never_called_absent(cc):
+    plain = {200: "number", "GET": "text", (200,): "tuple"}
+    view = cc.create("entries", blocking.DistributedMap).as_dict()
+    view.update(plain)
+    for key in (200.0, (200.0,), Decimal(200), HTTPStatus.OK, HTTPMethod.GET):
+        assert key in plain
+        with pytest.raises(SerializationError):
+            view.get(key)
+
+
+def test_value_that_cannot_be_read_is_never_called_absent(cc):
+    cc.create("entries", blocking.DistributedMap[str, str]).put("a", "text")
+    view = cc.create("entries", blocking.DistributedMap[str, int]).as_dict()
+    for call in (view.get, view.pop):
+        with pytest.raises(DecodeError):
+            call("a")

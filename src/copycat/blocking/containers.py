@@ -4,11 +4,15 @@ The handles themselves have no `[]`, `in` or `len`. Templates, numpy and debugge
 compare and hash handles.
 """
 
-from collections.abc import ItemsView, Iterable, Iterator, MutableMapping, MutableSet, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, MutableMapping, MutableSet, ValuesView
+from datetime import date
+from enum import Enum
 from typing import Any, Final, Generic, TypeVar
+from uuid import UUID
 
 from copycat.blocking.resource import Resource
-from copycat.errors import DecodeError, Outcome, TooLargeError
+from copycat.errors import DecodeError, Outcome, SerializationError, TooLargeError
+from copycat.io.keys import KEY_SIZE_BYTES_MAX
 from copycat.util.options import NotGiven
 
 K = TypeVar("K")
@@ -69,7 +73,7 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
     """Maps and caches cannot store None, so None means that a key is absent."""
 
     def __getitem__(self, key: K) -> V:
-        value: V | None = None if key is None else self._handle.get(key)
+        value: V | None = _look_up(self._handle.get, key)
         if value is None:
             raise KeyError(key)
         return value
@@ -82,11 +86,11 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
                 raise
 
     def __delitem__(self, key: K) -> None:
-        if key is None or not self._handle.discard(key):
+        if not _look_up(self._handle.discard, key):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return key is not None and bool(self._handle.contains_key(key))
+        return bool(_look_up(self._handle.contains_key, key))
 
     def __iter__(self) -> Iterator[K]:
         return iter(self._handle.keys())
@@ -101,7 +105,7 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
         return _PagedValues(self)
 
     def pop(self, key: K, default: Any = _NOT_GIVEN) -> Any:
-        value = None if key is None else self._take(key)
+        value = _look_up(self._take, key)
         if value is None and default is _NOT_GIVEN:
             raise KeyError(key)
         return default if value is None else value
@@ -130,11 +134,11 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
 
 class _CacheDict(_MapDict[K, V]):
     def __delitem__(self, key: K) -> None:
-        if key is None or not self._handle.remove(key):
+        if not _look_up(self._handle.remove, key):
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return key is not None and self._handle.get(key) is not None
+        return _look_up(self._handle.get, key) is not None
 
     def _items(self) -> Iterator[tuple[K, V]]:
         return iter(self._handle._iterate(self._handle._awaited._list_entries))
@@ -173,7 +177,7 @@ class SetAdapter(_Adapter, MutableSet[V]):
         return set(values)
 
     def __contains__(self, value: object) -> bool:
-        return value is not None and bool(self._handle.contains(value))
+        return bool(_look_up(self._handle.contains, value))
 
     def __iter__(self) -> Iterator[V]:
         return iter(self._handle.members())
@@ -190,11 +194,10 @@ class SetAdapter(_Adapter, MutableSet[V]):
                 self.add(value)
 
     def discard(self, value: V) -> None:
-        if value is not None:
-            self._handle.remove(value)
+        _look_up(self._handle.remove, value)
 
     def remove(self, value: V) -> None:
-        if value is None or not self._handle.remove(value):
+        if not _look_up(self._handle.remove, value):
             raise KeyError(value)
 
     def pop(self) -> V:
@@ -202,3 +205,31 @@ class SetAdapter(_Adapter, MutableSet[V]):
             if self._handle.remove(value):  # otherwise another caller was faster
                 return value
         raise KeyError("pop from an empty set")
+
+
+def _look_up(read_or_remove: Callable[[Any], Any], key: object) -> Any:
+    """Return `read_or_remove(key)`, or None if the key is absent because it cannot be stored, such as None."""
+    try:
+        return read_or_remove(key)
+    except (SerializationError, TooLargeError) as error:
+        # Other errors of these classes are about the value that was found.
+        is_key_too_large = isinstance(error, TooLargeError) and error.limit_bytes == KEY_SIZE_BYTES_MAX
+        is_key_refused = is_key_too_large or type(error) is SerializationError
+        if is_key_refused and not _may_stand_for_another_key(key):
+            return None
+        raise
+
+
+def _may_stand_for_another_key(key: object) -> bool:
+    """Return whether a dict might find an entry for a key that the encoder refuses.
+
+    A dict finds 1 for 1.0, and "a" for a subclass of str, so "absent" could be a wrong answer. So it could for an Enum
+    that only this process has not registered.
+    """
+    if type(key) is tuple:
+        return any(map(_may_stand_for_another_key, key))
+    if type(key) is float:
+        return key.is_integer()
+    if key is None or type(key) in (str, bytes, int, bool, UUID) or isinstance(key, date | frozenset):
+        return False
+    return isinstance(key, Enum) or type(key).__eq__ is not object.__eq__
