@@ -5,6 +5,7 @@ from tests.canaries.collections import COLLECTIONS
 from tests.canaries.consensus import CONSENSUS
 from tests.canaries.downtime import DOWNTIME
 from tests.canaries.duties import DUTIES
+from tests.canaries.fences import FENCES
 from tests.canaries.forgetting import FORGETTING
 from tests.canaries.incremental import INCREMENTAL
 from tests.canaries.lasting import LASTING
@@ -37,6 +38,7 @@ CANARIES: tuple[Canary, ...] = (
     *DOWNTIME,
     *SESSIONS,
     *RESOURCES,
+    *FENCES,
     *COLLECTIONS,
     *LATER,
     *SHARING,

@@ -29,6 +29,7 @@ CPU_SECONDS_MAX = 800.0
 SIMULATIONS = {
     "cluster": ("copycat_trials.seeds.run", "run_seed"),
     "shared directory": ("tools.host_simulator.run", "run_shared_seed"),
+    "fences": ("tests.coordination.test_fences_simulated", "run_fences_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 

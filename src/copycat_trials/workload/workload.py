@@ -24,6 +24,7 @@ from copycat_trials.workload.claims import (
 from copycat_trials.workload.counter import CounterWorkload
 from copycat_trials.workload.etcd import EtcdWorkload
 from copycat_trials.workload.expiry import ExpiryWorkload
+from copycat_trials.workload.fences import FencesWorkload
 from copycat_trials.workload.function_cache import FunctionCacheWorkload
 from copycat_trials.workload.group import GroupWorkload
 from copycat_trials.workload.guards import GuardsWorkload
@@ -86,8 +87,15 @@ WORKLOADS: dict[str, type[ResourceWorkload]] = {
 """The standard workloads, plus optional workloads that put a heavy load on the cluster or change its settings."""
 
 BURST_WORKLOAD = "rush"
-ALL_WORKLOADS: dict[str, type[ResourceWorkload]] = {**WORKLOADS, BURST_WORKLOAD: BurstWorkload}
-"""All workloads by name: WORKLOADS, plus the burst workload that runs in every simulation."""
+ALL_WORKLOADS: dict[str, type[ResourceWorkload]] = {
+    **WORKLOADS,
+    BURST_WORKLOAD: BurstWorkload,
+    "fences": FencesWorkload,
+}
+"""All workloads by name: WORKLOADS, the burst workload that runs in every simulation, and "fences".
+
+Random seeds never choose "fences", because it stalls its clients too often for other workloads to make progress.
+"""
 
 MACHINES = (LedgerMachine, SlowMachine)
 """The state machines that servers must allow for these workloads, in addition to the built-in types."""

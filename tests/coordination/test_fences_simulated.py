@@ -1,0 +1,43 @@
+"""No update under a lock is lost, wherever in its block a holder stalls. Canaries remove the fence from these runs."""
+
+from collections import Counter
+
+import pytest
+
+from copycat_trials.seeds.run import Report, run_seed
+from copycat_trials.seeds.settings import Settings
+from copycat_trials.workload.fences import STALL_POINTS, FencesWorkload
+
+pytestmark = pytest.mark.simulation
+
+SEEDS_PER_CASE = 25
+
+
+def run_fences_seed(seed: int, seconds: float = 20.0) -> Report:
+    """Simulate the workload, in every second seed with faults of the servers and the network too."""
+    faults = Settings.of_seed(seed).faults if seed % 2 else ()
+    settings = Settings(work=("fences",), session_timeout=1.0, pace=0.1, faults=faults, fault_pause=4.0)
+    return run_seed(seed, seconds=seconds, settings=settings)
+
+
+def check_seeds(seeds: range) -> Counter[str]:
+    checked: Counter[str] = Counter()
+    for seed in seeds:
+        report = run_fences_seed(seed)
+        assert not report.problems, f"seed {seed}"
+        checked += report.checked
+    return checked
+
+
+@pytest.mark.long
+def test_stale_writes_are_refused():
+    checked = check_seeds(range(3))
+    assert checked[f"{FencesWorkload.path}: no update is lost"]
+    assert checked[f"{FencesWorkload.path}: refused"]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_CASE))
+def test_no_update_is_lost_wherever_the_session_expires(first):
+    checked = check_seeds(range(first, first + SEEDS_PER_CASE))
+    assert [point for point in STALL_POINTS if not checked[f"{FencesWorkload.path}: expired {point}"]] == []
