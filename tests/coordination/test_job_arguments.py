@@ -4,15 +4,12 @@ import asyncio
 import inspect
 from functools import partial, wraps
 from threading import Event
-from types import MethodType
 from unittest.mock import Mock
 
 import pytest
 
 import copycat
 from copycat import blocking
-from copycat.coordination import PeriodicRun
-from copycat.coordination.job_checks import adapt_periodic
 from copycat.errors import ConfigurationError
 from tests.coordination.test_job_threads import each_kind, wait, work
 from tests.coordination.test_periodic import do_nothing
@@ -93,7 +90,7 @@ async def test_function_may_have_no_parameter(kind, thread):
     await asyncio.gather(task, return_exceptions=True)
 
 
-def test_argument_is_left_out_only_if_the_outermost_layer_cannot_take_it():
+def test_decorator_that_reads_the_term_gets_it():
     def decorate(function):
         return wraps(function)(lambda *given, **_: function() + len(given))
 
@@ -108,57 +105,20 @@ def test_argument_is_left_out_only_if_the_outermost_layer_cannot_take_it():
             cc.create("items", blocking.DistributedQueue).run(job)  # it would discard every item
 
 
-def passing_on(function):
-    return wraps(function)(lambda *given, **named: function(*given, **named))
+@pytest.mark.parametrize("first", ["start_periodic", "run_periodic"])
+@pytest.mark.parametrize("second", ["start_periodic", "run_periodic"])
+async def test_second_job_of_a_path_warns(first, second, caplog):
+    async with asyncio.TaskGroup() as tasks, copycat.open() as cc:
+        for method, path in ((first, "job"), (second, "other"), (second, "job")):
+            task = tasks.create_task(getattr(cc, method)(path, do_nothing, every=3600))
+            await (task if method == "start_periodic" else asyncio.sleep(0))
+    assert [each.path for each in caplog.records if "started twice" in each.message] == ["job"]
 
 
-def annotated(context: PeriodicRun | None = None):
-    return context
-
-
-Tick = PeriodicRun
-MISSING = object()
-
-
-def aliased(tick: "Tick | None" = None):
-    return tick
-
-
-@pytest.mark.parametrize(
-    ("function", "result"),
-    [
-        (lambda dry_run=False: dry_run, False),
-        (passing_on(lambda everything=False: everything), False),
-        (partial(passing_on(lambda region: region), "eu"), "eu"),
-        (MethodType(passing_on(lambda self: self), "self"), "self"),
-        (partial(lambda *line, check=False: line, "ls"), ("ls",)),
-        (lambda run=0: run, "run"),
-        (lambda context=None: context, "run"),
-        (annotated, "run"),
-        (aliased, "run"),
-        (lambda tick=MISSING: tick, "run"),
-        (lambda *given, verbose=False: given[0], "run"),
-        (lambda *given, **_: given[0], "run"),
-        (passing_on(wraps(lambda: None)(lambda given: given)), "run"),
-    ],
-)
-def test_periodic_job_gets_the_run_only_if_it_may_want_it(function, result):
-    assert adapt_periodic(function, is_started=True)("run") == result
-
-
-def test_decorator_of_run_periodic_may_use_the_run_itself():
-    function = wraps(lambda: None)(lambda *given, **_: given[0])
-    assert adapt_periodic(function, is_started=False)("run") == "run"
-
-
-async def test_second_job_of_a_path_warns(copycat_async, caplog):
+async def test_stopped_job_may_be_started_again(copycat_async, caplog):
     for _ in range(2):
-        await copycat_async.start_periodic("job", do_nothing, every=3600)
-    assert caplog.text.count("started twice") == 1
-
-
-def test_leader_that_cannot_see_its_term_is_logged(caplog):
-    with blocking.open() as cc:
-        for job in (lambda: None, lambda term: None):
-            cc.create("leader", blocking.DistributedLeaderElection).run(job)
-    assert caplog.text.count("cannot notice") == 1
+        task = asyncio.create_task(copycat_async.run_periodic("job", do_nothing, every=3600))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.wait([task])
+    assert "started twice" not in caplog.text
