@@ -119,7 +119,8 @@ def _find_use(function: Any, position: int, keywords: frozenset[str], argument: 
     if type(function) is MethodType:
         return _find_use(function.__func__, position + 1, keywords, argument)
     wrapped = getattr(function, "__wrapped__", None)
-    if wrapped is None and type(type(function).__call__) is FunctionType and not isinstance(function, type):
+    has_call_method = type(type(function).__call__) in (FunctionType, MethodType) and not isinstance(function, type)
+    if wrapped is None and has_call_method:
         return _find_use(_bind_call_method(function), position, keywords, argument)
 
     body = FunctionBody.read(function, [])
