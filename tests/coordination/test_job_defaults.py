@@ -4,6 +4,7 @@ import asyncio
 import enum
 import gc
 import inspect
+import re
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ from copycat import blocking
 from copycat.coordination import PeriodicRun
 from copycat.coordination.job_arguments import adapt_leader, adapt_periodic
 from tests.coordination.test_job_threads import wait, work
+from tests.forked import Popen
 
 RUN = PeriodicRun(scheduled_at="noon", term=None)
 Tick = PeriodicRun
@@ -248,3 +250,17 @@ def test_leader_that_ignores_its_term_is_warned_of_only_on_a_thread(function, is
 def test_leader_that_can_notice_a_loss_is_not_warned_of(function, caplog):
     assert adapt_leader(function, "leader", is_on_thread=True) is function
     assert not caplog.messages
+
+
+@pytest.mark.long
+def test_periodic_job_of_the_readme_runs_in_the_program_above_it(tmp_path):
+    readme = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
+    call = re.search(r"`(cc\.\w+_periodic\(.*)`", readme)
+    lines = re.findall(r"```python\n(.*?)```", readme[: call.start()], re.DOTALL)[-1].splitlines()
+    program = "\n".join([*lines[:-1], f"    {call[1]}"])
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+    with Popen([sys.executable, "-c", program], cwd=tmp_path, **output) as child:
+        try:
+            assert child.stdout.readline() == "report\n"
+        finally:
+            child.kill()

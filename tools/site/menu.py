@@ -50,7 +50,7 @@ MENU: Final[Entries] = [
         "Reference": [
             *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
             *_pages("reference", "state-machines", "repairs", "certificates", "celery"),
-            *_pages("reference", "promises", "glossary", "coming-from"),
+            *_pages("reference", "promises", "locks", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
             "reference/upgrade-notes.md",
             {"API": []},  # filled with a page for each documented module
