@@ -75,7 +75,7 @@ class Stage:
         self.sessions = Sessions()
         self.executor: Any = self  # whose sessions are these
         self.context = ReplicaContext()
-        self.delivery = EventDelivery(self, has_peers=lambda: False)
+        self.delivery = EventDelivery(self)
         self.routes = 0
 
     def session(self, session_id: int = 1, level: int = Level.FIRST) -> ServerSession:

@@ -100,7 +100,7 @@ def test_worker_continues_after_all_members_have_replayed_the_transaction_with_e
     async def scenario(cluster):
         shop = await Shop().start(cluster, ServerSelection.LEADER)
         await shop.order(raises_with)
-        await shop.drifting.act("value", [])
+        await cluster.until(lambda: shop.taken or raises_with == "old", 1, "the job", every=0.0005)
         cluster.crash(*cluster.nodes)
         for name in cluster.nodes:
             cluster.start(name)

@@ -8,6 +8,8 @@ Three rules prevent that:
 2. A follower that deviates from the logged outcomes serves no clients until it is repaired.
 3. A new leader that deviates logs its own outcomes, and evicts the sessions that may have seen the earlier outcomes.
 
+A sole member follows the same rules, because it may replay a transaction with edited code after a kill.
+
 The record normally travels with the next block. It gets a block of its own only if something waits for it.
 
 Source: protocol §5.16.

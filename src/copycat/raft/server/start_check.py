@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 _READ_BYTES: Final = 1 << 20
 
 CLUSTER_EDIT_ADVICE: Final = (
-    "the leader's data will replace this member's. Stop members only in order, with SIGTERM, until all have the same "
+    "members are repaired with the leader's data. Stop members only in order, with SIGTERM, until all have the same "
     "code. Below feature level 31, a state check may halt this member instead"
 )
 
