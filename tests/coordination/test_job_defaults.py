@@ -174,6 +174,22 @@ def test_unclear_job_gets_the_run_and_a_warning(function, is_started, caplog):
     assert ["gets the PeriodicRun" in each for each in caplog.messages] == [True]
 
 
+@each_call
+@pytest.mark.parametrize(
+    "function",
+    [
+        inserting(lambda session: session),
+        inserting(lambda session, **_: 1),
+        inserting(passing_on(lambda session: session)),
+        inserting(inserting(lambda session, cache: cache)),
+        (lambda job: wraps(job)(lambda *given, **named: job(*given, session=1, **named)))(lambda session: session),
+    ],
+)
+def test_job_whose_decorator_supplies_all_arguments_is_warned_of(function, is_started, caplog):
+    assert adapt_periodic(function, "job", is_started=is_started) is function
+    assert ["pass `lambda: job()`" in each for each in caplog.messages] == [True]
+
+
 def test_only_run_periodic_passes_the_run_to_the_decorator_of_a_function_without_parameters():
     function = wraps(lambda: None)(lambda *given, **_: given)
     assert adapt_periodic(function, "job", is_started=False)(RUN) == (RUN,)

@@ -143,10 +143,26 @@ def _find_use(function: Any, position: int, keywords: frozenset[str], argument: 
     if forwarding_of_wrapper(function, wrapped, None) is not Forwarding.ALL_ARGUMENTS:
         # The decorator may keep the argument for itself, or insert another argument before it.
         may_lose_default = _find_use(wrapped, position + 1, keywords, argument) is _Use.LOSES_DEFAULT
-        return _Use.EXPECTS if use in (_Use.EXPECTS, _Use.IGNORES) and not may_lose_default else _Use.UNKNOWN
+        is_accepted = use in (_Use.EXPECTS, _Use.IGNORES) and not may_lose_default
+        return _Use.EXPECTS if is_accepted and _has_parameter_for(wrapped, argument) else _Use.UNKNOWN
     if body is None or body.reads_packed_arguments(wrapped):  # a compiled wrapper may read them too
         return {_Use.LOSES_DEFAULT: _Use.UNKNOWN, _Use.IGNORES: _Use.EXPECTS}.get(use, use)
     return use
+
+
+def _has_parameter_for(function: Any, argument: _Argument) -> bool:
+    """Return whether some parameter is evidently for the argument. A decorator may supply the `db` of `job(db)`."""
+    function = unwrap(function, stop=lambda each: not takes_only_packed_arguments(each))
+    body = FunctionBody.read(function, [])
+    for each in signature_of(function, follow_wrapped=False).parameters.values():
+        if each.kind is Parameter.VAR_KEYWORD:
+            continue
+        if each.kind is Parameter.VAR_POSITIONAL or each.name == "_":
+            return True
+        # With a default, a parameter is judged only by its name, its annotation and its uses.
+        if _use_of_parameter(function, body, each.replace(default=False), argument) is not _Use.LOSES_DEFAULT:
+            return True
+    return False
 
 
 def _find_parameter(function: Any, position: int) -> Parameter | None:
