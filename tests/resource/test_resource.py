@@ -133,7 +133,7 @@ async def test_consistency_precedence_is_call_then_handle_then_query_class(cc: C
 
 
 async def test_decode_error_for_wrong_result_type_names_the_operation(bank: BankAccount) -> None:
-    with pytest.raises(DecodeError, match="BankAccount 'bank': the result of Broken is no int: ") as caught:
+    with pytest.raises(DecodeError, match="BankAccount 'bank': the result of Broken is no int: Expected") as caught:
         await bank.submit(Broken())
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
