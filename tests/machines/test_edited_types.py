@@ -147,3 +147,4 @@ def test_renamed_attribute_of_a_hook_is_named(caplog):
     Members(old.Store).restart(0, new.Store)
 
     assert "Box no longer sets 'hits'" in caplog.text
+    assert "restore that name" in caplog.text

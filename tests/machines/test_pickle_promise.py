@@ -10,9 +10,12 @@ from textwrap import dedent
 from types import ModuleType
 
 import pytest
+from msgspec.structs import replace
 
 from copycat.errors import CopycatError, SnapshotError
+from copycat.io.comparison import attributes_of
 from copycat.io.exact.guesses import StrictTrial
+from copycat.io.exact.pickles import PickleFallback
 from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.protocol.levels import Level
 from copycat.raft.server.start_check import edit_check_of, may_be_undone
@@ -608,6 +611,102 @@ def test_code_in_the_advice_keeps_the_data_through_later_restarts(shop, old, new
     cluster.restart(0, snapshots=True)
 
     assert vars(cluster.machines[0].item) == expected
+
+
+@pytest.fixture(params=[True, False], ids=["0.14", "0.13"])
+def lists_optional_names(request, monkeypatch):
+    if not request.param:
+        describe = PickleFallback._describe
+        monkeypatch.setattr(PickleFallback, "_describe", lambda *given: replace(describe(*given), optional={}))
+    return request.param
+
+
+RECORD_ITEM = "@dataclass\nclass Item:\n    amount: int = 0\n"
+SLOTS_ITEM = "class Item:\n    __slots__ = ('cents',)\n    def __init__(self, cents): self.cents = cents\n"
+
+
+@pytest.mark.usefixtures("lists_optional_names")
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (PLAIN_ITEM, RECORD_ITEM, {"amount": 7}),
+        (PLAIN_ITEM, RECORD_ITEM.replace(" = 0", ""), {"amount": 7}),
+        (PLAIN_ITEM, RECORD_ITEM + "    __renamed__ = {'cents': 'amount'}\n", {"amount": 7}),
+        (PLAIN_ITEM, "@dataclass(slots=True)\nclass Item:\n    cents: int\n", {"cents": 7}),
+        (SLOTS_ITEM, SLOTS_ITEM.replace("cents", "amount"), {"amount": 7}),
+        (SLOTS_ITEM, SLOTS_ITEM.replace(",)", ", 'tax')").replace("= cents", "= self.tax = 1"), {"cents": 7, "tax": 0}),
+    ],
+    ids=["record", "no default", "declared", "gains slots", "renamed slot", "new slot"],
+)
+def test_advice_for_new_records_and_for_slots_keeps_the_data(shop, old, new, expected):
+    cluster = restarted(shop(old, "self.item = Item(7)"))
+    with pytest.raises(CopycatError) as caught:
+        cluster.restart(0, shop(new))
+    advice = re.search("`(def .*?)`", str(caught.value))[1].replace("...", "0").replace("its new name", "amount")
+
+    cluster.restart(0, shop(f"{new}    {advice}"))
+    cluster.restart(0, snapshots=True)
+
+    assert attributes_of(cluster.machines[0].item) == expected
+
+
+@pytest.mark.usefixtures("lists_optional_names")
+def test_plain_class_may_become_a_dataclass_unless_that_is_frozen_with_slots(shop):
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = Item(7)"))
+    record = "@dataclass(frozen=True, slots={})\nclass Item:\n    cents: int\n    tax: int = 0"
+    with pytest.raises(EditedClassError, match="remove slots=True"):
+        cluster.restart(0, shop(record.format(True)))
+    cluster.restart(0, shop(record.format(False)))
+
+    assert attributes_of(cluster.machines[0].item) == {"cents": 7, "tax": 0}
+
+
+def test_record_that_becomes_a_plain_class_is_named(shop, caplog):
+    Members(shop(RECORD_ITEM, more="held: list[Item] = []")).restart(0, shop(PLAIN_ITEM, more="held: list[Item] = []"))
+
+    assert "Item is no longer a record" in caplog.text
+
+
+@pytest.mark.parametrize("body", ["amount = 0", "amount: int = 0", ""])
+def test_rename_of_an_attribute_that_only_commands_assign_is_noticed(shop, body, lists_optional_names, caplog):
+    cluster = restarted(shop("", "self.cents = 7", more=body and "cents = 0"))
+    assert "has lost" not in caplog.text
+    edited = shop("", "self.amount += 7" if body else "self.amount = 7", more=body)
+    if lists_optional_names:
+        with pytest.raises(EditedClassError, match="has lost the attribute 'cents'"):
+            cluster.restart(0, edited)
+    else:
+        cluster.restart(0, edited)
+    advice = re.search("__renamed__ = {.*?}", caplog.text)[0]
+    cluster.restart(0, shop("", "self.amount = 7", more=f"{body or 'amount = 0'}; {advice}"))
+    cluster.restart(0, snapshots=True)
+
+    assert cluster.machines[0].amount == 7
+
+
+def test_attribute_that_a_helper_function_now_assigns_is_not_lost(shop, caplog):
+    cluster = restarted(shop("", "self.cents = 7"))
+    cluster.restart(0, shop("def pay(shop): shop.cents = 7", "pay(self); self.tax = 1"))
+
+    assert "has lost" not in caplog.text
+
+
+def test_removal_of_an_attribute_that_only_commands_assign_is_only_reported(shop, caplog):
+    restarted(shop("", "self.cents = 7", more="cents = 0")).restart(0, shop("", "pass", more="limit = 5"))
+
+    assert "has lost the attribute 'cents'" in caplog.text
+
+
+@pytest.mark.parametrize("body", ["cents = 0", "def pay(self): self.cents = 1", "def __init__(self): self.cents = 0"])
+def test_rename_to_a_default_in_the_body_of_a_plain_class_is_reported(shop, body, caplog):
+    cluster = restarted(
+        shop(f"class Item:\n    {body}", "self.item = [Item(), Item(), Item()]; self.item[1].cents = 7")
+    )
+    cluster.restart(0, shop(f"class Item:\n    amount = 0\n    {body}"))
+    assert "lack the attribute" not in caplog.text
+
+    cluster.restart(0, shop("class Item:\n    amount = 0"))
+    assert "if it was called 'cents'" in caplog.text
 
 
 def test_plain_class_that_loses_one_attribute_and_gains_another_is_only_reported(shop, caplog):

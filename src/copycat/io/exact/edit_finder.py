@@ -133,7 +133,7 @@ class EditFinder:
                 )
             elif name not in renames:
                 # `count: int` -> `total: int`, without `__renamed__`
-                text = _describe_loss(self._owner, "attribute", name, lost, gained)
+                text = describe_loss(self._owner, "attribute", name, lost, gained)
                 if gained and declared.version == schema.version:  # a new version may replace attributes
                     self._add(Effect.MISREAD, text)
                 else:
@@ -521,7 +521,12 @@ class EditFinder:
                 self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
             if old.untagged and not new:
                 hint = describe_hint(shape.hint)
-                self._add(Effect.INTENDED, f"{place.text} no longer names {old.name}, and reads its objects as {hint}")
+                text = f"{place.text} no longer names {old.name}, and reads its objects as {hint}"
+                if any(each.__name__ == old.name for each in shape.members):
+                    # `@dataclass class Order` -> `class Order`
+                    kind = "an Enum" if old.values else "a record, such as a dataclass"
+                    text = f"{old.name} is no longer {kind}: undo that edit if {place.text} holds its objects"
+                self._add(Effect.INTENDED, text)
             return min(new, key=distance, default=None) if old.untagged else None
         has_become_scalar = shape.members.keys() <= {int, str, NoneType}  # `level: Level` -> `level: int`
         if not old.untagged or has_become_scalar:
@@ -561,10 +566,15 @@ class EditFinder:
         gained = [name for name, key in keys.items() if key not in (*old.fields, *old.dropped)]
         lost = [name for name in unknown_keys(kind, old.fields) if name not in declared_renames(cls)]
         for name in lost:
-            text = _describe_loss(owner, "field", name, lost, gained)
+            text = describe_loss(owner, "field", name, lost, gained)
             self._add(Effect.LOST_FIELD if gained else Effect.INTENDED, text, place.evidence)
         for name in sorted({*old.derived} - {*kind.derived_names, *kind.stored_names}):
-            self._add(Effect.INTENDED, f"{owner} no longer sets {name!r}, which its stored objects may have")
+            self._add(
+                Effect.INTENDED,
+                f"{owner} no longer sets {name!r}, which its stored objects may have: if you have renamed it, and "
+                "commands change it, restore that name. A new name gets no stored values, and __renamed__ applies "
+                "only to fields",
+            )
         if place.call and old.untagged == "list":
             self._require_order(f"fields of {owner}", [*old.fields], [*keys.values()], [CALL + place.call, HAS_PEERS])
         for name, each in shape.fields(cls).items():
@@ -780,7 +790,8 @@ def _scalars_in(value: object) -> list[str]:
     return [repr(each) for each in parts if type(each) in SCALAR_OR_NONE_TYPES or type(each) in EXTENSION_ENCODERS]
 
 
-def _describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
+def describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
+    """Say that a class has lost a field or an attribute, and what to write."""
     if not gained:  # nothing can be the new name, and this class may be the earlier one
         return (
             f"{owner} has lost the {what} {name!r}: if a newer release has added it, start that release. If you have "

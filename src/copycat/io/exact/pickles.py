@@ -37,7 +37,13 @@ from copycat.io.exact.constants import find_constants, is_compared
 from copycat.io.exact.edit_finder import find_class_edits
 from copycat.io.exact.guesses import StrictTrial
 from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, record_class
-from copycat.io.exact.pickled_edits import find_missing_attributes, initialized_names
+from copycat.io.exact.pickled_edits import (
+    advise_on_failed_load,
+    find_missing_attributes,
+    find_unused_attributes,
+    initialized_names,
+    optional_names,
+)
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
 from copycat.io.exact.stored_names import warn_of_dropped_fields
@@ -162,6 +168,8 @@ class PickleFallback:
             trial: Iterator[None] = iter(())
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
+            else:  # an operation may see these bytes, so they omit what release 0.13 does not write
+                part = msgspec.structs.replace(part, fields={}, optional={}, schema="")
             if must_finish_trial:
                 yield from trial
             # Each remaining step of the trial becomes an empty piece.
@@ -170,10 +178,12 @@ class PickleFallback:
 
     def _describe(self, pickler: "_Pickler", attributes: dict[str, bool], output: BytesIO) -> "_Part":
         """Return the pickle with a description of its classes, from which a later release finds its edits."""
-        machine = type(self._machine)
+        machine: Any = type(self._machine)
         names = {}
         fields = {}
+        optional = {"self": sorted(optional_names(machine, machine))}
         lacking_schema = []
+        cls: Any
         for cls in pickler.classes:
             key = f"{cls.__module__}:{cls.__qualname__}"
             names[key] = sorted(initialized_names(cls))
@@ -184,11 +194,14 @@ class PickleFallback:
                     lacking_schema.append(cls)
             elif has_fields(cls):
                 fields[key] = [*record_class(cls).stored_names]
+            else:
+                optional[key] = sorted(optional_names(cls, machine))
         return _Part(
             module=machine.__module__,
             attributes=attributes,
             classes=names,
             fields=fields,
+            optional=optional,
             schema=describe_classes(tuple(lacking_schema)),
             data=output.getvalue(),
         )
@@ -207,7 +220,9 @@ class PickleFallback:
         unpickler = self._unpickler(msgspec.msgpack.decode(data, type=_Part), self._machine)
         del data  # the part has a copy
         yield from self._load(unpickler)
-        for each in unpickler.find_edits(has_varying_default):
+        undeclared = {name for name, is_declared in unpickler.part.attributes.items() if not is_declared}
+        unused = find_unused_attributes(self._machine, undeclared, unpickler.part.optional.get("self"))
+        for each in chain(unused if undeclared else (), unpickler.find_edits(has_varying_default)):
             if each.effect is Effect.UNREADABLE and not accepts_edits:
                 raise SnapshotError(
                     f"{self._owner} cannot be unpickled: {each.text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are"
@@ -321,7 +336,7 @@ class PickleFallback:
             except Exception as error:  # users' `__setstate__` may raise anything
                 if isinstance(error, MemoryError) or is_interruption(error):
                     raise
-                advice = "use the versions of its classes that have stored it, or correct their __reduce__"
+                advice = advise_on_failed_load(error, unpickler.classes.values())
                 reason = error if isinstance(error, CopycatError) else f"{error!r}: {advice}"
                 raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be unpickled: {reason}") from error
             yield name, is_declared, value
@@ -335,6 +350,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         attributes: The stored name of each attribute in `data`, and whether the class declared it.
         classes: The attributes that a new object got, by "module:class".
         fields: The fields of each record class that has pickling methods of its own. Release 0.13 ignores them.
+        optional: The `optional_names` of each plain class, and under "self" those of the state machine. Since 0.14.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
     """
 
@@ -342,6 +358,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     attributes: dict[str, bool]
     classes: dict[str, list[str]]
     fields: dict[str, list[str]] = {}
+    optional: dict[str, list[str]] = {}
     schema: str = ""
     data: bytes
 
@@ -483,22 +500,52 @@ class _Unpickler(pickle.Unpickler):
         self.part = part
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)
-        self._classes: dict[str, type] = {}  # the loaded classes, by their keys in the part
-        self._contexts: dict[str, object] = {_load_named.__name__: named, _load_fields.__name__: reader}
+        self.classes: dict[str, type] = {}  # the loaded classes, by their keys in the part
+        self._records = set[type]()  # the classes whose objects were stored by `reduce_record`
+        self._contexts: dict[str, object] = {
+            _load_record.__name__: self._records,
+            _load_named.__name__: named,
+            _load_fields.__name__: reader,
+        }
 
     def find_edits(self, has_varying_default: Callable[[type, str], bool] | None) -> Iterator[Finding]:
         """Say how the present classes misread the objects that were loaded."""
-        for key, cls in self._classes.items():
-            stored = {*self.part.classes[key], *self.part.fields.get(key, ())}
-            fields = {*record_class(cls).stored_names} if has_fields(cls) and key in self.part.fields else set()
-            if gained := (initialized_names(cls, self._machine) | fields) - stored:
-                lost = stored - initialized_names(cls) - fields
-                objects = [*self._loaded_objects([cls])]
-                yield from find_missing_attributes(cls, gained, lost, objects, sets_state=_has_own(cls, "__setstate__"))
+        for key, cls in self.classes.items():
+            yield from self._find_attribute_edits(key, cls)
         if schema := self.part.schema:
             with suppress(Exception):  # users' annotations may raise anything, which must not fail a restore
-                classes = tuple(self._classes[each] for each in decode_schema(schema).attributes)
+                classes = tuple(self.classes[each] for each in decode_schema(schema).attributes)
                 yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default)
+
+    def _find_attribute_edits(self, key: str, cls: Any) -> Iterator[Finding]:
+        stored = {*self.part.classes[key], *self.part.fields.get(key, ())}
+        was_plain = self._has_become_record(key, cls)
+        # The `__setstate__` of such a dataclass would take the stored names for the values of its fields.
+        expects_list = was_plain and getattr(cls, "__setstate__", object).__name__ == "_dataclass_setstate"
+        if expects_list and [*self._loaded_objects([cls])]:
+            text = f"{cls.__qualname__} was stored as a plain class, and cannot be frozen with slots: remove slots=True"
+            yield Finding(effect=Effect.MISREAD, text=text)
+            return
+        checks_fields = was_plain or (has_fields(cls) and key in self.part.fields)
+        fields = {*record_class(cls).stored_names} if checks_fields else set()
+        optional = optional_names(cls, self._machine)
+        stored_optional = {*self.part.optional.get(key, ())}
+        gained = (initialized_names(cls, self._machine) | fields) - stored
+        lost = (stored | (stored_optional - optional)) - initialized_names(cls) - fields
+        gained_optional = optional - stored_optional - stored if lost - optional else set()
+        if gained or gained_optional:
+            objects = [*self._loaded_objects([cls])]
+            sets_state = _has_own(cls, "__setstate__")
+            yield from find_missing_attributes(cls, gained, gained_optional, lost, objects, sets_state=sets_state)
+
+    def _has_become_record(self, key: str, cls: type) -> bool:
+        """Return whether a user's record class was a plain class when its objects were stored."""
+        if not has_fields(cls) or not is_users_module(cls.__module__, self._machine):
+            return False
+        if self.part.optional:
+            return key in self.part.optional
+        # A snapshot of release 0.13 shows this only by the attributes that `__init__` assigned.
+        return cls not in self._records and bool({*self.part.classes[key]} - initialized_names(cls))
 
     def _loaded_objects(self, classes: Collection[type]) -> Iterator[object]:
         """Yield the objects of some classes. This copies the memo, so iterate only if a class was edited."""
@@ -517,7 +564,7 @@ class _Unpickler(pickle.Unpickler):
         if module == __name__ and name in self._contexts:
             return partial(found, self._contexts[name])
         if f"{module}:{name}" in self.part.classes and isinstance(found, type):
-            self._classes[f"{module}:{name}"] = found
+            self.classes[f"{module}:{name}"] = found
         return found
 
     def _find_definition(self, module: str, name: str) -> Any:
@@ -647,7 +694,8 @@ def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
     return tuple.__new__(cls, [fields[key] if key in fields else _default(kind, name, None) for name, key in names])
 
 
-def _load_record(cls: type) -> object:
+def _load_record(loaded: set[type], cls: type) -> object:
+    loaded.add(cls)
     return record_class(cls).allocate()
 
 
