@@ -816,7 +816,8 @@ def _deploy(cluster: SimulatedCluster, member: str, kind: str, orderly: float) -
 
     def start() -> None:
         cluster.crash(member)
-        cluster.releases.upgrade(member, Release.of(*MACHINES, DRIFT_RELEASES[kind]))
+        if cluster.invariants.allows_repairs:  # without the workload "drift", there is no class to edit
+            cluster.releases.upgrade(member, Release.of(*MACHINES, DRIFT_RELEASES[kind]))
         cluster.revive(member)
 
     return start

@@ -11,7 +11,6 @@ import enum
 import logging
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import CO_VARARGS, Parameter, getattr_static, unwrap
@@ -20,6 +19,7 @@ from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hi
 
 from copycat.coordination.job_checks import takes_only_packed_arguments, with_one_parameter
 from copycat.util.forwarding import Forwarding, FunctionBody, forwarding_of_wrapper, signature_of
+from copycat.util.interruptions import is_interruption
 from copycat.util.tasks import IgnoringArgument
 
 _log = logging.getLogger(__name__)
@@ -95,7 +95,9 @@ def _adapt(function: Callable[..., T], path: str, argument: _Argument) -> tuple[
         return adapted, _Use.REJECTS
     try:
         use = _find_use(function, 0, frozenset(), argument)
-    except Exception:  # a built-in function may have no signature, and inspecting a proxy runs the proxy's code
+    except Exception as error:  # a built-in function may have no signature, and inspecting a proxy runs its code
+        if is_interruption(error):
+            raise
         use = _Use.UNKNOWN
     if use in (_Use.LOSES_DEFAULT, _Use.REJECTS):
         return IgnoringArgument(function), use
@@ -220,9 +222,12 @@ def _is_placeholder(default: object) -> bool:
 
 def _resolve_annotation(function: Any, parameter: Parameter) -> object:
     """Return a parameter's annotation with strings evaluated, or unchanged if that fails."""
-    with suppress(Exception):  # for example, a name that is imported only for type checkers
+    try:
         annotated = SimpleNamespace(__annotations__={"parameter": parameter.annotation})
         return get_type_hints(annotated, function.__globals__)["parameter"]
+    except Exception as error:  # for example, a name that is imported only for type checkers
+        if is_interruption(error):
+            raise
     return parameter.annotation
 
 
@@ -241,6 +246,9 @@ def _describe(function: Any) -> str:
     while type(function) is partial:
         function = function.func
     name = getattr(function, "__qualname__", type(function).__name__)
-    with suppress(Exception):
+    try:
         return f"{name}({', '.join(signature_of(function).parameters)})"
+    except Exception as error:
+        if is_interruption(error):
+            raise
     return str(name)

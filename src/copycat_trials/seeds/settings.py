@@ -217,7 +217,8 @@ class Settings:
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
         drawn = cls.draw(Random(f"{seed}/settings"))
-        if (rng := Random(f"{seed}/repairs")).random() < REPAIR_SEED_FRACTION:
+        rng = Random(f"{seed}/repairs")
+        if rng.random() < REPAIR_SEED_FRACTION and not drawn.bandwidth:  # seeds with narrow links are too rare to spare
             return drawn.with_repairs(rng)
         drawn = drawn.with_upgrade(Random(f"{seed}/upgrade"))
         if drawn.election_timeout_ms == RaftConfig().election_timeout_ms and not drawn.mixed:

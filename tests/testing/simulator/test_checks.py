@@ -18,9 +18,9 @@ def test_state_checks_report_no_divergence_under_random_faults(seed: int, monkey
     agreed: list[int] = []
     agrees = StateChecks._record_agreement
 
-    def noted(checks: StateChecks, index: int) -> None:
+    def noted(checks: StateChecks, index: int, *, is_complete: bool) -> None:
         agreed.append(index)
-        agrees(checks, index)
+        agrees(checks, index, is_complete=is_complete)
 
     monkeypatch.setattr(StateChecks, "_record_agreement", noted)
     report = run_seed(seed, seconds=SECONDS, options={"check_interval": 0.5})
