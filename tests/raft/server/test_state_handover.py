@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from copycat.collections import DistributedMap
 from copycat.raft.server import state_handover
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
@@ -140,3 +141,18 @@ def test_leader_that_cannot_pass_on_its_state_says_so_without_stopping_commands_
         cluster.crash(leader)
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+def test_sole_member_with_a_full_disk_closes():
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        await shop.charge(1)
+        values = await cluster.clients["client-1"].create("large", DistributedMap)
+        cluster.fill_disk("a", 0)
+        calls = asyncio.gather(*(values.put(key, bytes(500_000)) for key in range(10)), return_exceptions=True)
+        await cluster.until(lambda: driver(cluster, "a").snapshots.disk_space.is_full, 5, "a failed write")
+        node = cluster.nodes["a"]
+        await asyncio.wait_for(node.host.start(node.server._close_with_program()), 60)
+        await calls
+
+    simulate(scenario, 1, resources=[OLD])

@@ -51,6 +51,10 @@ class StateHandover:
     def _is_leading(self) -> bool:
         return self._driver.is_running and self._driver.requests.admission is self._admission
 
+    @property
+    def _can_commit(self) -> bool:
+        return self._is_leading and not self._driver.snapshots.disk_space.is_full
+
     def _connected_voters(self) -> list[str]:
         return [each for each in self._driver.raft.other_voters if self._is_up(each)]
 
@@ -62,10 +66,10 @@ class StateHandover:
         driver = self._driver
         self._admission.is_stopping = True
         driver.forks.is_closing = True  # no command can profit from a child, which is slower
-        while self._is_leading and self._admission.has_pending_items:
+        while self._can_commit and self._admission.has_pending_items:
             await self._pauses.pause()
         index = driver.raft.log.last_index
-        while self._is_leading and driver.executor.applied_index < index:
+        while self._can_commit and driver.executor.applied_index < index:
             await self._pauses.pause()
         return index
 
