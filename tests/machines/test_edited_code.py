@@ -503,7 +503,7 @@ def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leade
         cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
         await asyncio.sleep(4)
         assert "Shop.add differs" in problems(cluster, first)[EDITED]
-        assert "if it computes something else, the leader's data will replace" in problems(cluster, first)[EDITED]
+        assert "if it computes something else, members are repaired" in problems(cluster, first)[EDITED]
 
         await shop.add(100)
         await asyncio.sleep(10)

@@ -196,6 +196,8 @@ def test_removing_a_waiter_or_holder_takes_constant_work(work: Callable[[int], i
 @pytest.mark.long
 @pytest.mark.parametrize("kind", SHIPPED)
 def test_starting_a_snapshot_takes_constant_work_regardless_of_resource_count(kind: Any) -> None:
+    a_snapshot_is_begun(kind, 1)  # the first capture in a process fills caches
+
     assert a_snapshot_is_begun(kind, MANY) == a_snapshot_is_begun(kind, FEW)
 
 
