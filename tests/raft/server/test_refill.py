@@ -13,6 +13,9 @@ from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, put
 
+# A snapshot starts a new segment, whose first block may be the last one written. Damage there looks like a torn write.
+pytestmark = pytest.mark.usefixtures("no_early_snapshots")
+
 MOMENT = 0.3  # how long to wait for a leader that cannot come
 
 
