@@ -21,7 +21,7 @@ ALL_OPERATIONS: Final = range(2**32)
 
 
 class Fence(Protocol):
-    """Ties the writes of a block to its lock. Any thread may use it.
+    """Makes the writes inside `with lock:` fail once the lock is lost. It is thread-safe.
 
     Attributes:
         grant: The held lock.

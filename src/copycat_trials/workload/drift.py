@@ -51,7 +51,7 @@ class Drifting(StateMachine, name="trials.drifting"):
 
     @command
     def settle(self) -> None:
-        """Let all later commands do the same everywhere, even those that are already in flight."""
+        """Stop diverging: every command after this one in the log has the same effect on all members."""
         self.has_settled = True
         # State checks compare only recent events, but the simulator will compare the whole history. This empties it.
         self.changed.restored_from_backup(self.executor)

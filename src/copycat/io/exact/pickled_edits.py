@@ -24,7 +24,10 @@ from copycat.util.users_code import is_in_site_packages, is_users_module
 
 @lru_cache(maxsize=1024)
 def initialized_names(cls: type, machine: type | None = None) -> set[str]:
-    """Return the attributes, other than fields, that each new object gets. With `machine`, omit libraries."""
+    """Return the attributes that the constructor of `cls` assigns, apart from its declared fields.
+
+    If the state machine class `machine` is given, only classes from the user's own modules are inspected.
+    """
     bases = [each for each in cls.__mro__ if machine is None or is_users_module(each.__module__, machine)]
     if cls not in bases or issubclass(cls, enum.Enum):
         return set()

@@ -64,7 +64,10 @@ class OutcomeRecorder:
         return encode_msgpack([executor.applied_index, self._transactions.checksum, targets, sessions])
 
     def take_deliverable(self, outcomes: list[Outcome]) -> list[Outcome]:
-        """Withhold the results of a block that must wait, and return the rest after those that have waited enough."""
+        """Return the outcomes that may be sent to clients now, and keep the other results for a later call.
+
+        Results that an earlier call withheld come first.
+        """
         # The results of a session precede the notice of its end.
         ended = {each.session for each in outcomes if type(each) is SessionTerminated}
         candidates = [*self.withheld_results, *outcomes]

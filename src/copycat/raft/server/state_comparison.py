@@ -81,7 +81,10 @@ def comparable_hashes(reports: Mapping[str, StateReport]) -> dict[str, SectionHa
 
 
 def differing_builtin_sections(own: StateReport, found: Collection[int]) -> list[int]:
-    """Return the built-in resources among the sections `found`, in which a member differs from the report `own`."""
+    """Return the ids of the built-in resources whose state has diverged on another member.
+
+    `own` is this member's report of a state check, and `found` lists the sections whose hashes differ from it.
+    """
     excused = users_sections(own)
     # All timers share one counter, which is in the clock's section. One more timer of a user's class therefore
     # renumbers the later timers of built-in resources, without changing their data.

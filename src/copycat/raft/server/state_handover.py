@@ -30,7 +30,7 @@ TIMED_SNAPSHOT_BYTES_MIN = 4 << 20  # the duration of a smaller earlier snapshot
 
 
 class _HandoverError(Exception):
-    """The reason why a leader cannot pass on its state."""
+    """Raised if a stopping leader cannot confirm that a successor has its state. The message says why."""
 
 
 class StateHandover:
