@@ -43,7 +43,7 @@ class BlockFence:
         return sys.exception() is None or not self._is_caller_handling_loss()
 
     def is_lock_gone(self) -> bool:
-        """Return whether a write that is queued now would no longer precede the end of the lock."""
+        """Return whether the lock would be released or lost before a write that is queued now is applied."""
         # A closed client refuses the write itself, with ClosedError.
         return self.grant._has_ended_on_servers and self.client.state is not ClientState.CLOSED
 

@@ -35,7 +35,7 @@ class Fence(Protocol):
         """Return whether this fence applies to a write that the calling code submits now."""
 
     def is_lock_gone(self) -> bool:
-        """Return whether a write that is queued now would no longer precede the end of the lock."""
+        """Return whether the lock would be released or lost before a write that is queued now is applied."""
 
     def refuse(self, what: str) -> Exception:
         """Report that the write `what` is refused, and return the error for its caller."""

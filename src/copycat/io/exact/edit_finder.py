@@ -791,7 +791,7 @@ def _scalars_in(value: object) -> list[str]:
 
 
 def describe_loss(owner: str, what: str, name: str, lost: list[str], gained: list[str]) -> str:
-    """Say that a class has lost a field or an attribute, and what to write."""
+    """Return a message that names a removed field or attribute, and suggests a fix."""
     if not gained:  # nothing can be the new name, and this class may be the earlier one
         return (
             f"{owner} has lost the {what} {name!r}: if a newer release has added it, start that release. If you have "

@@ -1,4 +1,4 @@
-"""Verifies what the writer only guesses, so that a class with `pickle=True` keeps all that plain pickle keeps.
+"""Verifies that a restore rebuilds what `ExactWriter` omits, so that `pickle=True` keeps all that pickle keeps.
 
 The writer omits a function that `__post_init__` assigns, and guesses that the hook will assign it again. It leaves a
 model with a library's value to pydantic, and guesses that validation will build the same value. An attribute with a
@@ -42,7 +42,7 @@ _REDUCED_CALLABLES: Final = (attrgetter, itemgetter, methodcaller)
 
 
 class StrictTrial(TrialRestore):
-    """Decides what `pickle=True` must pickle. That fails no snapshot, so no rule needs to excuse a difference."""
+    """A trial restore that tolerates no difference. An attribute that differs is pickled instead."""
 
     _excuses_unsteady_values = False
 
@@ -91,7 +91,7 @@ class StrictTrial(TrialRestore):
 def _share_objects(
     models: dict[int, Any], attributes: Sequence[Attribute], writer: ExactWriter
 ) -> Generator[None, None, bool]:
-    """Return whether a mutable object in one of the models is in a second place. Validation would copy it."""
+    """Return whether a model holds a mutable object that is also referenced elsewhere. Validation would copy it."""
     inside = set[int]()
     left = [each for model in models.values() for each in vars(model).values()]
     while left:
@@ -122,11 +122,11 @@ def _share_objects(
 
 
 class _UnconfirmedError(Exception):
-    """The shortcut cannot confirm a guess."""
+    """Raised if `_HookCheck` cannot confirm that the hooks rebuild an omitted attribute."""
 
 
 class _Withheld:
-    """Stands for a mutable attribute that the hooks do not name. It raises if a helper uses it all the same."""
+    """A placeholder for a mutable attribute that the hooks do not mention. Using it raises an error."""
 
     __slots__ = ()
 

@@ -22,7 +22,7 @@ _DEPTH_MAX: Final = 64  # both encodings refuse a deeper value
 
 
 class Wording(enum.Enum):
-    """What a message about an obstacle is for."""
+    """Selects the wording of a message about a value that cannot be encoded."""
 
     ARGUMENT = enum.auto()
     RESULT = enum.auto()
@@ -58,7 +58,7 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
 
 
 def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], wording: Wording) -> str:
-    """Name the innermost part of a refused value that is refused by itself, and say what to write, if possible."""
+    """Describe the innermost part of a value that cannot be encoded, and suggest a fix if one is known."""
     path = "$"
     visited = set[int]()
     while id(value) not in visited and len(visited) < _DEPTH_MAX:

@@ -34,7 +34,7 @@ Source: OpenSSL, x509_vfy.h.
 
 
 class Expiry(Struct, frozen=True, kw_only=True):
-    """The end of one certificate. Times are in seconds since 1970.
+    """The expiry of one certificate. Times are in seconds since 1970.
 
     Attributes:
         ca_name: The name of the CA, or None for a process's own certificate.

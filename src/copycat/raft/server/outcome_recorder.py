@@ -26,7 +26,7 @@ EVICTION_REASON = "a transaction has had different outcomes on different members
 
 
 class OutcomeRecorder:
-    """The leader's part of these rules, for one term.
+    """Records the outcomes of transactions in the log, and withholds their results until then, for one term.
 
     Attributes:
         withheld_results: The results that wait for the record of an earlier transaction.

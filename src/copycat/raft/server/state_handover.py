@@ -34,7 +34,7 @@ class _HandoverError(Exception):
 
 
 class StateHandover:
-    """The last steps of a leader with users' classes.
+    """Passes the state of user-defined classes from a stopping leader to its successor.
 
     Args:
         is_up: Returns whether a member is connected.

@@ -203,7 +203,7 @@ class StateRepairs:
             self._request(repair)
 
     def give_up(self, reason: str) -> None:
-        """End the repair in progress, if any, and continue with the own state."""
+        """End the repair in progress, if any, and keep this member's current state."""
         repair, self._repair = self._repair, None
         if repair is not None:
             repair.role.awaits_repair = False
