@@ -117,6 +117,7 @@ def test_write_is_applied_while_the_cluster_keeps_a_doubted_lock(cc, lock, stock
     with reported_at_exit(), lock:
         cc._bridge.wait(cc._bridge._client.give_up, "an outage")
         stock.put("a", 1)
+    assert stock.get("a") == 1
 
 
 def test_only_code_that_knows_of_the_loss_may_write(cc, lock, stock):
@@ -208,6 +209,7 @@ def test_fence_ends_when_the_block_releases_its_lock(cc, lock, stock):
         lock.release(held)
         lose(cc)
         stock.put("a", 1)
+    assert stock.get("a") == 1
 
 
 def test_another_copycat_is_not_fenced(tmp_path):
@@ -215,6 +217,8 @@ def test_another_copycat_is_not_fenced(tmp_path):
         lose(cc)
         with blocking.open(tmp_path, shared=True) as other:
             other.create("stock", blocking.DistributedMap).put("a", 1)
+    with blocking.open(tmp_path, shared=True) as reader:
+        assert reader.create("stock", blocking.DistributedMap).get("a") == 1
 
 
 def test_lock_of_a_plug_in_fences_nothing(tmp_path):
@@ -225,8 +229,11 @@ def test_lock_of_a_plug_in_fences_nothing(tmp_path):
         plug_in.create("lock", blocking.DistributedLock),
     ):
         lose(plug_in)
-        for each in (cc, plug_in):
-            each.create("stock", blocking.DistributedMap).put("a", 1)
+        for key, each in (("own", cc), ("plug-in", plug_in)):
+            each.create("stock", blocking.DistributedMap).put(key, 1)
+    with blocking.open(tmp_path, shared=True) as reader:
+        stock = reader.create("stock", blocking.DistributedMap)
+        assert (stock.get("own"), stock.get("plug-in")) == (1, 1)
 
 
 async def test_cancelled_body_may_record_the_loss_and_its_tasks_may_outlive_it():
