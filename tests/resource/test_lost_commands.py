@@ -99,6 +99,7 @@ async def test_open_fails_if_class_lacks_a_command_in_the_log(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_error_names_missing_registered_command_by_id(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         handle = await cc.create("bank", Bank)

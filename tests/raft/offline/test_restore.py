@@ -185,6 +185,7 @@ async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_member_joining_after_a_restore_receives_the_restored_snapshot(size: int, tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")

@@ -17,6 +17,7 @@ class Stock(StateMachine, name="test.stock"):
         raise KeyError(article)
 
 
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_exception_replayed_after_a_restart_is_marked_and_does_not_hide_a_new_one(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
