@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import copycat
-from copycat.resource.code_digests import code_digest, implicit_digests, is_edited
+from copycat.resource.checks.code_digests import code_digest, implicit_digests, is_edited
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from tests.machines.test_edit_warnings import EDITED, problems
@@ -210,7 +210,7 @@ def test_bytecode_of_another_python_is_no_edit(monkeypatch):
     changes = {"return 2": "return 3"}
     before = digest(program(on_disk=""))
     assert is_edited(before, digest(program(changes, on_disk="")))
-    monkeypatch.setattr("copycat.resource.code_digests._COMPILER", 990)
+    monkeypatch.setattr("copycat.resource.checks.code_digests._COMPILER", 990)
     assert not is_edited(before, digest(program(changes, on_disk="")))
 
 
@@ -380,7 +380,7 @@ def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch
         "accepted": {"coupon": "voucher"},
     }.get(reason)
     if reason == "unrecorded":
-        monkeypatch.setattr("copycat.resource.edited_code.CODE_SUFFIX", " (unknown)")
+        monkeypatch.setattr("copycat.resource.checks.edited_code.CODE_SUFFIX", " (unknown)")
 
     async def scenario(cluster, shop):
         await shop.add(100)

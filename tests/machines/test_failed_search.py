@@ -1,6 +1,7 @@
 """A search for mistakes that fails is logged, so that it does not look like a class without mistakes."""
 
-from copycat.resource import StateMachine, command, determinism
+from copycat.resource import StateMachine, command
+from copycat.resource.checks import determinism
 
 
 def test_failed_search_warns_once_and_raises_nothing(monkeypatch, caplog):

@@ -19,7 +19,7 @@ from copycat.io.exact.pickles import PickleFallback
 from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.protocol.levels import Level
 from copycat.raft.server.start_check import edit_check_of, may_be_undone
-from copycat.resource.edited_code import _digests
+from copycat.resource.checks.edited_code import _digests
 from copycat.util.users_code import is_users_module
 from tests.machines.members import Members
 
@@ -752,7 +752,7 @@ def test_installed_application_that_runs_with_python_m_keeps_its_own_package(loa
 
 @pytest.mark.parametrize(("count", "implicit_count"), [(3, 3), (30, 0)])
 def test_searches_from_special_methods_are_bounded_in_a_near_module(shop, monkeypatch, count, implicit_count):
-    monkeypatch.setattr("copycat.resource.code_digests.IMPLICIT_DEFINITIONS_MAX", 500)
+    monkeypatch.setattr("copycat.resource.checks.code_digests.IMPLICIT_DEFINITIONS_MAX", 500)
     ring = "".join(f"class Link{n}:\n    def __str__(self): return Link{(n + 1) % count}\n" for n in range(count))
     digests = _digests(shop("", "Link0()", hidden=ring), (), ())
 

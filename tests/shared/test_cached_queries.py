@@ -14,7 +14,7 @@ from copycat import blocking
 from copycat.errors import ApplicationError, ClosedError, ConfigurationError, SerializationError, UnknownResourceError
 from copycat.io.serializer import Serializer
 from copycat.resource import StateMachine, command, query
-from copycat.resource.determinism import find_suspects
+from copycat.resource.checks.determinism import find_suspects
 from copycat.shared import local_reads
 from tests.shared.test_local_reads import needs_linux, on, read_until_local
 

@@ -30,7 +30,7 @@ RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permission
 SUPPORTS_NON_DURABLE: Final = 23
 # with evidence? -> [type name, type version, recorded schema] for each type that has a schema. The schema is "" unless
 # the type has a readable resource. The evidence then adds the calls of its pending timers, and facts about a sample of
-# its data. See `copycat.resource.edits`.
+# its data. See `copycat.resource.checks.edits`.
 SCHEMAS: Final = 24
 SCHEMA: Final = 25  # path -> the recorded schema of the resource's type, or ""
 

@@ -1,4 +1,4 @@
-"""The records that the layers exchange to check an edited state machine class. See `copycat.resource.edits`."""
+"""The records that the layers exchange to check an edited state machine class. See `copycat.resource.checks.edits`."""
 
 from collections.abc import Callable
 from enum import Enum, auto

@@ -1,4 +1,4 @@
-"""Describes a state machine's class as a schema, which the log records. See `copycat.resource.edits`.
+"""Describes a state machine's class as a schema, which the log records. See `copycat.resource.checks.edits`.
 
 Stored data omits whatever its annotation implies: the class of a record, the name of an Enum member, the name of a
 parameter, the type that methods expect of a scalar. A schema holds these omissions. `Any`, and thus a missing

@@ -1,4 +1,4 @@
-"""Refuses to start a member whose state machine class would misread its own data. See `copycat.resource.edits`.
+"""Refuses to start a member whose state machine class would misread its own data. See `copycat.resource.checks.edits`.
 
 The check ends before the member votes, answers or writes a snapshot. Nothing else refuses an edit, because a member
 that others rely on must not halt for one.
@@ -38,7 +38,7 @@ CLUSTER_EDIT_ADVICE: Final = (
 
 
 class CodeCheck(Protocol):
-    """What a server uses of `copycat.resource.edited_code.CodeCheck`."""
+    """What a server uses of `copycat.resource.checks.edited_code.CodeCheck`."""
 
     replayed_edits: list[str]
     replays_unrecorded_code: bool
@@ -49,7 +49,7 @@ class CodeCheck(Protocol):
 
 
 class EditCheck(Protocol):
-    """What a server uses of `copycat.resource.edits.EditCheck`."""
+    """What a server uses of `copycat.resource.checks.edits.EditCheck`."""
 
     code: CodeCheck
     has_warned: bool

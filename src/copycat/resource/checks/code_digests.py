@@ -36,7 +36,7 @@ from copycat.raft.machine.tables import PLAIN_TYPES
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, operation_methods
 from copycat.raft.protocol.state_machine import StateMachine
-from copycat.resource.determinism import definitions_in
+from copycat.resource.checks.determinism import definitions_in
 from copycat.util.renames import declared_renames
 from copycat.util.users_code import is_in_site_packages, is_users_module
 

@@ -26,11 +26,11 @@ from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
-from copycat.resource.determinism import IGNORE_COMMENT, find_suspects, is_ignored, logging_search_errors
+from copycat.resource.checks.determinism import IGNORE_COMMENT, find_suspects, is_ignored, logging_search_errors
 from copycat.resource.methods import changed_decimal_settings
 from copycat.util.loss_rules import is_cache_name, may_hold_data, with_pickle_advice
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("copycat.resource.pitfalls")
 
 _SAMPLE_SIZE: Final = 100
 _SESSION: Final = r"(?i:.*(sess|client|conn).*)|s"

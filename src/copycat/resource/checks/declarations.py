@@ -37,7 +37,7 @@ def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
 
 def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     """Return what the class of a new state machine declares. Only an object shows what `__init__` assigns."""
-    from copycat.resource.determinism import has_varying_default  # most programs have no classes of their own
+    from copycat.resource.checks.determinism import has_varying_default  # most programs have no classes of their own
 
     cls: Any = type(machine)
     interface = find_interface(cls)

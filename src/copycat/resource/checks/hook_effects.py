@@ -11,7 +11,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from copycat.io.exact.objects import record_class
-from copycat.resource.determinism import _MUTATOR, _Search, _Source, logging_search_errors
+from copycat.resource.checks.determinism import _MUTATOR, _Search, _Source, logging_search_errors
 from copycat.util.loss_rules import HookEffect
 
 

@@ -23,7 +23,7 @@ from copycat.util.class_edits import CODE_SUFFIX, Declarations
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("copycat.resource.edited_code")
 
 _HOOKS: Final = ("register", "expire", "close")
 _UNRECORDED: Final = "?"  # stands for the name of a method whose earlier code is unknown
@@ -153,7 +153,7 @@ class CodeCheck:
 
 
 def _find_edits(cls: Any, old: _Digests, new: _Digests) -> _Edits:
-    from copycat.resource.code_digests import is_edited  # as in `_digests`
+    from copycat.resource.checks.code_digests import is_edited  # as in `_digests`
 
     def edited_keys(before: Mapping[Any, int], after: Mapping[Any, int]) -> list[Any]:
         return [key for key, each in after.items() if is_edited(before.get(key, each), each)]
@@ -197,7 +197,7 @@ def _code_key(key: Capability) -> Capability:
 @lru_cache(maxsize=1024)
 def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...], *, stays_near: bool = False) -> _Digests:
     # Only programs with classes of their own load `ast`.
-    from copycat.resource.code_digests import TooMuchCodeError, code_digest, implicit_digests
+    from copycat.resource.checks.code_digests import TooMuchCodeError, code_digest, implicit_digests
 
     commands: dict[int, list[Any]] = {}
     for each in operation_methods(cls):

@@ -29,15 +29,15 @@ from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine
 from copycat.raft.protocol.wire import decode_operations
-from copycat.resource.declarations import find_declarations, find_interface
-from copycat.resource.edited_code import CodeCheck
+from copycat.resource.checks.declarations import find_declarations, find_interface
+from copycat.resource.checks.edited_code import CodeCheck
 from copycat.resource.operations import CATALOG, TOGETHER
 from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("copycat.resource.edits")
 
 _HARMFUL: Final = (Effect.MISREAD, Effect.LOST_FIELD)
 _SAMPLE_OBJECTS_MAX: Final = 10_000  # a member that serves spends only some milliseconds on looking for evidence

@@ -38,7 +38,7 @@ from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, St
 from copycat.util.loss_rules import is_cache_name, is_read_as_data, may_hold_data
 from copycat.util.users_code import is_users_module
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("copycat.resource.determinism")
 
 SORT_ADVICE: Final = "write sorted(...)"
 IGNORE_COMMENT: Final = "# copycat: ignore"
