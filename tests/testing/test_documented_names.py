@@ -11,13 +11,11 @@ ROOT = Path(__file__).parents[2]
 NAMES = {
     "delivery": ("check_delivery",),
     "disk": ("FaultyDisk",),
-    "hindrance": ("Hindrance",),
     "history": ("Event", "History", "HistoryError", "Operation", "join", "parse", "read"),
     "linearizability": ("Conclusion", "Failure", "IMPOSSIBLE", "Model", "Verdict", "WHOLE", "check"),
     "loop": ("Host",),
     "models": ("CounterModel", "LockModel", "MapModel", "SetModel", "ValueModel"),
     "recorder": ("Caller", "Recorder"),
-    "releases": ("Release",),
     "script": ("Script", "ScriptError", "parse", "run_script"),
     "shrink": ("shrink",),
     "simulator": ("Report", "run_seed"),
