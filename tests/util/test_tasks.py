@@ -164,6 +164,27 @@ async def test_result_is_none_when_all_attempts_fail() -> None:
     assert await staggered_race(deque()) is None
 
 
+@pytest.mark.parametrize("iterations", range(10))
+@virtual
+async def test_cancelled_race_returns_or_discards_each_result(iterations: int) -> None:
+    produced, consumed = [], []
+
+    async def connect() -> str:
+        produced.append("connection")
+        return "connection"
+
+    async def race() -> None:
+        consumed.append(await staggered_race(deque([way("slow", 60), connect]), discard=consumed.append, head_start=0))
+
+    task = asyncio.create_task(race())
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+
+    assert consumed == produced
+
+
 @virtual
 async def test_losing_results_are_discarded_and_attempt_errors_propagate() -> None:
     discarded: list[str] = []
