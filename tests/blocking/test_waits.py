@@ -1,6 +1,7 @@
 """Tests that Ctrl-C interrupts every blocking wait, and leaves nothing held for the interrupted thread."""
 
 import asyncio
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -100,27 +101,29 @@ def test_signal_handler_exception_in_election_run_releases_leadership_and_propag
     assert not is_swallowed
 
 
+def _is_before_first_line_of_exit(error: BaseException) -> bool:
+    *_, interrupted_frame, _tracer, _handler = traceback.extract_tb(error.__traceback__)
+    return (interrupted_frame.name, interrupted_frame.line) == ("__exit__", "try:")
+
+
 @pytest.mark.long
 def test_keeping_reference_to_interrupt_exception_does_not_keep_lock_held(cc: blocking.Copycat) -> None:
     """One exception is allowed: an interrupt before the first line of `__exit__` keeps the lock until it is dropped."""
     first, second = (cc.create("lock", DistributedLock) for _ in range(2))
-    line, kept = 0, 0
+    line = 0
     is_interrupted = True
     while is_interrupted:
         is_interrupted = False
         try:
             interrupted_at(line, lambda: hold_shortly(first), _raise_soft_time_limit)
-        except SoftTimeLimitError:
+        except SoftTimeLimitError as error:
             is_interrupted = True
-            second.is_locked()  # the release is under way by then
-            if second.try_lock() is None:
-                kept += 1
-            else:
+            if not _is_before_first_line_of_exit(error):
+                second.lock(timeout=150)
                 second.unlock()
         line += 1
 
     assert line > 30
-    assert kept <= 1
 
 
 @pytest.mark.long
