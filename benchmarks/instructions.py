@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from pydantic import BaseModel
 from tests.machines.members import Members
 
 import copycat
@@ -57,6 +58,20 @@ class Delivery:
     orders: list[Order]
 
 
+class Line(BaseModel):
+    """A small pydantic model."""
+
+    item: str
+    amount: int
+
+
+class Invoice(BaseModel):
+    """A nested pydantic model."""
+
+    status: Status
+    lines: list[Line]
+
+
 class Shop(StateMachine):
     """A state machine whose commands do almost nothing."""
 
@@ -72,6 +87,12 @@ class Shop(StateMachine):
     def record(self, order: Order) -> int:
         """Take a dataclass."""
         self.total += order.amount
+        return self.total
+
+    @command
+    def model(self, invoice: Invoice) -> int:
+        """Take a pydantic model."""
+        self.total += len(invoice.lines)
         return self.total
 
     @query
@@ -119,6 +140,7 @@ async def run_cases(directory: str) -> None:
         session_timeout=600,
     ) as cc:
         shop = await cc.create("shop", Shop)
+        invoice = Invoice(status=Status.OPEN, lines=[Line(item="tea", amount=1), Line(item="milk", amount=2)])
         cases: dict[str, Callable[[], Awaitable[object]]] = {
             "applied, scalars": lambda: apply(Shop.scalars("tea", 1)),
             "applied, record": lambda: apply(Shop.record(Order("tea", 1))),
@@ -126,6 +148,7 @@ async def run_cases(directory: str) -> None:
             "query, record": lambda: shop.delivery("tea"),
             "command, scalars": lambda: shop.scalars("tea", 1),
             "command, record": lambda: shop.record(Order("tea", 1)),
+            "10 pipelined commands, model": lambda: asyncio.gather(*(shop.model(invoice) for _ in range(10))),
         }
         for name, run in cases.items():
             print(name)
