@@ -42,7 +42,8 @@ PYTHON_NAMES: Final = {
 
 DIFFERENT_DEFAULTS = {
     "fork": "yes; Python: no",
-    "memory_limit": "Python: no limit",
+    "memory": "no; Python: `StorageLevel.DISK`",
+    "memory_limit": "four fifths of the memory; Python: no limit",
     "no_vote": "no; Python: `vote=True`",
 }
 """The text for the default of each setting of `copycat server` whose Python argument has another default."""
@@ -57,7 +58,7 @@ PAGE_HEADER: Final = """\
 # Settings
 
 A command takes a setting from its flag, else from the environment, else from a [file](command-line.md). Programs take
-arguments only, and six variables. `COPYCAT_TLS` is the file of `tls=`. In a shared directory, `COPYCAT_KEEPER=0`
+arguments only, and these variables. `COPYCAT_TLS` is the file of `tls=`. In a shared directory, `COPYCAT_KEEPER=0`
 turns off the [keeper](../how-to/share-a-directory.md#the-keeper), and `COPYCAT_LOCAL_READS=0` turns off [local
 reads](../how-to/share-a-directory.md#local-reads). `COPYCAT_ACCEPT_EDITS=1` starts a member despite [an edited
 class](../how-to/change-a-state-machine.md#the-check). `COPYCAT_LOSSY_SNAPSHOTS=1` lets a member take snapshots that
