@@ -31,7 +31,7 @@ ELSEWHERE: Final = {
     "docs/resources/etcd.md": "tests/etcd/test_page.py",
     **{f"docs/how-to/use-{page}.md": "tests/frameworks" for page in ("celery", "django", "channels")},
     "docs/how-to/limit-rates.md": "tests/frameworks",
-    "docs/how-to/run-on-one-worker.md": "one line belongs to a program, the other names hosts",
+    "docs/how-to/run-on-one-worker.md": "lines of examples that tests/process runs; one line names hosts",
     "docs/how-to/run-a-periodic-job.md": "tests/frameworks/test_periodic_page.py",
     "docs/ways-to-run.md": "names hosts",
     "docs/tutorial.md": "names hosts and servers",

@@ -106,7 +106,7 @@ def test_paging_alert_refers_only_to_existing_problem_names() -> None:
 def test_documented_alerts_have_the_durations_severities_and_thresholds_of_their_rules() -> None:
     (file,) = documents("alerts.yaml")
     rules = {rule["alert"]: rule for rule in file["groups"][0]["rules"]}
-    page = (DEPLOY.parent / "docs/how-to/deploy.md").read_text(encoding="utf-8")
+    page = (DEPLOY.parent / "docs/reference/metrics.md").read_text(encoding="utf-8")
     rows = {name: cells for name, *cells in re.findall(r"^\| `(Copycat\w+)` \| (.*) \| (\w+) \| (\w+) \|$", page, re.M)}
     assert rows.keys() == rules.keys()
     for name, (condition, lasting, severity) in rows.items():
@@ -119,8 +119,8 @@ def test_documented_alerts_have_the_durations_severities_and_thresholds_of_their
 def test_certificate_alert_and_all_pages_agree_with_the_warning_of_the_members() -> None:
     (days,) = re.findall(r"(\d+) \* 86400", (DEPLOY / "alerts.yaml").read_text(encoding="utf-8"))
     assert int(days) == EXPIRY_WARNING_DAYS
-    for name in ("run-in-kubernetes", "runbooks", "secure-a-cluster", "deploy"):
-        page = (DEPLOY.parent / f"docs/how-to/{name}.md").read_text(encoding="utf-8")
+    for name in ("how-to/run-in-kubernetes", "how-to/runbooks", "how-to/secure-a-cluster", "reference/metrics"):
+        page = (DEPLOY.parent / f"docs/{name}.md").read_text(encoding="utf-8")
         sentences = [each for each in page.split("\n\n") if "ertificate" in each]
         assert set(re.findall(r"(\d+)\sdays", " ".join(sentences))) == {days}, name
 
