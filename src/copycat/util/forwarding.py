@@ -78,11 +78,13 @@ class _Instruction:
         name: The operation. "load" stands for a variable with its attributes, such as `self.function`.
         argument: The dotted name of a variable, or a constant.
         is_called: Whether the loaded object is called, rather than passed to a call.
+        stack_size: The size of the value stack after the instruction, if no jump is taken.
     """
 
     name: str
     argument: Any = None
     is_called: bool = False
+    stack_size: int = 0
 
 
 class FunctionBody:
@@ -168,6 +170,9 @@ class FunctionBody:
             if each.name != "load" or self._resolve(each.argument) is not wrapped:
                 continue
             found = self._forwarding_at(index + 1, depth)
+            is_followed_by_arguments = found is not Forwarding.UNKNOWN
+            if is_followed_by_arguments and self._moves_arguments(index):
+                found = Forwarding.UNKNOWN
             if each.is_called:
                 yield found
                 continue
@@ -175,7 +180,7 @@ class FunctionBody:
             body = FunctionBody.read(helper, [*[None] * position, wrapped]) if depth else None
             inner = [*body.forwardings(wrapped, depth - 1)] if body else []
             # Other uses, such as `signature(wrapped)`, are not followed by the arguments.
-            if inner or helper is partial or found is not Forwarding.UNKNOWN:
+            if inner or helper is partial or is_followed_by_arguments:
                 yield min([found, *inner])
 
     def _forwarding_at(self, start: int, depth: int) -> Forwarding:
@@ -206,6 +211,39 @@ class FunctionBody:
         ):
             return Forwarding.ALL_ARGUMENTS
         return Forwarding.POSITIONAL_ARGUMENTS if positional and leading == positional else Forwarding.UNKNOWN
+
+    def _moves_arguments(self, function_index: int) -> bool:
+        """Return whether a call loads the parameters in the right order, but may pass them at other positions.
+
+        Examples are `wrapped(*args[1:])`, `wrapped(args)` for `*args`, and `wrapped("text", first)`.
+        """
+        is_direct_call = self._instructions[function_index].is_called
+        has_constant = False
+        for index, each in enumerate(self._instructions[function_index + 1 :], function_index + 1):
+            if each.name == "constant":
+                has_constant = True
+            elif each.name == "load":
+                consumer = self._consumer_of(index)
+                # The name of a keyword is a constant too, but the value that follows it goes into a dict.
+                is_positional = each.argument in self._positional and not consumer.endswith(("_MAP", "DICT_MERGE"))
+                if is_direct_call and has_constant and is_positional:
+                    return True
+                if is_direct_call and each.argument == self._star:
+                    return consumer not in ("CALL_FUNCTION_EX", "LIST_EXTEND")
+                # A helper, or a wrapper for wrapt, gets the tuple as an ordinary argument.
+                if each.argument == (self._star or "args"):
+                    return consumer not in (*_CALLS, *_PACKING)
+            elif each.name not in _PACKING:
+                break
+        return False
+
+    def _consumer_of(self, index: int) -> str:
+        """Return the name of the instruction that uses the value loaded at `index`, or of a jump that comes first."""
+        stack_size = self._instructions[index].stack_size
+        for each in self._instructions[index + 1 :]:
+            if each.stack_size <= stack_size and each.name != "constant":  # KW_NAMES is a constant that pushes nothing
+                return each.name
+        return ""
 
     def _changes(self, name: str, depth: int, is_dict: bool = False) -> bool:
         """Return whether the code assigns a parameter, or may change the dict of keyword arguments in it."""
@@ -259,14 +297,17 @@ class FunctionBody:
 def _read_instructions(code: CodeType) -> list[_Instruction]:
     """Return the instructions of a function, followed by those of the functions that it defines."""
     found = [_Instruction("start")]
+    stack_size = 0
     for each in dis.get_instructions(code):
+        stack_size += dis.stack_effect(each.opcode, each.arg, jump=False)
         name = each.opname
         last = found[-1]
         if name.startswith(_LOADS + _STORES):
             # Since Python 3.13, one instruction may access two variables.
             first, *others = each.argval if isinstance(each.argval, tuple) else (each.argval,)
             is_called = "NULL" in each.argrepr.split() or (last.name == "PUSH_NULL" and _NULL_PRECEDES_FUNCTION)
-            found.append(_Instruction("load" if name.startswith(_LOADS) else "store", first, is_called))
+            operation = "load" if name.startswith(_LOADS) else "store"
+            found.append(_Instruction(operation, first, is_called, stack_size - len(others)))
             found += [_Instruction("load" if "_LOAD" in name else "store", other) for other in others]
         elif name in ("LOAD_ATTR", "LOAD_METHOD") and last.name == "load":
             last.argument += f".{each.argval}"
@@ -275,10 +316,13 @@ def _read_instructions(code: CodeType) -> list[_Instruction]:
             found.append(_Instruction("constant", code.co_consts[each.arg or 0]))
         elif name in ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"):  # since Python 3.14
             found.append(_Instruction("constant", each.argval))
-        elif name not in ("EXTENDED_ARG", "NOP", "PRECALL"):
+        elif name in ("EXTENDED_ARG", "NOP", "PRECALL"):
+            continue
+        else:
             # In Python 3.14, a NULL directly before the call stands for the missing `**kwargs`.
             if name == "PUSH_NULL" and last.name == "load" and not _NULL_PRECEDES_FUNCTION:
                 last.is_called = dis.opname[code.co_code[each.offset + 2]] != "CALL_FUNCTION_EX"
             found.append(_Instruction(name))
+        found[-1].stack_size = stack_size
     nested = (each for each in code.co_consts if isinstance(each, CodeType))
     return found + [instruction for each in nested for instruction in _read_instructions(each)]
