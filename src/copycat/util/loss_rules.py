@@ -1,8 +1,8 @@
 """The rules by which the loss guard tells data from what a snapshot may omit.
 
 A snapshot that provably loses data fails, so that the log is kept. But a needless failure stops all compaction and
-backups of a program that works, so whatever these rules excuse causes only a warning. `copycat.io.exact.trial` applies
-them to the attributes of records, and `copycat.raft.machine.class_values` to the values in the body of a class.
+backups of a program that works, so a loss that these rules exempt causes only a warning. `copycat.io.exact.trial`
+applies the rules to the attributes of records, and `copycat.raft.machine.class_values` to the values in a class body.
 
 Add no rule. Each rule can hide a real loss, and users can say what they mean with `cached_property`, `ClassVar`,
 `pickle=True` or COPYCAT_LOSSY_SNAPSHOTS.
@@ -30,7 +30,7 @@ class LossySnapshotError(SnapshotError):
 
 
 class HookEffect(IntEnum):
-    """What the hooks of a record class do outside their record. A trial restore would do it again."""
+    """A side effect of a record class's hooks outside their record, which a trial restore would repeat."""
 
     NONE = 0
     CHANGES_GLOBAL = 1  # `self.number = next(NUMBERS)`
@@ -65,7 +65,7 @@ def restores_itself(machine: Any) -> bool:
 
 
 def is_cache_name(name: str) -> bool:
-    """Return whether the name of an attribute calls it a cache. Nothing else tells a cache from data.
+    """Return whether an attribute is named like a cache. Only its name distinguishes a cache from data.
 
     Example: `self._price_cache = LRUCache(100)`.
     """
@@ -84,7 +84,7 @@ def is_decimal_bookkeeping(value: object) -> bool:
 
 
 def is_stateless(value: Any) -> bool:
-    """Return whether an object that a hook assigns is as good as a new object. It does not even cause a warning.
+    """Return whether an object that a hook assigns has no state, so that a snapshot omits it without a warning.
 
     Example: `self.lock = threading.Lock()` in `__post_init__`.
     """
@@ -100,7 +100,7 @@ def is_stateless(value: Any) -> bool:
 
 
 def is_lock_or_logger(cls: type) -> bool:
-    """Return whether objects of a class are left to the hook that assigns them, even with `pickle=True`.
+    """Return whether objects of a class are never stored if a hook assigns them, even with `pickle=True`.
 
     Example: `self.lock = threading.Lock()` in `__post_init__`, which would otherwise make all such records pickled.
     """
@@ -120,7 +120,7 @@ def is_disposable(name: str, cls: type) -> bool:
 
 
 def may_be_computed_on_first_use(name: str, *, is_of_library: bool) -> bool:
-    """Return whether an attribute that a restore leaves None or unset may only remember a result.
+    """Return whether an attribute that a restore leaves None or unset may be a lazily computed value.
 
     Example: `self._parsed = self._parsed or parse(self.text)`.
     """
@@ -164,9 +164,11 @@ def differs_in_each_restore(place: tuple[object, ...], places_that_differ: Conta
 
 
 def is_declared_as_data(name: str, cls: type, *, is_annotated: bool, pickles: bool) -> bool:
-    """Return whether any change of a mutable object is a loss. Its own methods change it, which no scan can see.
+    """Return whether a mutable object is declared as data, so that any change of the object counts as a loss.
 
-    Example: `graph: DiGraph = DiGraph()`. Without an annotation, it takes a record or `pickle=True`.
+    The declaration must decide, because a search of the source cannot tell which of the object's methods change it.
+
+    Example: `graph: DiGraph = DiGraph()`. An unannotated object counts only if it is a record, or with `pickle=True`.
     """
     is_record = hasattr(cls, "__match_args__")
     return not is_cache_name(name) and (is_annotated or pickles or (is_record and not name.isupper()))
@@ -181,7 +183,7 @@ def may_hold_data(cls: type, *, is_users: bool) -> bool:
 
 
 def is_read_as_data(name: str, *, is_changed_by_reader: bool) -> bool:
-    """Return whether a method that reads a value shows that the changes of commands to that value matter.
+    """Return whether a method that reads a value uses it as data, so that its result depends on earlier changes.
 
     Example: `return len(self.votes)` does. `return self._squares.setdefault(n, n * n)` only uses a private cache.
     """

@@ -35,8 +35,8 @@ class ClassValues:
         cls: Any = type(machine)
         self._class = cls
         self._digest = digest
-        self._initial = _initial_forms(cls)
-        self._data = _data_objects(cls)  # the values whose change keeps the log
+        self._initial = _initial_fingerprints(cls)
+        self._data = _data_objects(cls)  # the names of the values whose change makes snapshots fail
         for name, value in shared_values(machine).items():
             if issubclass(type(value), CONTAINERS) or type(value).__hash__ is None or name in self._data:
                 self._remember(name, is_outline=name in self._data)
@@ -46,7 +46,7 @@ class ClassValues:
 
         Args:
             used: The objects that commands use, and may change through their methods. A change is reported.
-            changed: The values in which commands keep data. A change also keeps the log.
+            changed: The values in which commands keep data. A change also makes snapshots fail.
         """
         if changed:
             self._data = self._data | {*changed}
@@ -55,15 +55,17 @@ class ClassValues:
 
     def _remember(self, name: str, *, is_outline: bool) -> None:
         if (name, is_outline) not in self._initial:
-            self._initial[name, is_outline] = self._form(_values_in_bodies(self._class)[name], is_outline)
+            self._initial[name, is_outline] = self._fingerprint(_values_in_bodies(self._class)[name], is_outline)
 
     def changes(self, *, only_data: bool = False) -> Iterator[str]:
-        """Yield a report for each value that has changed, or only for those whose change keeps the log."""
+        """Yield a report for each value that has changed, or only for the changes that make snapshots fail."""
         changed = {}
-        for (name, is_outline), form in [*self._initial.items()]:
-            is_wanted = name in self._data or not only_data
+        for (name, is_outline), initial in [*self._initial.items()]:
+            if only_data and name not in self._data:
+                continue
             with suppress(Exception):  # users' `__eq__` may raise anything
-                if is_wanted and self._form(value := getattr(self._class, name), is_outline) != form:
+                value = getattr(self._class, name)
+                if self._fingerprint(value, is_outline) != initial:
                     changed[name] = value
         for name, value in changed.items():
             yield (
@@ -71,13 +73,18 @@ class ClassValues:
                 f"change: {own_value_advice(self._class, name, value)}"
             )
 
-    def _form(self, value: Any, is_outline: bool) -> tuple[list[Any], bytes]:
-        """Return all items of a container, and a digest that also covers the contents of the first items."""
+    def _fingerprint(self, value: Any, is_outline: bool) -> tuple[list[Any], bytes]:
+        """Return a fingerprint that no longer compares equal once `value` has changed.
+
+        It normally consists of a shallow copy of the items, which shows added, removed and replaced items, and a digest
+        of the first items, which shows changes inside them. With `is_outline`, it is the result of `_outline`.
+        """
         items = [value]
         with suppress(Exception):  # the value need not be storable
             if is_outline:
                 return [*_outline(value)], b""
-            # Merely reading a defaultdict adds items. A function is not called, because it may count its calls.
+            # Reading a defaultdict adds items, so ignore the items that equal the default. Call the factory only if it
+            # is a class, because a function may have side effects, such as counting its calls.
             if isinstance(value, defaultdict) and isinstance(value.default_factory, type):
                 default = value.default_factory()
                 items = [each for each in value.items() if each[1] != default]
@@ -94,10 +101,11 @@ def shared_values(machine: StateMachine) -> dict[str, Any]:
 
 
 def own_value_advice(cls: Any, name: str, value: Any, alternative: str = "") -> str:
-    """Say what to write so that each resource has its own value of a class attribute, and stores it."""
+    """Return advice on how to turn a class attribute into stored state of each resource."""
     kind: Any = type(value)
     gets_copy_if_annotated = cls._infers_state and (kind.__hash__ is None or cls._pickles) and not name.isupper()
-    is_annotation_enough = gets_copy_if_annotated and name not in annotated_defaults(cls)  # or it cannot be copied
+    # A value that is shared in spite of its annotation cannot be copied.
+    is_annotation_enough = gets_copy_if_annotated and name not in annotated_defaults(cls)
     line = f"`{name}: {kind.__name__} = ...`" if is_annotation_enough else f"`self.{name} = ...` in __init__"
     advice = f"write {line}{alternative}"
     is_standard_container = kind.__hash__ is None and kind.__module__ in ("builtins", "collections")
@@ -110,7 +118,7 @@ def is_mutable_object(value: Any) -> bool:
 
 
 def has_mutable_object(value: Any) -> bool:
-    """Return whether a value satisfies `is_mutable_object`, or is a container in which an early item does."""
+    """Return whether a value, or one of the first items of a container, satisfies `is_mutable_object`."""
     if not issubclass(type(value), CONTAINERS):
         return can_change(value)
     if isinstance(value, defaultdict):  # merely reading it would change its outline
@@ -121,9 +129,11 @@ def has_mutable_object(value: Any) -> bool:
 
 @lru_cache(maxsize=1024)
 def _data_objects(cls: Any) -> frozenset[str]:
-    """Return the names of the objects whose every change keeps the log."""
+    """Return the names of the objects in the class body for which any change makes snapshots fail."""
+    if not cls._infers_state:
+        return frozenset()
     found = set()
-    for name, value in _values_in_bodies(cls).items() if cls._infers_state else ():
+    for name, value in _values_in_bodies(cls).items():
         is_annotated = name in annotated_defaults(cls)
         is_mutable = can_change(value) if is_annotated else is_mutable_object(value)
         if is_mutable and is_declared_as_data(name, type(value), is_annotated=is_annotated, pickles=cls._pickles):
@@ -132,7 +142,12 @@ def _data_objects(cls: Any) -> frozenset[str]:
 
 
 def _outline(value: Any) -> Iterator[object]:
-    """Yield the immutable values and the sizes in an object, except for caches. Unlike a digest, it allows cycles."""
+    """Flatten an object into immutable values, which can be compared after the object has changed.
+
+    This visits up to _OUTLINED_OBJECTS_MAX objects breadth first, and skips caches. It yields each immutable value, and
+    the length of each container. For an object that was already visited, it yields the position of the first visit.
+    Unlike a digest, an outline therefore works for cyclic objects.
+    """
     found = [value]
     places: dict[int, int] = {}
     for place, each in enumerate(islice(found, _OUTLINED_OBJECTS_MAX)):  # the list grows during the iteration
@@ -154,15 +169,17 @@ def _state_of(value: Any) -> Iterator[object]:
     if type(value) is count:  # Python 3.14 cannot pickle it
         yield repr(value)
         return
-    has_dict = hasattr(value, "__dict__")  # this creates the dict of a class in C, whose state would show that later
+    # A class in C creates its `__dict__` on first access. Do that now, or a later access would look like a change.
+    has_dict = hasattr(value, "__dict__")
     state = value.__getstate__()
-    if state is None and has_dict:  # a cached property may be its first attribute
+    # An empty `__dict__` gives None. That must equal the state of an object that has only a cached property.
+    if state is None and has_dict:
         state = {}
     if type(state) is dict:
         state = {name: each for name, each in state.items() if not _is_cache(value, str(name))}
     yield state
     if state is None and not is_decimal_bookkeeping(value):
-        yield value.__reduce_ex__(4)[1:3]
+        yield value.__reduce_ex__(4)[1:3]  # the constructor's arguments, and the state
 
 
 def _is_cache(owner: object, name: str) -> bool:
@@ -171,17 +188,19 @@ def _is_cache(owner: object, name: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def _values_in_bodies(cls: Any) -> dict[str, Any]:
+    """Return the values in the bodies of a class and its bases, without declared constants and Copycat's helpers."""
     annotated = {name for base in cls.__mro__ for name in getattr(base, "__annotations__", ())}
     values = {name: each for base in reversed(cls.__mro__) for name, each in vars(base).items()}
-    return {
-        name: each
-        for name, each in values.items()
-        if (name not in annotated or name in annotated_defaults(cls))
-        and not (name.startswith("__") or issubclass(type(each), Derived | StatePart))
-    }
+    found = {}
+    for name, value in values.items():
+        is_declared_constant = name in annotated and name not in annotated_defaults(cls)
+        is_helper = issubclass(type(value), Derived | StatePart)
+        if not (is_declared_constant or is_helper or name.startswith("__")):
+            found[name] = value
+    return found
 
 
 @lru_cache(maxsize=1024)
-def _initial_forms(_cls: Any) -> dict[tuple[str, bool], object]:
+def _initial_fingerprints(_cls: Any) -> dict[tuple[str, bool], object]:
     """Return the cache of the initial fingerprints of a class's attributes, keyed by `(name, is_outline)`."""
     return {}

@@ -7,12 +7,14 @@ A digest comes from the syntax tree without docstrings and annotations, so it de
 release of Python. If the source is missing, or a deployment has already replaced it, the bytecode stands in for it, and
 the upper bits of the digest identify the compiler.
 
-A constant counts by the source of its assignments, because its value may be a process id or a large table. Without
-source it does not count. A name that `__renamed__` declares counts as its stored name.
+For a constant, the digest covers the source of its assignments, because its value may be a process id or a large table.
+Without source, constants are left out. A name that `__renamed__` declares is replaced with its stored name.
 
 One model of Django can lead to a whole project, so a search fails after DISTANT_DEFINITIONS_MAX functions and classes
-outside the *near* modules: those of the state machine and of the classes in its annotations. Whether it fails does not
-depend on its order, so all processes then repeat their searches with `stays_near`.
+outside the *near* modules: those of the state machine and of the classes in its annotations. That failure does not
+depend on the order of the search, so all processes fail alike, and repeat their searches with `stays_near`.
+
+The log stores the digests. Any change to how they are computed therefore looks like an edit of the user's code.
 """
 
 import ast
@@ -44,6 +46,7 @@ DISTANT_DEFINITIONS_MAX: Final = 100  # parsing their modules takes about 0.3 s
 IMPLICIT_DEFINITIONS_MAX: Final = 30_000  # summed over the searches of `implicit_digests`; about 0.5 s
 
 _IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
+# A top-level assignment that opens a bracket, as in `PRICES = {`, together with its continuation lines.
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
 _TABLE_CHARACTERS_MIN: Final = 20_000
 _ANNOTATION_SUFFIX: Final = ":"
@@ -59,38 +62,48 @@ class TooMuchCodeError(Exception):
 
 
 def code_digest(machine: type, functions: list[Any], attributes: Collection[str], *, stays_near: bool = False) -> int:
-    """Return a digest of some methods, and of all that they reach except for the initial values of `attributes`."""
+    """Return a digest of `functions`, and of all code that they reach.
+
+    The initial values of the state's `attributes` are left out.
+    """
     return _Search(_scope_of(machine, stays_near), attributes).digest(functions)
 
 
 def implicit_digests(machine: type, attributes: Collection[str], *, stays_near: bool = False) -> dict[str, int]:
-    """Return digests of what commands may run without naming it: defaults of fields, special methods and validators.
+    """Return digests of the code that commands run implicitly: field defaults, special methods and validators.
 
-    Each has a digest of its own, so that a new field or class is no edit. If many classes refer to each other, each
-    search reaches all of them. The result is then empty, so that edits of this code go unnoticed, but `open` is quick.
+    Each member of a class has its own digest, so that adding a field or a class changes no existing digest.
+
+    If many classes refer to each other, each search reaches all of them, and the total time is quadratic. Beyond
+    IMPLICIT_DEFINITIONS_MAX, the result is empty: `open` stays fast, but edits of this code go unnoticed.
     """
     found: dict[str, set[int]] = {}
     scope = _scope_of(machine, stays_near)
     definition_count = 0
-    # The order is fixed, so that each process meets the same one of the two limits first.
+    # The order is fixed, so that all processes exceed the same limit first: the implicit or the distant limit.
     for cls in sorted(scope.classes, key=lambda each: (str(each.__module__), each.__qualname__)):
         if definition_count > IMPLICIT_DEFINITIONS_MAX:
             return {}
-        for name in () if cls in machine.__mro__ else (*_field_names(cls), *_implicit_methods(cls)):
+        members = () if cls in machine.__mro__ else (*_field_names(cls), *_implicit_methods(cls))
+        for name in members:
             search = _Search(scope, attributes)
             search.add_member(cls, name)
-            if search.is_started:
+            if search.has_content:
                 found.setdefault(f"{cls.__name__}.{name}", set()).add(search.digest([]))
                 definition_count += search.definition_count
         if is_pydantic_class(cls):
             for name, digest in _validation_digests(cls, scope, attributes):
                 found.setdefault(f"the validation of {name}", set()).add(digest)
-    # Classes may share a name. With `slots=True`, some releases of Python also keep a copy of the class.
+    # Classes may share a name, so combine their digests in a way that ignores the order. The sets drop duplicates,
+    # because some releases of Python keep a second copy of a class with `slots=True`.
     return {key: reduce(xor, digests) for key, digests in sorted(found.items())}
 
 
 def _validation_digests(model: Any, scope: "_Scope", attributes: Collection[str]) -> Iterator[tuple[str, int]]:
-    """Yield digests of what makes a pydantic model refuse or change values. The schema has only the plain types."""
+    """Yield digests of a pydantic model's validators, validation options and field constraints.
+
+    The schema records only the plain types of the fields, so it does not show edits of these rules.
+    """
     options = sorted(each for each in model.model_config.items() if each[0].startswith(_VALIDATION_OPTIONS))
     validators = [vars(model)[name] for name in _implicit_methods(model) if not name.endswith("__")]
     yield model.__name__, _Search(scope, attributes).digest(validators) ^ crc32(ascii(options).encode())
@@ -110,24 +123,38 @@ def is_edited(old: int, new: int) -> bool:
 
 @lru_cache(maxsize=1024)
 def _scope_of(machine: Any, stays_near: bool) -> "_Scope":
-    """Return the user's classes whose objects a command may meet, although only another method names them."""
+    """Return the scope for the searches of one state machine, with all user's classes that its commands may use.
+
+    A command may call `order.total()` on an object that another method has created, without naming the object's class.
+    """
+    # Start with the classes in the annotations.
     hints, modules = annotations_and_modules(machine)
     takes_anything = any(each._argument_modules for each in operation_methods(machine))
     named = KnownClasses(hints, modules).imported if takes_anything else classes_in(hints)
     near_modules = {*modules, *(each.__module__ for each in named)}
     declared = _Scope(machine, [machine, *named], near_modules, stays_near)
+
+    # Add the classes that any method of the machine reaches. This search runs only to fill `other_classes`.
+    members = []
+    for base in declared.bases_of(machine):
+        members += [each for name, each in vars(base).items() if name == "__init__" or not name.endswith("__")]
     search = _Search(declared, ())
-    members = [each for base in declared.bases_of(machine) for each in vars(base).items()]
-    search.digest([each for name, each in members if name == "__init__" or not name.endswith("__")])
+    search.digest(members)
     bases = (declared.classes | search.other_classes).difference(machine.__mro__)
-    # `__subclasses__` would depend on what else this process has imported.
-    visible = [each for name in {*modules, *(e.__module__ for e in bases)} for each in _variables_of(name).values()]
-    subclasses = [each for each in visible if issubclass(type(each), type) and _inherits(each, bases)]
+
+    # Add the subclasses in the same modules. `__subclasses__` would depend on what else this process has imported.
+    subclasses = []
+    for module in {*modules, *(base.__module__ for base in bases)}:
+        values = [*_variables_of(module).values()]
+        subclasses += [each for each in values if issubclass(type(each), type) and _inherits(each, bases)]
     return _Scope(machine, [machine, *bases, *subclasses], near_modules, stays_near)
 
 
 def _is_searched(module: str, machine: type) -> bool:
-    """Return whether digests cover a module. One more module than in 0.13 would look like an edit at the upgrade."""
+    """Return whether digests cover a module.
+
+    The result must stay as in release 0.13. Otherwise an upgrade would change the digests of unedited classes.
+    """
     is_in_package = str(module).partition(".")[0] == machine.__module__.partition(".")[0]
     return is_in_package or (not is_in_site_packages(module) and is_users_module(module, machine))
 
@@ -139,14 +166,20 @@ def _inherits(cls: type, bases: set[type]) -> bool:
 
 
 class _Scope:
-    """What all searches for one state machine share: the classes in which any attribute may be looked up."""
+    """The classes, renames and parsed modules that all searches for one state machine share.
+
+    A search does not know the class of `order` in `order.total()`, so it looks up `total` in all of `classes`.
+    """
 
     def __init__(self, machine: type, classes: list[type], near_modules: set[str], stays_near: bool) -> None:
         self.machine = machine
         self.near_modules = near_modules
         self.includes = cache(lambda name: (name in near_modules or not stays_near) and _is_searched(name, machine))
         self.classes = {base for each in classes for base in self.bases_of(each)}
-        self.renames = frozenset((new, old) for e in self.classes for old, new in declared_renames(e).items() if new)
+        renames = set[tuple[str, str]]()
+        for cls in self.classes:
+            renames.update((new, old) for old, new in declared_renames(cls).items() if new)
+        self.renames = frozenset(renames)
         self._bindings: dict[int, _Bindings] = {}
 
     def bases_of(self, cls: type) -> list[type]:
@@ -174,41 +207,47 @@ class _Search:
         self._scope = scope
         self._machine = scope.machine
         self._attributes = attributes
-        self._stored = dict(sorted(scope.renames))
+        self._stored_names = dict(sorted(scope.renames))
         self._found = set[_Code]()
         self._names = set[str]()  # of attributes, which may belong to any of the classes and modules
         self.other_classes = set[type]()
         self._modules = set[ModuleType]()
         self._distant_count = 0
-        self._left: list[Any] = []
+        self._pending: list[Any] = []
         self._seen_values: dict[int, object] = {}
         self._seen_variables = set[tuple[int, str]]()
 
     @property
-    def is_started(self) -> bool:
-        return bool(self._found or self._left)
+    def has_content(self) -> bool:
+        return bool(self._found or self._pending)
 
     @property
     def definition_count(self) -> int:
         return len(self._found) + len(self.other_classes)
 
     def digest(self, functions: list[Any]) -> int:
-        self._left += functions
-        while self._left:
-            while self._left:
-                self._add_value(self._left.pop())
+        """Search from `functions` and from the members that were added, and return the digest of all code found."""
+        self._pending += functions
+        # Code names attributes, classes and modules. Looking up each attribute in each class and module finds more
+        # code, so the two steps alternate until nothing is new. Each value and variable is added only once.
+        while self._pending:
+            while self._pending:
+                self._add_value(self._pending.pop())
             for module in self._modules:
                 for name in self._names.intersection(vars(module)):
                     self._add_variable(vars(module), name)
             for cls in (*self._scope.classes, *self.other_classes) if self._names else ():
                 for name in vars(cls).keys() & self._names:
-                    is_state = cls in self._machine.__mro__ and self._stored.get(name, name) in self._attributes
+                    # Skip the initial values of the state, and the defaults of fields, which `implicit_digests` covers.
+                    is_state = cls in self._machine.__mro__ and self._stored_names.get(name, name) in self._attributes
                     if not is_state and name not in _field_names(cls):
                         self.add_member(cls, name)
         compiler = _COMPILER if any(each.is_bytecode for each in self._found) else 0
+        # The texts are sorted, because the order of the search differs between processes.
         return compiler << _CHECKSUM_BITS | crc32(ascii(sorted({each.text for each in self._found})).encode())
 
     def _add_value(self, value: Any) -> None:
+        """Add a class, module, function or operation. For any other object, queue the functions that it wraps."""
         if id(value) in self._seen_values:
             return
         self._seen_values[id(value)] = value
@@ -219,22 +258,23 @@ class _Search:
             self._count_definition(value.__module__)
             for base in bases:
                 if base not in machine.__mro__:
-                    self._left += [vars(base)[name] for name in _implicit_methods(base)]
+                    self._pending += [vars(base)[name] for name in _implicit_methods(base)]
         elif kind is ModuleType:
             if self._scope.includes(value.__name__):
                 self._modules.add(value)
         elif kind is FunctionType and self._scope.includes(home := value.__globals__.get("__name__", "")):
             self._count_definition(home)
             self._add_code(value.__globals__, _describe_function(value, self._scope.renames))
-            self._left += _enclosed_values(value)
+            self._pending += _enclosed_values(value)
         elif issubclass(kind, Method):
-            self._left += [value.function, value.precheck]
-            self._found.update(map(_Code, _namesake_orders(value, machine)))
+            self._pending += [value.function, value.precheck]
+            self._found.update(map(_Code, _describe_same_named_classes(value, machine)))
         else:
-            self._left += _wrapped_functions(value)
+            self._pending += _wrapped_functions(value)
 
     def _count_definition(self, module: str) -> None:
-        self._distant_count += module not in self._scope.near_modules and self._scope.includes(module)
+        if module not in self._scope.near_modules and self._scope.includes(module):
+            self._distant_count += 1
         if self._distant_count > DISTANT_DEFINITIONS_MAX:
             raise TooMuchCodeError
 
@@ -249,11 +289,11 @@ class _Search:
         if (id(cls), name) not in self._seen_variables:
             self._seen_variables.add((id(cls), name))
             if name not in _field_names(cls):
-                self._left.append(vars(cls).get(name))
+                self._pending.append(vars(cls).get(name))
             module = _variables_of(cls.__module__)
-            written = name.replace(f"_{cls.__name__.lstrip('_')}__", "__")
+            written = name.replace(f"_{cls.__name__.lstrip('_')}__", "__")  # undo name mangling
             for code in self._scope.bindings_of(module).assignments.get(f"{cls.__qualname__}.{written}", ()):
-                text = f"{self._stored.get(name, written)} {code.text}"
+                text = f"{self._stored_names.get(name, written)} {code.text}"
                 # The body of a class also sees the variables of that class.
                 self._add_code(module, _Code(text, code.variables, code.attributes | code.variables))
 
@@ -262,15 +302,17 @@ class _Search:
         if name not in module or (id(module), name) in self._seen_variables:
             return
         self._seen_variables.add((id(module), name))
-        self._left.append(module[name])
+        self._pending.append(module[name])
         bindings = self._scope.bindings_of(module)
-        # A library's object, as in `app = create_app()`, would lead to the whole program.
+        # For a library's object, as in `app = create_app()`, add only the text of the assignment. Following the names
+        # in that text would lead to the whole program.
         home = str(type(module[name]).__module__)
         is_standard = home.partition(".")[0] in sys.stdlib_module_names
         is_data = name.isupper() or is_standard or self._scope.includes(home)
         for code in bindings.assignments.get(name, ()):
             text = f"{name} {code.text}"
             self._add_code(module, code._replace(text=text) if is_data else _Code(text))
+        # An imported constant is assigned in the module that it comes from.
         for origin, original in (*bindings.imports.get(name, ()), *bindings.imports.get("*", ())):
             with suppress(ImportError, KeyError):  # the statement has not run
                 if self._scope.includes(absolute := resolve_name(origin, module.get("__package__"))):
@@ -288,7 +330,7 @@ class _Bindings:
     def __init__(self, source: str, renames: _Renames) -> None:
         self.assignments: dict[str, list[_Code]] = {}
         self.imports: dict[str, list[tuple[str, str]]] = {}
-        self._stored = dict(sorted(renames))
+        self._stored_names = dict(sorted(renames))
         with suppress(SyntaxError, ValueError):
             self._add(ast.parse(_TABLE.sub(_shorten_table, source)), "")
 
@@ -296,7 +338,7 @@ class _Bindings:
         for node in ast.iter_child_nodes(parent):
             if prefix and isinstance(node, ast.AnnAssign):
                 name = prefix + ast.unparse(node.target) + _ANNOTATION_SUFFIX
-                self.assignments[name] = [_describe_syntax([node.annotation], self._stored)]
+                self.assignments[name] = [_describe_syntax([node.annotation], self._stored_names)]
             match node:
                 case ast.Assign(targets, value):
                     self._add_assignment(prefix, targets, value)
@@ -317,7 +359,7 @@ class _Bindings:
                     self._add(node, prefix)
 
     def _add_assignment(self, prefix: str, targets: list[ast.expr], value: ast.expr) -> None:
-        code = _describe_syntax([value], self._stored)
+        code = _describe_syntax([value], self._stored_names)
         for target in targets:
             for each in target.elts if isinstance(target, ast.Tuple) else [target]:
                 name = ast.unparse(each).partition("[")[0]
@@ -346,7 +388,7 @@ def _field_names(cls: type) -> Collection[str]:
 
 
 def _implicit_methods(cls: type) -> Iterator[str]:
-    """Name validators, and methods such as `__post_init__`, except for those that Python or a library has generated."""
+    """Yield the names of a class's validators and special methods, such as `__post_init__`, unless generated."""
     decorators = vars(cls).get("__pydantic_decorators__")
     validators = ("model_post_init", *decorators.field_validators, *decorators.model_validators) if decorators else ()
     for name, each in vars(cls).items():
@@ -356,13 +398,16 @@ def _implicit_methods(cls: type) -> Iterator[str]:
             yield name
 
 
-def _namesake_orders(method: Method, machine: type) -> Iterator[str]:
-    """Describe the order of the parameters' classes that share a name, which decides how logged arguments are read."""
+def _describe_same_named_classes(method: Method, machine: type) -> Iterator[str]:
+    """Yield a text for each group of classes in a method's parameters that share a name.
+
+    The text lists the classes in order, because that order decides how logged arguments are decoded.
+    """
     classes = classes_in(method.kinds)
     for name in {each.__name__ for each in classes}:
-        if len(namesakes := [each for each in classes if each.__name__ == name]) > 1:
+        if len(group := [each for each in classes if each.__name__ == name]) > 1:
             # The name of a script's module differs between processes.
-            yield ascii([(each.__module__.removeprefix(machine.__module__), each.__qualname__) for each in namesakes])
+            yield ascii([(each.__module__.removeprefix(machine.__module__), each.__qualname__) for each in group])
 
 
 def _enclosed_values(function: FunctionType) -> Iterator[object]:
@@ -372,6 +417,7 @@ def _enclosed_values(function: FunctionType) -> Iterator[object]:
 
 
 def _wrapped_functions(value: Any) -> list[Any]:
+    """Return the objects that a container, descriptor or decorator may call. Some items may be None."""
     kind = type(value)
     if kind in (dict, MappingProxyType, list, tuple):  # such as a table of handlers
         items = value if kind in (list, tuple) else value.values()
@@ -398,6 +444,7 @@ def _constant(value: Any) -> str:
 
 @lru_cache(maxsize=4096)
 def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
+    """Describe a function by its source, or by its bytecode if the source does not compile to the running code."""
     code = function.__code__
     codes = [*_nested_codes(code)]
     names = frozenset(name for each in codes for name in each.co_names if not name.endswith("__"))
@@ -407,14 +454,18 @@ def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
         return _Code(text, names, names, is_bytecode=True)
     tree: Any = definitions_in(source)[code.co_firstlineno]
     found = _describe_syntax([tree.args, tree.body], dict(sorted(renames)))
-    defaults = _describe_syntax([tree.args.defaults, tree.args.kw_defaults], {}).variables  # may be those of a class
+    # The default of a method's parameter may name a variable of the class, so these names count as attributes too.
+    defaults = _describe_syntax([tree.args.defaults, tree.args.kw_defaults], {}).variables
     # The source has `self.__fee` where the bytecode and the class have `_Shop__fee`.
     mangled = {name for name in names if name.startswith("_") and name[name.find("__", 1) :] in found.attributes}
     return _Code(found.text, found.variables | defaults, found.attributes | defaults | mangled)
 
 
 def _describe_syntax(trees: list[Any], stored: Mapping[str, str]) -> _Code:
-    """Take the names from the syntax, too. Those in bytecode depend on what the compiler optimizes away."""
+    """Return the text of syntax trees, with the names of the globals and attributes that they use.
+
+    The names in bytecode would differ between releases of Python, which optimize away different code.
+    """
     variables = set[str]()
     attributes = set[str]()
     local = set[str]()
@@ -452,14 +503,15 @@ def _nested_codes(code: CodeType) -> Iterator[CodeType]:
 def _syntax(node: object, stored: Mapping[str, str]) -> str:
     """Like `ast.dump`, but without the empty fields and the empty parts of f-strings, which vary between releases."""
     match node:
-        case None | ast.Expr(ast.Constant()):
+        case None | ast.Expr(ast.Constant()):  # such as a docstring
             return ""
         case list():
             return "".join(_syntax(each, stored) for each in node)
         case ast.AnnAssign(target, value=value):
             return "" if value is None else _syntax(ast.Assign([target], value), stored)
         case ast.JoinedStr(values):
-            return "f" + ascii("".join(str(e.value) if type(e) is ast.Constant else _syntax(e, stored) for e in values))
+            parts = [str(each.value) if type(each) is ast.Constant else _syntax(each, stored) for each in values]
+            return "f" + ascii("".join(parts))
         case ast.Attribute(value, name) | ast.keyword(str(name), value):
             return f"{type(node).__name__}({_syntax(value, stored)},{stored.get(name, name)})"
         case ast.AST():

@@ -36,7 +36,10 @@ def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
 
 
 def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
-    """Return what the class of a new state machine declares. Only an object shows what `__init__` assigns."""
+    """Return the declarations of a new state machine's class.
+
+    This takes an instance, because the class does not show the attributes that `__init__` assigns.
+    """
     from copycat.resource.checks.determinism import has_varying_default  # most programs have no classes of their own
 
     cls: Any = type(machine)

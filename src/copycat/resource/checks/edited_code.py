@@ -1,7 +1,7 @@
-"""Finds out whether a member runs other code for a log entry than the code that has first applied it.
+"""Detects that a member applies a log entry with code that was edited after the entry was first applied.
 
 The log records the digests of a class's methods as the schema of a second type, whose name ends with `CODE_SUFFIX`. The
-real schema thus stays that of release 0.12, which ignores the schemas of types that it lacks.
+class's own schema therefore keeps the format of release 0.12, and that release ignores the unknown second type.
 """
 
 import logging
@@ -33,11 +33,12 @@ class _Digests(msgspec.Struct, kw_only=True, frozen=True):
     """The digests of one class.
 
     Attributes:
-        version: Negative if the search has stayed near, so that no release compares digests of different searches.
-        commands: By operation id.
-        hooks: Of the session hooks together.
-        configure: Of that hook, which may start timers in a new resource.
-        methods: Of the methods that timers could call, by stored name.
+        version: The latest version of the class, negated for a search with `stays_near`. Digests are compared only if
+            their versions are equal, so the two kinds of search are never compared. It is 0 if the search has failed.
+        commands: The digest of each command, by operation id.
+        hooks: One digest of all session hooks.
+        configure: The digest of the hook `configure`, which may start timers in a new resource.
+        methods: The digest of each method that a timer could call, by stored name.
         implicit: See `implicit_digests`.
     """
 
@@ -63,7 +64,7 @@ class CodeCheck:
 
     Attributes:
         replayed_edits: The edited methods that the start has replayed.
-        replays_unrecorded_code: Whether it has replayed calls without digests, such as those of release 0.12.
+        replays_unrecorded_code: Whether the start has replayed calls without digests, such as those of release 0.12.
     """
 
     def __init__(self, context: ReplicaContext, declared: Mapping[Capability, Declarations]) -> None:
@@ -75,20 +76,28 @@ class CodeCheck:
         self.replays_unrecorded_code = False
 
     def edited_methods(self) -> list[str]:
-        """Name the commands and hooks of existing resources whose code is not the code that all members last had."""
+        """Return the names of the commands and hooks of existing resources that differ from the recorded code."""
         edits = self._compare(self._context.schemas)
-        used = [edits[key] for key in edits if self._targets(key)]
-        return sorted({name for each in used for name in (*each.commands.values(), *each.hooks, *each.configure)})
+        names = set[str]()
+        for key, each in edits.items():
+            if self._targets(key):
+                names.update(each.commands.values(), each.hooks, each.configure)
+        return sorted(names)
 
     def note_replay(self, blocks: Iterable[Block]) -> None:
-        """Find the edited or unrecorded methods that the blocks after this replica's state may call."""
+        """Set `replayed_edits` and `replays_unrecorded_code` for the blocks that this replica is about to replay.
+
+        This reads the blocks without applying them. A block calls a method through a command, through a hook, or by
+        advancing the time until a timer is due.
+        """
         found = set[str]()
         edits = self._possible_edits(self._context.recorded_capabilities)
         timers = self._first_due_times(edits)
         downtime_ms = self._context.downtime_ms  # timers run on the log time plus all downtime
         for block in blocks:
-            for kind, _, _, number, _, blob in iterate_items(block.body) if block.kind == BlockKind.ITEMS else ():
-                if kind == ItemKind.TYPES:
+            items = iterate_items(block.body) if block.kind == BlockKind.ITEMS else ()
+            for kind, _, _, number, _, blob in items:
+                if kind == ItemKind.TYPES:  # it records the code that first applied the following entries
                     edits = self._possible_edits(unpack_types(blob))
                     timers = self._first_due_times(edits)
                 elif kind == ItemKind.DOWNTIME:
@@ -112,6 +121,7 @@ class CodeCheck:
         return found
 
     def _called_commands(self, blob: bytes, edits: Mapping[Capability, _Edits]) -> Iterator[str]:
+        """Yield the names of the edited methods that a batch of commands may call, also inside transactions."""
         hosts = self._context.user_defined_hosts
         with suppress(CopycatError, TypeError, ValueError):  # a malformed command has failed on every member
             for target, _, operation_id, *arguments in decode_operations(blob):
@@ -120,29 +130,38 @@ class CodeCheck:
                 elif (target, operation_id) == (CATALOG, CREATE):
                     path, name, version, *_ = arguments
                     edited = edits[name, version].configure if (name, version) in edits else []
+                    # `configure` runs only if the resource does not exist yet.
                     if edited and all(each.path != path for each in hosts.values()):
                         yield from edited
-                # The type of a resource that the log creates is not known yet.
+                # An unknown target is created during the replay, and may be of any edited type.
                 for key, each in edits.items():
                     may_match = target not in hosts or type(hosts[target].machine) is self._declared[key].cls
                     if may_match and operation_id in each.commands:
                         yield each.commands[operation_id]
 
     def _first_due_times(self, edits: Mapping[Capability, _Edits]) -> dict[str, int]:
-        """Return when each edited method is first due. The digest of a command covers the timers that it starts."""
+        """Return the earliest due time among the pending timers of each edited method.
+
+        Timers that a replayed command starts need no entry, because the command's digest covers their methods.
+        """
         found: dict[str, int] = {}
         for key, each in edits.items():
             for target in self._targets(key):
                 for method, timers in self._context.timers.pending_by_method(target).items():
-                    for timer in timers if (name := each.methods.get(method, "")) else ():
+                    name = each.methods.get(method)
+                    if not name:
+                        continue
+                    for timer in timers:
                         found[name] = min(timer.due, found.get(name, timer.due))
         return found
 
     def _targets(self, key: Capability) -> list[int]:
+        """Return the ids of the existing resources of a type."""
         hosts = self._context.user_defined_hosts
         return [target for target, host in hosts.items() if type(host.machine) is self._declared[key].cls]
 
     def _compare(self, recorded: Mapping[Capability, str]) -> dict[Capability, _Edits]:
+        """Return the edits of each type whose digests differ from the recorded digests of the same version."""
         found = {}
         for key, new in self._own.items():
             text = recorded.get(_code_key(key))
@@ -167,6 +186,7 @@ def _find_edits(cls: Any, old: _Digests, new: _Digests) -> _Edits:
     )
     if not (implicit := edited_keys(old.implicit, new.implicit)):
         return found
+    # Any method may run an edited default or validator. Methods that were edited themselves keep their own names.
     others = _all_methods(cls, new, f"{' and '.join(implicit)} (used by {cls.__name__})")
     return _Edits(
         commands=others.commands | found.commands,

@@ -1,5 +1,6 @@
-"""Builds the one report on a user's state machine class that its registration logs, or raises with a refusal.
+"""Finds common mistakes in a user's state machine class when the class is registered.
 
+The findings are logged as one report. If the class is refused for another reason, they are added to that error.
 Earlier releases run classes with most of these mistakes, so a finding of this module never refuses a class.
 """
 
@@ -48,9 +49,10 @@ _HOOKS: Final = {
 
 
 def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
-    """Return what a new state machine will not do as its author expects, each with the line to write instead."""
+    """Return a message for each mistake in the class of a new state machine, with the line to write instead."""
     cls = type(machine)
     found: list[str] = []
+    # Each search is a generator, so it runs inside the `with` block, and its failure does not end the other searches.
     for search in (
         _in_class_body(machine),
         _in_copied_constants(machine),
@@ -67,7 +69,7 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
 
 
 def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[str] = ()) -> None:
-    """Log one report of a class's pitfalls and of `others`, unless it is empty or this process has logged it."""
+    """Log a class's pitfalls and the messages `others` as one warning, at most once per process."""
     others = [each for each in others if not _is_silenced(type(machine), each)]
     if problems := tuple(dict.fromkeys([*others, *find_pitfalls(machine, codec)])):
         _warn_once(type(machine), problems)  # type: ignore[arg-type]  # a class is hashable
@@ -137,13 +139,18 @@ def _wrapped_by(value: Any) -> Any:
 
 
 def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
-    """Return whether a value is mutable, and not evidently a constant. The scan finds changes to a filled table."""
+    """Return whether a value in the class body is mutable, and not evidently a constant.
+
+    A non-empty container without an annotation is assumed to be a constant table. If a command changes that table, the
+    search in `determinism` reports the change.
+    """
     kind: Any = type(value)
     if issubclass(kind, CONTAINERS) and kind.__hash__ is None:
         return not value or (is_annotated and not name.isupper())
     looks_like_data = is_annotated or may_hold_data(kind, is_users=False)  # a constant helper deserves no warning
     if looks_like_data and is_mutable_object(value) and not is_record(kind):  # such as `graph = DiGraph()`
         return not (name.isupper() or is_cache_name(name))
+    # Only records and annotated tuples remain. They count as constants if they are hashed by value.
     if name.isupper() or not (is_record(kind) or (is_annotated and issubclass(kind, tuple))):
         return False
     try:
@@ -154,7 +161,10 @@ def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
 
 
 def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
-    """Try each attribute by itself, because a snapshot ends at the first attribute that it cannot store."""
+    """Find attributes that a snapshot cannot store.
+
+    Each attribute is captured separately, because a capture ends at its first error.
+    """
     cls: Any = type(machine)
     if cls._overrides_hook("snapshot") or cls._pickles:
         return
@@ -198,18 +208,27 @@ def _in_unset_fields(cls: type[StateMachine]) -> Iterator[str]:
     models: dict[Method, list[Any]] = {
         method: [*filter(is_pydantic_class, classes_in(method.kinds))] for method in operation_methods(cls)
     }
+    all_models = [model for own in models.values() for model in own]
+    if not all_models:
+        return
     for method, own in models.items():
-        if any(models.values()) and _passes_keyword(inspect.unwrap(method.function).__code__, "exclude_unset"):
-            taken = own or [each for others in models.values() for each in others]
-            if not any(all(each.default is None for each in model.model_fields.values()) for model in taken):
-                yield (
-                    f"{method} uses exclude_unset, but a {taken[0].__name__} in a call arrives with all fields set, "
-                    "unless they all default to None: write exclude_defaults=True"
-                )
+        if not _passes_keyword(inspect.unwrap(method.function).__code__, "exclude_unset"):
+            continue
+        candidates = own or all_models  # a method that takes no model may dump a model that another method has stored
+        if not any(map(_has_only_none_defaults, candidates)):
+            yield (
+                f"{method} uses exclude_unset, but a {candidates[0].__name__} in a call arrives with all fields set, "
+                "unless they all default to None: write exclude_defaults=True"
+            )
+
+
+def _has_only_none_defaults(model: Any) -> bool:
+    return all(field.default is None for field in model.model_fields.values())
 
 
 def _passes_keyword(code: CodeType, name: str) -> bool:
     """Return whether a function, or a comprehension in it, has a call with this keyword."""
+    # The compiler stores the keywords of each call as a constant tuple of names.
     return any(
         (type(each) is tuple and name in each) or (type(each) is CodeType and _passes_keyword(each, name))
         for each in code.co_consts
@@ -234,12 +253,14 @@ def _is_helper(cls: type[StateMachine], name: str, function: FunctionType, patte
     """Return whether a method with the name of a hook is evidently not written as that hook."""
     signature = inspect.signature(function)
     try:
-        signature.bind(*[None] * (2 if pattern else 1))
+        signature.bind(*[None] * (2 if pattern else 1))  # `self`, and the hook's argument if it has one
     except TypeError:
         return True
+    # As hooks, `snapshot` and `restore` come as a pair, unless one of them extends the inherited method.
     calls_super = name in function.__code__.co_names
     if name in ("snapshot", "restore") and not calls_super:
         return _calls_own_restore(cls) or not cls._overrides_hook("restore" if name == "snapshot" else "snapshot")
+    # Judge the first parameter by its annotation if that is specific, and otherwise by its name.
     parameters = [*signature.parameters.values()][1:]
     if not pattern or not parameters or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL:
         return False
@@ -262,6 +283,7 @@ def _calls_own_restore(cls: type[StateMachine]) -> bool:
 
 
 def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
+    """Report the lines that `determinism` suspects, except those that only store an object of a storable class."""
     for suspect in find_suspects(machine):
         if suspect.stored_class is None:
             yield str(suspect)
@@ -271,6 +293,7 @@ def _in_source(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
 
 def _in_decimal_context(cls: type[StateMachine]) -> Iterator[str]:
     """Find `decimal.getcontext().prec = 6` in a program whose state machine uses Decimal."""
+    # Prefer the settings at the definition of the class, because this thread may have another decimal context.
     at_definition = (getattr(each, "_decimal_settings", "") for each in operation_methods(cls))
     settings = next(filter(None, at_definition), changed_decimal_settings())
     modules = [getattr(sys.modules.get(base.__module__), "__dict__", {}) for base in cls.__mro__]
