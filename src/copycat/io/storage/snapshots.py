@@ -53,7 +53,7 @@ class Snapshots:
         self.directory = directory
         self.name = name
         self.cluster_id = cluster_id  # may be set once the cluster is formed
-        self.early_index = 0  # the next snapshot replaces the snapshot at this index, instead of the older snapshot
+        self.early_index = 0  # the index of an early snapshot, which is deleted before the older regular snapshot
         self._disk = disk
         self._reserved_disk_bytes = spare_bytes
         self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
@@ -220,6 +220,7 @@ class Snapshots:
                 age_ms = file.header.time - open_snapshot(self._disk, copies[0]).header.time
             except (CorruptionError, ForeignDirectoryError):
                 age_ms = REPLACED_STATE_AGE_MS_MIN
+            # While the oldest copy must stay, delete the newest copy but one.
             self._disk.remove(copies.pop(-2 if age_ms < REPLACED_STATE_AGE_MS_MIN else 0))
         return file.path + REPLACED_SUFFIX
 
@@ -336,7 +337,7 @@ class Snapshots:
             self._retained_files = [file for file in self._retained_files if file.path not in bad]
 
     def _delete_old_snapshots(self) -> None:
-        """Delete all but the two newest snapshots, oldest first. An early snapshot counts only as the newest."""
+        """Delete all but two snapshots: the newest, and the newest of the others, preferring a regular snapshot."""
         files = self._retained_files
         files = files[:1] + sorted(files[1:], key=lambda file: file.header.index == self.early_index)
         surplus = files[SNAPSHOTS_RETAINED:]

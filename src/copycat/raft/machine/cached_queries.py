@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from copycat.raft.machine.host import MachineHost
 
 _HARMLESS_NAMES: Final = frozenset({"is_applying", "is_trial", "level", "records_commands"})
-"""What the host itself reads from the context, to convert a result or when one query calls another."""
+"""The attributes of the context that the host reads for its own purposes. Reading them does not prevent caching."""
 
 
 def publish_if_cached(host: "MachineHost", method: Method, run: UnboundHandler) -> UnboundHandler:
@@ -28,6 +28,7 @@ def publish_if_cached(host: "MachineHost", method: Method, run: UnboundHandler) 
         # Below the level of plain machines, a new level can change the encoding of a result.
         if publish is None or context.is_applying or not host.runs_plain_python:
             return run(machine, commit, data, *more)
+        # Run the query with proxies for the context and the commit, to learn which of their attributes it reads.
         names = set[str]()
         host._context = _ReadRecorder(context, names)  # type: ignore[assignment]  # the executor reads through it
         try:

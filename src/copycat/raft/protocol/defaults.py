@@ -42,7 +42,10 @@ def annotated_defaults(cls: Any) -> dict[str, Any]:
 
 
 def can_change(value: Any) -> bool:
-    """Return whether a value may hold state. Being hashable does not tell, because every plain object is."""
+    """Return whether a value may hold mutable state.
+
+    A hashable value may be mutable too, because objects of plain classes are hashed by identity.
+    """
     cls: Any = type(value)
     if cls.__hash__ is None or cls.__name__ == "rruleset":  # the other objects of dateutil are constants
         return True
@@ -59,7 +62,10 @@ def can_change(value: Any) -> bool:
 
 
 def needs_copy(machine: Any, default: Any, ignored: tuple[type, ...]) -> bool:
-    """Return whether resources must not share a default. Without `pickle=True`, they share what release 0.12 does."""
+    """Return whether each resource needs its own copy of a default.
+
+    Without `pickle=True`, only unhashable defaults are copied, as in release 0.12.
+    """
     if default.__class__.__hash__ is None:
         return True
     return machine._pickles and not isinstance(default, ignored) and can_change(default)

@@ -32,7 +32,7 @@ class CodeEdits:
         self._note_edits()
 
     def edited_types(self) -> list[str]:
-        """Return the types of which this member has seen other code than its own since `verified_index`."""
+        """Return the types for which the log or a peer has had other code than this member since `verified_index`."""
         self._note_edits()
         return [name for name, index in self._edit_indices.items() if index >= self.verified_index]
 
@@ -64,6 +64,7 @@ class CodeEdits:
         return self._announces(member, executor.context.schemas)
 
     def _announces(self, member: str, schemas: Mapping[Capability, str]) -> bool:
+        """Return whether `member` has announced the digests of all `schemas`, or has announced nothing yet."""
         types = self._identity.announced_types.get(member)
         return types is None or all(
             schema_digest_capability(key, text) in types for key, text in schemas.items() if text

@@ -37,9 +37,9 @@ from copycat.util.system.child import end_child, find_fork_obstacle, receive_fro
 _log = logging.getLogger(__name__)
 
 STATE_BYTES_MIN: Final = 256 << 10  # objects that take less memory are captured in about the time of a fork
-SCANS_WITHOUT_FORK: Final = 8  # after a failure, for the same purpose
+SCANS_WITHOUT_FORK: Final = 8  # how many scans for one purpose, such as snapshots, do not fork after a failed child
 CHILDREN_MAX: Final = 3  # a snapshot, a state check and a quota count may overlap
-STEPS_PER_HEARTBEAT: Final = 64
+STEPS_PER_HEARTBEAT: Final = 64  # a child without output sends an empty frame after this many encoding steps
 MEMORY_COPIES_PER_CHILD: Final = 3
 """Reading an object writes its reference count, so a child may copy every page. Both processes hold the encoding."""
 
@@ -68,7 +68,7 @@ class Forks:
         self._is_enabled = is_enabled
         self._memory_limit_bytes = memory_limit_bytes
         self._running: set[ForkedCapture] = set()
-        self._scans_to_skip = Counter[str]()
+        self._scans_to_skip = Counter[str]()  # by purpose; a scan may fork if it makes its count negative
         self._latest_obstacle = "the state seemed small"
 
     def capture(
@@ -101,7 +101,7 @@ class Forks:
         return None
 
     def explain_pause(self, executor: LogExecutor, description: str) -> str:
-        """Say why the member has itself captured the resource with this description, or "" if no fork would help."""
+        """Return why the resource with this description was captured without a fork, or "" if no fork would help."""
         hosts = executor.context.user_defined_hosts.values()
         host = next((each for each in hosts if each.current_description == description), None)
         if host is None or self.is_closing:
@@ -150,7 +150,7 @@ class ForkedCapture:
     """One child, and the records that it has sent.
 
     Attributes:
-        finished: Is done once the child is gone. Only then is `has_failed` known.
+        finished: A future that completes when the child has ended. `has_failed` is valid only from then on.
     """
 
     def __init__(self, hosts: list[MachineHost]) -> None:
@@ -175,7 +175,7 @@ class ForkedCapture:
             (thread, connection), self._receiver = self._receiver, None
             with connection:
                 with suppress(OSError):
-                    connection.shutdown(socket.SHUT_RDWR)
+                    connection.shutdown(socket.SHUT_RDWR)  # wakes the receiver thread, which then kills the child
                 thread.close()
 
     def records(self, wait: Wait = lambda _future: None) -> SuppliedRecords:
@@ -212,7 +212,11 @@ def _copies_for_child(hosts: list[MachineHost]) -> int:
 
 
 def _is_worth_a_fork(hosts: list[MachineHost]) -> bool:
-    """Return whether the states take `STATE_BYTES_MIN` of memory. Entry counts would miss nested containers."""
+    """Return whether the states take at least `STATE_BYTES_MIN` of memory.
+
+    This adds up the sizes of the reachable objects, because entry counts would miss nested containers. It stops at the
+    threshold, so it is fast for a state of any size.
+    """
     pending: list[object] = [value for host in hosts for value in vars(host.machine).values()]
     seen = set[int]()
     size = 0
@@ -228,7 +232,7 @@ def _is_worth_a_fork(hosts: list[MachineHost]) -> bool:
 
 
 def _encode_frames(hosts: list[MachineHost], capture: CaptureMachine) -> Iterator[bytes]:
-    """Yield what the child sends."""
+    """Yield the child's output: the frames of each state machine, and then the end mark or an error frame."""
     try:
         for host in hosts:
             yield from _encode_machine(host, capture)
@@ -247,6 +251,7 @@ def _encode_machine(host: MachineHost, capture: CaptureMachine) -> Iterator[byte
     for step, chunk in enumerate(encode_chunks(records)):
         if chunk or step % STEPS_PER_HEARTBEAT == 0:
             yield _FRAME_HEADER.pack(host.target, len(chunk)) + chunk
-    # The member must see a new loss for itself: it has to report the loss, and the fork may be the cause.
+    # If the capture has found other problems than before, fail, so that the member repeats the capture. Only the member
+    # can report those problems, and the fork itself may have caused them.
     if problems != (state and state.problems):
         raise SnapshotError(f"a restore of {host.current_description} would not lose the same data as before")

@@ -10,7 +10,7 @@ Three rules prevent that:
 
 A sole member follows the same rules, because it may replay a transaction with edited code after a kill.
 
-The record normally travels with the next block. It gets a block of its own only if something waits for it.
+The leader normally adds the record to its next block. It appends a separate block only if a result or an event waits.
 
 Source: protocol §5.16.
 """
@@ -81,6 +81,7 @@ class OutcomeRecorder:
         return deliverable
 
     def _must_wait(self, results: Results) -> bool:
+        """Return whether `results` may depend on a transaction whose outcome is not in the log yet."""
         unrecorded = self._transactions.unrecorded
         if not unrecorded or results.index < next(iter(unrecorded)):
             return False

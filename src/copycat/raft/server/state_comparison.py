@@ -53,13 +53,15 @@ def choose_winners(
     """
     quorum = [each for each in comparison.agreeing_quorum if each in voters]
     if may_outvote and leader in unedited:
-        return [leader]  # callers have seen its results, and the others have repeated the calls with edited code
+        # Callers have seen the leader's results. The other members have repeated those calls with edited code.
+        return [leader]
     if not quorum and not comparison.is_quorum_impossible:
         return []
+    # A quorum with equal states wins. If no quorum can agree, every voter that has reported is a candidate.
     reporters = [each for group in comparison.member_groups_by_state for each in group if each in voters]
     candidates = quorum or reporters
-    # Edited code may be a bad release. Even an equal hash does not clear it, because checks skip the resources whose
-    # fields it has changed or dropped.
+    # While a quorum runs unedited code, only those members may win, because edited code may be a bad release. An equal
+    # hash does not prove an edited member right, because checks skip the resources whose fields were edited.
     if _count_voters(unedited, voters) >= quorum_size(len(voters)):
         candidates = [each for each in candidates if each in unedited]
     return [leader] if leader in candidates else candidates
@@ -75,8 +77,10 @@ def comparable_hashes(reports: Mapping[str, StateReport]) -> dict[str, SectionHa
     skipped = set[int]()
     for report in reports.values():
         for type_name, layouts in report.layouts.items():
-            if [name for name, each in layouts.items() if digests.setdefault((type_name, name), each) != each]:
-                skipped.update(SECTIONS_WITH_USERS_VALUES, report.sections_by_type.get(type_name, ()))
+            for name, digest in layouts.items():
+                first_digest = digests.setdefault((type_name, name), digest)
+                if digest != first_digest:
+                    skipped.update(SECTIONS_WITH_USERS_VALUES, report.sections_by_type.get(type_name, ()))
     return {member: without_sections(report.hashes, skipped) for member, report in reports.items()}
 
 
@@ -85,12 +89,12 @@ def differing_builtin_sections(own: StateReport, found: Collection[int]) -> list
 
     `own` is this member's report of a state check, and `found` lists the sections whose hashes differ from it.
     """
-    excused = users_sections(own)
+    ignored = users_sections(own)
     # All timers share one counter, which is in the clock's section. One more timer of a user's class therefore
     # renumbers the later timers of built-in resources, without changing their data.
     if Section.CLOCK in found:
-        excused.update(own.sections_with_timers)
-    return [each for each in found if each >= 0 and each not in excused]
+        ignored.update(own.sections_with_timers)
+    return [each for each in found if each >= 0 and each not in ignored]  # only resources have non-negative ids
 
 
 def users_sections(report: StateReport) -> set[int]:
@@ -98,7 +102,10 @@ def users_sections(report: StateReport) -> set[int]:
 
 
 def is_explained_by_edit(known: Mapping[str, StateReport], hashes: Mapping[str, SectionHashes]) -> bool:
-    """Return whether the members have run different code for a resource that differs, or for any if none differs."""
+    """Return whether the members have run different code for a user's resource whose hashes differ.
+
+    If only other sections differ, such as the timers, an edit of any user's class counts as the explanation.
+    """
     types = {name: ids for report in known.values() for name, ids in report.sections_by_type.items()}
     found = {*differing_sections(hashes)}
     suspects = {name for name, ids in types.items() if found.intersection(ids)} or {*types}
@@ -106,6 +113,7 @@ def is_explained_by_edit(known: Mapping[str, StateReport], hashes: Mapping[str, 
 
 
 def without_sections(hashes: SectionHashes, skipped: set[int]) -> SectionHashes:
+    """Return `hashes` with `NOT_HASHED` for the skipped sections, so that comparisons ignore those sections."""
     return (
         [(section, NOT_HASHED if section in skipped else digest) for section, digest in hashes] if skipped else hashes
     )
@@ -117,7 +125,7 @@ def compare_state_hashes(reports: Mapping[str, SectionHashes], voters: Sequence[
     first = groups[0]
     votes = _count_voters(groups[0], voters)
     if votes >= quorum_size(len(voters)):
-        others = [member for party in groups[1:] for member in party]
+        others = [member for group in groups[1:] for member in group]
         theirs = reports[first[0]]
         left_out = unhashed_sections(reports)
         return Comparison(
@@ -173,8 +181,8 @@ def _group_by_state(reports: Mapping[str, SectionHashes], voters: Sequence[str])
     for member in sorted(reports):
         seen = tuple(each for each in reports[member] if each[0] not in left_out)
         found.setdefault(seen, []).append(member)
-    return sorted(found.values(), key=lambda party: -_count_voters(party, voters))
+    return sorted(found.values(), key=lambda group: -_count_voters(group, voters))
 
 
-def _count_voters(party: Collection[str], voters: Sequence[str]) -> int:
-    return sum(member in voters for member in party)
+def _count_voters(group: Collection[str], voters: Sequence[str]) -> int:
+    return sum(member in voters for member in group)

@@ -4,8 +4,8 @@ Callers get their results from the leader. A follower with edited code has compu
 and its state would win if it led next. A stopping leader therefore admits no more commands, starts a state check, and
 waits until the members that differ are repaired. Keep-alives and queries continue.
 
-All commands wait during these steps, which only pays if they can finish. The leader first times a snapshot, while it
-still admits commands, and gives up if that is too slow.
+All commands wait during these steps, so the leader begins them only if they can finish in time. It first times a
+snapshot while it still admits commands, and gives up if the snapshot is too slow.
 
 Source: protocol §8.10.
 """
@@ -24,9 +24,10 @@ _log = logging.getLogger(__name__)
 SNAPSHOT_TIMES_PER_HANDOVER = 3
 """How long the check, the snapshots, the transfer and the load take together, as a multiple of one snapshot."""
 
-HANDOVER_BYTES_PER_SECOND_MAX = 8_000_000  # not even a state of a few large values is passed on faster
+HANDOVER_BYTES_PER_SECOND_MAX = 8_000_000  # an upper bound, even for a state that consists of a few large values
 EARLIER_REPAIR_SECONDS_MAX = 2.0  # with the other steps, a stop should fit into Docker's ten seconds
-TIMED_SNAPSHOT_BYTES_MIN = 4 << 20  # the duration of a smaller earlier snapshot says more about the load at that time
+# The duration of an earlier snapshot counts only from this size on. Below it, the duration mostly reflects the load.
+TIMED_SNAPSHOT_BYTES_MIN = 4 << 20
 
 
 class _HandoverError(Exception):
@@ -65,7 +66,7 @@ class StateHandover:
         """Admit no more commands, apply the admitted commands, and return an index that covers them all."""
         driver = self._driver
         self._admission.is_stopping = True
-        driver.forks.is_closing = True  # no command can profit from a child, which is slower
+        driver.forks.is_closing = True  # a child is slower, and helps only while commands are admitted
         while self._can_commit and self._admission.has_pending_items:
             await self._pauses.pause()
         index = driver.raft.log.last_index
@@ -90,7 +91,7 @@ class StateHandover:
                 raise _HandoverError(f"it has {unsafe_state}")
             async with asyncio.timeout(seconds):
                 await self._require_quick_snapshots(seconds)
-            # A follower joins the check only after its present repair, for which no command needs to wait.
+            # A follower cannot take part in a check during a repair. Wait for such repairs before pausing the commands.
             while any(map(self._is_up, self._checks.repairs.waiting_members)) and clock() < repairs_end:
                 await self._pauses.pause()
             async with asyncio.timeout(seconds):
@@ -135,8 +136,9 @@ class StateHandover:
         checks = self._checks
         checks.repairs.failed_members.clear()  # each member gets another attempt
         while self._is_leading:
-            # The earlier code leads until its last member stops, and can outvote the others. Edited code cannot, so
-            # that successor needs a quorum, to which this member belongs after its restart.
+            # Prefer a successor with this leader's code. One such voter is enough, because a leader with unedited code
+            # wins a check even against a quorum. A successor with edited code wins only as part of a quorum. This
+            # member counts towards that quorum after its restart.
             candidates = self._voters_with_same_code()
             needed = 1
             if not candidates:

@@ -66,10 +66,11 @@ class StateRepairs:
     Attributes:
         count: How often this process has replaced its state.
         failure: Why the latest repair failed, until a repair or a check succeeds.
-        lasting_problem: Describes the latest repair that has changed a built-in resource, or else the latest that no
-            edit explains, until the process ends.
-        saved_path: The file with the former state, or "" once this member has led or has passed a check. Until then,
-            further repairs save nothing, so that they do not displace a file whose results callers have seen.
+        lasting_problem: A report that stays until the process ends. It describes the latest repair that has changed a
+            built-in resource. If there is none, it describes the latest repair that no edit explains.
+        saved_path: The file with the state from before a repair. It is reset to "" when this member leads or passes a
+            check. While it is set, repairs save no further files, which could displace the only copy of the results
+            that callers have seen.
         equal_indices: On the leader, the latest index at which each member is known to have had the leader's state.
         waiting_members: On the leader, the followers whose repairs are in progress.
         last_step_ms: On the leader, when a follower last reported a step of its repair.
@@ -101,7 +102,8 @@ class StateRepairs:
         self._snapshots = snapshots
         self._worker = worker
         self._repair: Repair | None = None
-        self._requests: dict[str, tuple[int, int]] = {}  # the applied index and step of each that needs a snapshot
+        # On the leader, the applied index and the repair step of each follower that needs a snapshot.
+        self._requests: dict[str, tuple[int, int]] = {}
         self._is_taking_snapshot = False
 
     # -- the follower --------------------------------------------------------------------------------------------------
@@ -136,6 +138,7 @@ class StateRepairs:
         return self._repair is not None or self.failure is not None
 
     def _give_up_without_memory(self) -> bool:
+        """Give up the repair if there is too little memory for it, and return whether it was given up."""
         shortage = self._memory.repair_shortage(self._driver.snapshots.newest_snapshot_bytes)
         if shortage:
             self.give_up(shortage)
@@ -145,6 +148,7 @@ class StateRepairs:
         return self._driver.is_running and repair is self._repair and repair.role is self._driver.raft.role
 
     def _save(self, repair: Repair, snapshots: Snapshots, snapshot: "asyncio.Future[int]") -> None:
+        """Copy this member's finished snapshot for the operator, and then request the leader's snapshot."""
         paths: list[str] = []
 
         def done(error: BaseException | None) -> None:
@@ -154,7 +158,8 @@ class StateRepairs:
                 self.give_up(f"its own state cannot be saved first: {error}")
                 return
             self.saved_path = paths[0]
-            # After a crash, the member may start from the leader's snapshot without ever reporting the end.
+            # Log the path now. After a crash, the member may start from the leader's snapshot, and would then never log
+            # the end of the repair.
             _log.warning(
                 "%s differs from %s in %s. It has saved its state in %s, and asks for the leader's state",
                 self._driver.raft.member_id,
@@ -213,7 +218,7 @@ class StateRepairs:
             self._driver.wake()
 
     def on_agreement(self) -> None:
-        """Forget the earlier repairs, because a check has found this member's state in a quorum."""
+        """Forget the earlier repairs, because a check has found that this member agrees with a quorum."""
         if not self._driver.raft.awaits_repair:  # otherwise a later check has already found a difference
             self._repair = self.failure = None
             self.saved_path = ""
@@ -289,11 +294,13 @@ class StateRepairs:
         for member, (index, step) in [*self._requests.items()]:
             if index < driver.snapshots.taker.newest_snapshot_index:
                 del self._requests[member]
+                # A follower that is still saving its state asks again when it has finished.
                 if step == RepairStep.NEEDS_SNAPSHOT:
                     driver.post(RepairRequested(member))
         if not self._requests or self._is_taking_snapshot:
             return
-        # The snapshot must be ahead, because a follower's own snapshot at the same index could overwrite its file.
+        # The snapshot's index must exceed each follower's applied index, because a follower's own snapshot at the same
+        # index could overwrite the received file. If the leader is not ahead yet, a TICK advances its index.
         if max(index for index, _ in self._requests.values()) < driver.executor.applied_index:
             self._is_taking_snapshot = True
             driver.snapshots.taker.request_snapshot().add_done_callback(self._on_snapshot_taken)

@@ -1,7 +1,7 @@
 """Runs a computation in a forked child that can affect nothing but its own socket. This works only on Linux.
 
 Before the computation, the child runs fork hooks, and CPython finalizes the thread-local objects of all other threads.
-Both still have the parent's open files.
+Those hooks and finalizers can still use the parent's open files.
 
 Source: fork(2), signal-safety(7), proc(5).
 """
@@ -40,7 +40,7 @@ def find_fork_obstacle() -> str | None:
     for name in Path("/proc/self/task").glob("*/comm"):
         with suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
             thread_count += not name.read_bytes().startswith(HARMLESS_THREAD_PREFIXES)
-    if thread_count > _thread._count() + 1:
+    if thread_count > _thread._count() + 1:  # Python's count omits the main thread
         return "a C library runs threads in this process (for numpy, set OPENBLAS_NUM_THREADS=1; upgrade uvloop)"
     return None
 
@@ -48,7 +48,7 @@ def find_fork_obstacle() -> str | None:
 def start_child(produce: Callable[[], Iterator[bytes]]) -> tuple[int, socket.socket]:
     """Fork a child that sends what `produce` yields, and return its process id and the socket to read from.
 
-    The exit status says nothing, because the application may reap the child, and may act on a status other than 0.
+    The child exits with status 0 even after an error, because the application may reap it and react to a failure.
     """
     warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning, __name__)
     ours, theirs = socket.socketpair()
@@ -73,7 +73,8 @@ def receive_from_child(process_id: int, connection: socket.socket, size: int) ->
     Raises:
         OSError: If the child has ended, or hangs.
     """
-    clock = ~process_id << 3 | 2  # the child's processor time; Python lacks clock_getcpuclockid(3)
+    # Linux's id for the clock of the child's processor time. Python lacks clock_getcpuclockid(3), which computes it.
+    clock = ~process_id << 3 | 2
     cpu_seconds = 0.0
     data = bytearray()
     while len(data) < size:
@@ -92,7 +93,8 @@ def receive_from_child(process_id: int, connection: socket.socket, size: int) ->
 
 def end_child(process_id: int) -> None:
     """Kill a child, and block until it is gone."""
-    with suppress(ChildProcessError, ProcessLookupError):  # the application has reaped it, so its id may be another's
+    with suppress(ChildProcessError, ProcessLookupError):  # the application has already reaped the child
+        # Check first that the child still runs, because another process may have reused the id of a reaped child.
         if not os.waitpid(process_id, os.WNOHANG)[0]:
             os.kill(process_id, signal.SIGKILL)
             os.waitpid(process_id, 0)
@@ -118,7 +120,11 @@ def _run_child(produce: Callable[[], Iterator[bytes]], output: socket.socket) ->
 
 
 def _disable_descriptors(kept: int) -> None:
-    """Release all inherited files, locks and connections. Their numbers stay taken, and every read or write fails."""
+    """Release all inherited files, locks and connections, except for the descriptor `kept`.
+
+    Each descriptor is replaced with one that fails every read and write. If it were closed instead, a new file could
+    get its number, and an inherited object could write to that file.
+    """
     unusable = os.open(os.devnull, getattr(os, "O_PATH"))  # noqa: B009  # the type stubs of other systems lack it
     for descriptor in {*map(int, os.listdir("/proc/self/fd"))} - {kept, unusable}:
         os.dup2(unusable, descriptor)
