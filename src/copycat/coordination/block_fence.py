@@ -1,8 +1,9 @@
 """Decides which writes depend on the lock of a `with` or `async with` block. `copycat.util.fences` enforces that.
 
-A block's fence is in a context variable, and a context reaches further than the block: tasks inherit it and may outlive
-the block, and a server that runs inside the block copies it to the threads of its handlers. Such code must not fail
-forever. Code that knows of the loss is exempt too, so that it can record the failure.
+A block's fence is in a context variable, so code outside the block can inherit it: a task may outlive the block, and a
+server that runs inside the block copies the context to the threads of its handlers. The fence does not apply to such
+code, whose writes would otherwise fail forever. Nor does it apply to code that handles the loss of the lock, so that
+this code can record the failure.
 """
 
 import logging

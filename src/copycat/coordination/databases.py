@@ -24,7 +24,8 @@ def close_old_connections(reuse_seconds: float, *, has_failed: bool = False) -> 
     """Close this thread's connections that are broken, or older than CONN_MAX_AGE plus `reuse_seconds`.
 
     Args:
-        has_failed: Whether a job has just raised. Its manual transaction is not spared, or a later job would commit it.
+        has_failed: Whether a job has just raised. If so, a connection is closed even in a manual transaction, which a
+            later job would otherwise commit.
     """
 
     def close_if_old(each: Any) -> None:
@@ -39,7 +40,7 @@ def close_old_connections(reuse_seconds: float, *, has_failed: bool = False) -> 
 
 
 def close_idle_connections() -> None:
-    """Close this thread's old connections, which no item has come to reuse, unless a job manages their transactions."""
+    """Close the old connections of a thread that is idle, except for those whose transactions a job manages."""
 
     def close_if_old(each: Any) -> None:
         if not (_has_changed_autocommit(each) or _is_in_manual_transaction(each)):
@@ -89,7 +90,10 @@ def _has_changed_autocommit(connection: Any) -> bool:
 
 
 def _is_in_manual_transaction(connection: Any) -> bool:
-    """Return whether closing would roll back uncommitted statements. Django does not know that, but some drivers do."""
+    """Return whether closing the connection would roll back uncommitted statements.
+
+    Django does not track this, so ask the database driver where possible.
+    """
     if connection.autocommit:
         return False
     if connection.vendor == "sqlite":

@@ -1,4 +1,4 @@
-"""Decides whether the function of a periodic job gets the run, and the function of an election the term.
+"""Decides whether to pass the `PeriodicRun` to a periodic job's function, and the `Term` to an election's function.
 
 `def purge(everything=False)` can take an argument, but its author meant the default. Release 0.13 passed the argument
 to every function that could take it, and functions that use it must keep working. So this module follows the argument
@@ -116,6 +116,7 @@ def _adapt(function: Callable[..., T], path: str, argument: _Argument) -> tuple[
 
 def _find_use(function: Any, position: int, keywords: frozenset[str], argument: _Argument) -> _Use:
     """Return what `function` does with the argument, in a call with `position` earlier arguments and `keywords`."""
+    # Partials, bound methods and callable objects only add arguments of their own.
     if type(function) is partial:
         return _find_use(function.func, position + len(function.args), keywords.union(function.keywords), argument)
     if type(function) is MethodType:
@@ -131,6 +132,8 @@ def _find_use(function: Any, position: int, keywords: frozenset[str], argument: 
         return _Use.REJECTS
     if parameter.kind is not Parameter.VAR_POSITIONAL:
         return _use_of_parameter(function, body, parameter, argument)
+
+    # The argument goes into `*args`, so `function` is probably a decorator's wrapper. Find the function that it wraps.
     if body is not None and not body.uses_of(parameter.name):
         return _Use.IGNORES
     if position and getattr(function, "__module__", None) == "subprocess":
@@ -148,12 +151,16 @@ def _find_use(function: Any, position: int, keywords: frozenset[str], argument: 
         is_accepted = use in (_Use.EXPECTS, _Use.IGNORES) and not may_lose_default
         return _Use.EXPECTS if is_accepted and _has_parameter_for(wrapped, argument) else _Use.UNKNOWN
     if body is None or body.reads_packed_arguments(wrapped):  # a compiled wrapper may read them too
+        # The decorator may need the argument, even if the wrapped function does not.
         return {_Use.LOSES_DEFAULT: _Use.UNKNOWN, _Use.IGNORES: _Use.EXPECTS}.get(use, use)
     return use
 
 
 def _has_parameter_for(function: Any, argument: _Argument) -> bool:
-    """Return whether some parameter is evidently for the argument. A decorator may supply the `db` of `job(db)`."""
+    """Return whether some parameter of a decorated function is evidently meant for the argument.
+
+    Being required is no evidence, because a decorator may supply the parameter, such as the `db` of `job(db)`.
+    """
     function = unwrap(function, stop=lambda each: not takes_only_packed_arguments(each))
     body = FunctionBody.read(function, [])
     for each in signature_of(function, follow_wrapped=False).parameters.values():
@@ -161,7 +168,7 @@ def _has_parameter_for(function: Any, argument: _Argument) -> bool:
             continue
         if each.kind is Parameter.VAR_POSITIONAL or each.name == "_":
             return True
-        # With a default, a parameter is judged only by its name, its annotation and its uses.
+        # Give the parameter a default, so that only its name, its annotation and its uses count as evidence.
         if _use_of_parameter(function, body, each.replace(default=False), argument) is not _Use.LOSES_DEFAULT:
             return True
     return False

@@ -34,7 +34,10 @@ def with_one_parameter(function: Callable[..., T], parameter: str) -> Callable[[
 
 
 def check_not_plain_def(function: object) -> None:
-    """Raise TypeError for an undecorated plain `def`. A lambda or a decorator may well return an awaitable."""
+    """Raise TypeError if `function` is an undecorated `def` instead of an `async def`.
+
+    Lambdas and decorated functions are accepted, because they may return an awaitable.
+    """
     inner = _layers(function)[-1]
     is_def = type(inner) is FunctionType and inner.__name__ != "<lambda>"
     is_wrapper = hasattr(inner, "__wrapped__") or takes_only_packed_arguments(inner)

@@ -149,7 +149,8 @@ async def call_in_thread(
 def call_and_keep_error(errors: list[BaseException], function: Callable[[], A]) -> A | None:
     """Return `function()`, or append its exception to `errors`, because a future cannot carry every exception.
 
-    Raise it with `raise errors.pop()`. A variable would form a cycle with the traceback, and keep the job's memory.
+    The caller must write `raise errors.pop()`. A local variable with the exception would form a reference cycle with
+    the traceback, and keep the job's variables in memory.
     """
     try:
         return function()

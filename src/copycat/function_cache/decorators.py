@@ -30,6 +30,8 @@ def find_hidden_function(function: Any) -> tuple[Any, Forwarding] | None:
     function cannot be looked up, so a closure that passes on its `*args` or `**kwargs` counts as a wrapper, too.
     """
     outer = inspect.unwrap(function)
+    # A chain starts at `outer`, and each of its functions has the next function in its closure. The search ends at a
+    # function whose name is now bound to `outer`. Until then, `best` follows the calls with unpacked arguments.
     chains = [[outer]]
     seen = {id(outer)}
     best = [outer]

@@ -3,9 +3,10 @@
 A thread cannot be cancelled, and a paused task may write before its cancellation arrives. Each block therefore puts a
 *fence* into a context variable, and each write of the lock's client checks the fences around it.
 
-The servers need no check of their own. They apply the commands of a session in order, and none after its end. A lock
-passes on only through its session's release or end. So it is enough that a write is queued in the lock's session,
-before the release, and never moves to a later session. The client checks that whenever it assigns a write to a session.
+The servers need no check of their own. They apply a session's commands in order, and apply none after the session has
+ended. A lock passes to the next holder only when its session releases it or ends. A write is therefore safe if it is
+queued in the lock's session before the release, and never moves to a later session. The client checks the fences
+whenever it assigns a write to a session.
 """
 
 from asyncio import Future
@@ -45,7 +46,7 @@ enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", d
 
 
 def submit_fenced(client: object, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
-    """Submit a command that `client` sends only under the locks around the caller, or raise LockLostError."""
+    """Submit a command, and attach the caller's fences to it. Raise LockLostError if a lock is already lost."""
     fences = [each for each in enclosing_fences.get() if each.client is client and each.covers_caller()]
     if refusal := find_refusal(fences, what):
         raise refusal
@@ -63,7 +64,7 @@ def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
 
 
 def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
-    """Call `function` outside all fences. Housekeeping, such as a subscription, must also work after a loss."""
+    """Call `function` without fences, for work such as a subscription that must succeed after a lock is lost."""
     return _context_with(()).run(function, *arguments, **options)
 
 

@@ -99,6 +99,7 @@ class FunctionBody:
         self._defaults = dict(zip(positional[::-1], (function.__defaults__ or ())[::-1], strict=False))
         self._defaults |= function.__kwdefaults__ or {}
         self._instructions = _read_instructions(code)
+        # The values that names have before the call. None stands for an unknown value, such as that of a local.
         self._variables = function.__globals__ | dict.fromkeys(code.co_varnames + code.co_cellvars)
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             try:
@@ -125,10 +126,15 @@ class FunctionBody:
         """Return whether the named parameters have the order and the defaults that `signature` claims."""
         claimed = signature.parameters
         common = [name for name in self._positional if name in claimed]
-        return common == [*claimed][: len(common)] and all(
-            repr(claimed[name].default) == repr(default) if name in claimed else name in self._keyword_only
-            for name, default in self._defaults.items()
-        )
+        if common != [*claimed][: len(common)]:
+            return False
+        for name, default in self._defaults.items():
+            if name in claimed:
+                if repr(claimed[name].default) != repr(default):
+                    return False
+            elif name not in self._keyword_only:  # only a keyword can be added without moving the other parameters
+                return False
+        return True
 
     @property
     def has_loop(self) -> bool:
@@ -156,7 +162,7 @@ class FunctionBody:
 
     def unpacks_into(self, function: object) -> bool:
         """Return whether the code has `*args` or `**kwargs`, and calls `function` with unpacked arguments."""
-        callees = []
+        callees = []  # a stack of the functions that are loaded, but not yet called
         for each in self._instructions if self._star or self._double_star else ():
             if each.is_called:
                 callees.append(self._resolve(each.argument))
@@ -177,6 +183,7 @@ class FunctionBody:
                 yield found
                 continue
             helper, position = self._receiver_of(index)
+            # `wrapped` is an argument of `helper`. Bind it to that parameter, and examine the helper's calls of it.
             body = FunctionBody.read(helper, [*[None] * position, wrapped]) if depth else None
             inner = [*body.forwardings(wrapped, depth - 1)] if body else []
             # Other uses, such as `signature(wrapped)`, are not followed by the arguments.
@@ -185,6 +192,7 @@ class FunctionBody:
 
     def _forwarding_at(self, start: int, depth: int) -> Forwarding:
         """Compare the arguments that are loaded between `start` and the next call with the parameters."""
+        # Collect the variables and the keyword names, up to the first instruction that does more than pack them.
         loaded: list[str] = []
         keywords: list[object] = []
         ending = ""
@@ -200,15 +208,13 @@ class FunctionBody:
                 break
         positional = [name for name in (*self._positional, self._star) if name]
         named = [name for name in (*self._keyword_only, self._double_star) if name]
+        # The call may pass the last positional parameters by keyword. The others must come first, and in order.
         leading = positional[: len([name for name in positional if name not in keywords])]
         if loaded[: len(leading)] != leading or any(self._changes(name, depth) for name in positional):
             return Forwarding.UNKNOWN
-        if (
-            ending in _CALLS
-            and sorted(loaded) == sorted(positional + named)
-            and [name for name in loaded[len(leading) :] if name != self._double_star] == keywords
-            and not any(self._changes(name, depth) for name in named)
-        ):
+        loads_only_parameters = ending in _CALLS and sorted(loaded) == sorted(positional + named)
+        keywords_match = [name for name in loaded[len(leading) :] if name != self._double_star] == keywords
+        if loads_only_parameters and keywords_match and not any(self._changes(name, depth) for name in named):
             return Forwarding.ALL_ARGUMENTS
         return Forwarding.POSITIONAL_ARGUMENTS if positional and leading == positional else Forwarding.UNKNOWN
 
@@ -259,10 +265,11 @@ class FunctionBody:
         return False
 
     def _changes_dict(self, index: int, depth: int) -> bool:
-        """Return whether the dict that is loaded at `index` gets an item, an alias, or a helper that changes it."""
+        """Return whether the dict loaded at `index` is changed by an item assignment or a helper, or is aliased."""
         following = [each.name for each in self._instructions[index + 1 :]]
         if following[0] in ("DICT_MERGE", "store"):
             return following[0] == "store"
+        # Look at the instruction that ends the statement, to find `kwargs[name] = value` and `del kwargs[name]`.
         ends = ("store", "POP_", "RETURN_", "STORE_", "DELETE_")
         is_argument = following[0] in _CALLS
         if not is_argument and next((name for name in following if name.startswith(ends)), "").endswith("_SUBSCR"):

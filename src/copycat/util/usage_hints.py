@@ -149,7 +149,10 @@ def _getattr_with_hints(self: object, name: str) -> Any:
 
 
 def _setattr_with_hints(cls: type[Any]) -> Callable[..., None]:
-    """Return a `__setattr__` that warns once per handle and name. A subclass may give the name its own meaning."""
+    """Return a `__setattr__` that warns of an assignment without effect, such as `lock.timeout = 5`.
+
+    It warns once per handle and name. Subclasses get no warning, because they may use the attribute themselves.
+    """
 
     def set_attribute(self: Any, name: str, value: object) -> None:
         if type(self) is cls and (call := cls._instead.get(f"{name}=")) and name not in vars(self):
