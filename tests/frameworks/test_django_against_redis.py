@@ -183,7 +183,7 @@ def is_same_result(call: Call, theirs: Any, ours: Any) -> bool:
 
 
 def documented_result(call: Call, theirs: Any, ours: Any, *, has_extensions: bool) -> str | None:
-    """Name the row of docs/how-to/use-django.md that lists this difference of results, if there is one."""
+    """Name the row of docs/reference/plug-ins.md that lists this difference of results, if there is one."""
     name = call.name if call.name == "add" else call.name.removeprefix("a")
     is_conditional = call.options.keys() & {"nx", "xx"}
     if name in ("set", "set_many", "delete_many", "clear") and not is_conditional and ours in (None, []):

@@ -1,6 +1,6 @@
 """The storage for `limits` gives the results of its Redis storage, in seeded sequences of all calls.
 
-Set LIMITS_SEEDS to run more sequences. The differences that remain are listed in docs/how-to/limit-rates.md, and the
+Set LIMITS_SEEDS to run more sequences. The differences that remain are listed in docs/reference/plug-ins.md, and the
 sequences avoid them.
 """
 

@@ -29,7 +29,7 @@ from copycat.web.metrics import (
     format_prometheus_text,
 )
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "how-to" / "watch-a-cluster.md"
+PAGE = Path(__file__).parent.parent.parent / "docs" / "reference" / "metrics.md"
 
 
 def values_of(server: RaftServer | None) -> dict[str, float]:
