@@ -70,7 +70,7 @@ class _Adapter:
 
 
 class _MapDict(_Adapter, MutableMapping[K, V]):
-    """Maps and caches cannot store None, so None means that a key is absent."""
+    """The result of `as_dict`. Maps and caches cannot store None, so a result of None means that a key is absent."""
 
     def __getitem__(self, key: K) -> V:
         value: V | None = _look_up(self._handle.get, key)
@@ -223,8 +223,8 @@ def _look_up(read_or_remove: Callable[[Any], Any], key: object) -> Any:
 def _may_stand_for_another_key(key: object) -> bool:
     """Return whether a dict might find an entry for a key that the encoder refuses.
 
-    A dict finds 1 for 1.0, and "a" for a subclass of str, so "absent" could be a wrong answer. So it could for an Enum
-    that only this process has not registered.
+    A dict finds 1 for 1.0, and "a" for a subclass of str, so "absent" could be a wrong answer. The same holds for the
+    member of an Enum that other processes have registered, but this process has not.
     """
     if type(key) is tuple:
         return any(map(_may_stand_for_another_key, key))

@@ -1,8 +1,8 @@
 """Searches the source of a user's state machine for lines that break the rules of replication.
 
 The search starts at the commands and hooks, and follows the user's own methods, functions and record classes. It runs
-none of them. It can miss a cause, or suspect a harmless line, so its findings never refuse a class. They refuse
-only one edit: a new field whose default reads the clock or a random number.
+none of them. It can miss a mistake, or suspect a harmless line, so no class is refused because of its findings. Only
+one kind of edit is refused: a new field whose default reads the clock or a random number.
 """
 
 import ast
@@ -52,16 +52,19 @@ _ADVICE_BY_FUNCTION: Final = {
     r"sys\.exit": "raise an error instead",
 }
 _CLOCK_CALLS: Final = {("strftime", 1), ("localtime", 0), ("gmtime", 0), ("ctime", 0), ("asctime", 0)}
-"""The functions of the module `time` that read the clock if they get only so many arguments."""
+"""The functions of the module `time` that read the clock, each with the number of arguments for which it does."""
 
 _HOOKS: Final = ("configure", "register", "expire", "close", "upgrade", "restored_from_backup")
 _MUTATOR: Final = re.compile(
     r"add|clear|discard|insert|remove|setdefault|sort|reverse|rotate|subtract|move_to_end|\w*update|(append|extend|pop)(left|item)?"
 )
 _MUTATING_FUNCTION: Final = re.compile(r"(heapq\.)?heap(push|pop|pushpop|replace|ify)|(bisect\.)?insort\w*")
+# The owner and the first attribute of an expression, such as `self` and `votes` in `self.votes[name].count`.
 _ROOT: Final = re.compile(r"(self\.__class__|type\(self\)|\w+)\.(\w+)")
+# The names of cache classes in which a read changes the order of eviction.
 _CACHE_BY_USE: Final = re.compile(r"LRU|Lru|LFU|TTLCache")
 _ORDER_INSENSITIVE: Final = frozenset({"sorted", "set", "frozenset", "len", "any", "all", "max", "min", "sum"})
+# The text of a set's annotation or class. Sets of integers are exempt, because their hashes are not randomized.
 _UNORDERED_SET: Final = re.compile(r"(<class '|typing\.)?(frozen)?set\b(?!\[(int|bool)\])", re.IGNORECASE)
 
 _AttributeClasses = tuple[tuple[str, type], ...]
@@ -99,7 +102,11 @@ def _all_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
 
 
 def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
-    """Return the objects in the class body that commands use, and the values in which commands keep data."""
+    """Return the names of the values in the class body that `ClassValues.watch` must watch.
+
+    The first list has the mutable objects that commands use. The second list has the values in which commands keep
+    data. Both lists omit the values that no operation or hook reads as data.
+    """
     cls: Any = type(machine)
     if not machine._infers_state:
         return [], []
@@ -179,6 +186,7 @@ class _Source:
             self._file, key, local = names.get("__file__") or "", code.__name__, ()
         self._lines = linecache.getlines(self._file, names)
         self.tree: Any = definitions_in("".join(self._lines)).get(key, ast.Module([], []))
+        # Local variables hide globals, and have unknown values. Imports inside the code are looked up, but never run.
         self._names = {**vars(builtins), **names, **dict.fromkeys(local)}
         for node in ast.walk(self.tree):
             if isinstance(node, ast.Import):
@@ -187,7 +195,10 @@ class _Source:
                 self._names |= {each.asname or each.name: vars(module).get(each.name) for each in node.names}
 
     def resolve(self, node: ast.AST) -> Any:
-        """Return the object that a dotted name stands for, or None. Lazy objects, such as settings, stay untouched."""
+        """Return the object that a dotted name stands for, or None if it is unknown.
+
+        Only attributes of modules and classes are read, so that no lazy object, such as Django's settings, is loaded.
+        """
         if isinstance(node, ast.Name):
             return self._names.get(node.id)
         if not isinstance(node, ast.Attribute):
@@ -211,7 +222,12 @@ class _Source:
 
 
 class _Search:
-    """One search through the code that a state machine class can reach."""
+    """One depth-first search through the code that a state machine class can reach.
+
+    Commands and hooks must be deterministic, and may change only stored state. Queries must change nothing, and cached
+    queries may read only the state. Each of these three rules has its own traversal, with its own keys in `_visited`,
+    so a helper that both a command and a query call is checked against both rules.
+    """
 
     def __init__(self, machine: Any, initial: _AttributeClasses) -> None:
         self._machine = machine
@@ -243,11 +259,12 @@ class _Search:
         for name in _HOOKS:
             if not isinstance(hook := getattr(self._machine, name), Method):
                 yield from self._in_function(hook)
+        # Search the machine's own `__init__` and defaults, as for a call without arguments.
         yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
 
     def reachable_sources(self, further: Iterable[Method]) -> list[_Source]:
         """Return the functions that the commands, the hooks and `further` operations may run."""
-        list(chain(self.run(), *map(self._in_function, further)))
+        list(chain(self.run(), *map(self._in_function, further)))  # only to fill `_visited`
         return [_Source(each) for each in self._visited if type(each) is FunctionType]
 
     def in_default(self, record: type, field: str) -> Iterator[Suspect]:
@@ -317,21 +334,23 @@ class _Search:
         self._visited.add((cls, given, len(call.args)))
         for name in ("__init__", "__post_init__", "__attrs_post_init__", "model_post_init"):
             yield from self._in_function(getattr(cls, name, None))
+        # With `**options` or `*values` in the call, it is unknown which fields get their defaults.
         if None in given or any(isinstance(each, ast.Starred) for each in call.args):
             return
         sources = [_Source(base) for base in reversed(cls.__mro__) if self._is_users(base)]
-        fields = {
-            ast.unparse(each.target): (source, each.value)
-            for source in sources
-            for each in source.tree.body
-            if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation)
-        }
+        fields = {}  # in the order of the constructor's parameters: the fields of the base classes come first
+        for source in sources:
+            for each in source.tree.body:
+                if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation):
+                    fields[ast.unparse(each.target)] = source, each.value
         for name, (source, default) in [*fields.items()][len(call.args) :]:
             if name not in given and default is not None:
                 yield from self._in_code(source, default)
 
     def _set_iterations(self, source: _Source) -> Iterator[Suspect]:
         """Find `for tag in self.tags` or `list(self.tags)` on a set, but not `sorted(self.tags)`."""
+        # Visit the nodes by line. The sort is stable, so a call such as `sorted(...)` precedes its argument, and can
+        # mark that argument as harmless. A comprehension has no line number, but its iterable does.
         nodes = sorted(ast.walk(source.tree), key=lambda node: getattr(getattr(node, "iter", node), "lineno", 0))
         hints = {n.arg: ast.unparse(n.annotation) for n in nodes if isinstance(n, ast.arg) and n.annotation}
         sets = {name for name, hint in (self._state | hints).items() if _UNORDERED_SET.match(str(hint))}
@@ -472,7 +491,7 @@ class _Search:
                     pass
                 case _:
                     continue
-            value = variables.get(ast.unparse(value), value)
+            value = variables.get(ast.unparse(value), value)  # follow a local variable, as after `order = Order()`
             cls: Any = source.resolve(value.func) if isinstance(value, ast.Call) else None
             root = _ROOT.match(ast.unparse(target))
             if root and root[0] in self._state and issubclass(type(cls), type) and self._is_users(cls):
@@ -497,6 +516,7 @@ def is_ignored(cls: type, member: str) -> bool:
                     names = [name]
                 case ast.Assign() | ast.AnnAssign():
                     targets = node.targets if isinstance(node, ast.Assign) else [node.target]
+                    # Match `name` in the class body, and `self.name` in a method, but not `name[key]` or `name.field`.
                     prefix = "" if node in source.tree.body else r"self\."
                     names = re.findall(rf"{prefix}(\w+)(?![\w\[.])", " ".join(map(ast.unparse, targets)))
                 case _:
@@ -528,12 +548,13 @@ def _changes(source: _Source) -> Iterator[tuple[ast.expr, str, str]]:
     """Yield each expression that a function changes, with its start: "self" and "votes" for `self.votes[name]`."""
     for changed in _changed_expressions(source):
         text = ast.unparse(changed)
-        # A call may have returned a copy, unless it only computes a key.
+        # Skip `self.votes.copy().clear()`, because a call may return a copy. Calls inside `[...]` only compute a key.
         if (root := _ROOT.match(text)) and "(" not in re.sub(r"\[.*\]", "", text[root.end() :]):
             yield changed, root[1], root[2]
 
 
 def _changed_expressions(source: _Source) -> Iterator[ast.expr]:
+    """Yield the attributes and items that code assigns or deletes, and the objects of calls such as `append`."""
     for node in ast.walk(source.tree):
         match node:
             case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
@@ -552,6 +573,7 @@ def _reads(node: ast.AST, name: str) -> bool:
 
 
 def _only_changes(node: ast.AST, name: str) -> bool:
+    """Return whether a statement only updates the attribute `name`, so that its reads affect nothing else."""
     match node:
         case ast.If() | ast.While():
             return all(_only_changes(each, name) for each in node.body + node.orelse)
@@ -570,7 +592,10 @@ def _assigned_attribute(node: ast.expr) -> str:
 
 @lru_cache(maxsize=8)
 def definitions_in(text: str) -> dict[int | str, ast.AST]:
-    """Return a module's functions by first line, and its classes by name. `inspect` would parse it for each class."""
+    """Parse a module's source, and return its functions by first line and its classes by name.
+
+    `inspect.getsource` would be slower, because it parses the whole module again for each class.
+    """
     found: dict[int | str, ast.AST] = {}
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.ClassDef):
