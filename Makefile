@@ -62,14 +62,17 @@ versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest 
 windows: $(STAMP)  ## Run the tests on Windows Python, under Wine
 	@$(BIN)/python -m tools.windows $(ARGS)
 
-coverage: $(STAMP)  ## Report the branch coverage of the tests that are not long
-	@$(BIN)/coverage run -m pytest -q -m 'not long' $(ARGS) && $(BIN)/coverage report
+# Tracing is slow, and some tests measure time or memory or set their own tracer, so a failed test stops nothing here.
+coverage: $(STAMP)  ## Report the branch coverage of the quick and long tests, with their subprocesses
+	@rm -rf build/coverage
+	-@$(BIN)/coverage run -m pytest -q --numprocesses $(WORKERS) --dist worksteal -m 'not nightly' $(ARGS)
+	@$(BIN)/coverage combine --quiet && $(BIN)/coverage report
 
 bench: $(STAMP)  ## Measure latency and throughput
 	@$(BIN)/python -m benchmarks $(ARGS)
 
 clean:  ## Remove .venv and all caches
-	@rm -rf $(VENV) .set-up.log build dist .*_cache .hypothesis .fuzz .search .coverage htmlcov
+	@rm -rf $(VENV) .set-up.log build dist .*_cache .hypothesis .fuzz .search htmlcov
 	@find $(PATHS) -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The targets below are used less often. CONTRIBUTING.md describes them.
