@@ -4,7 +4,7 @@ An unneeded `type: ignore` is an error, so each wrong call below must be reporte
 """
 
 from collections.abc import Callable
-from typing import assert_type
+from typing import Any, assert_type
 
 import copycat
 
@@ -26,6 +26,23 @@ class Shop:
     async def price(self, item: int) -> float:
         return item
 
+    @cache.memoize(ttl=60, ignore=["self"])
+    def stock(self, item: int) -> int:
+        return item
+
+    @cache.memoize(ttl=60, ignore=["self"])
+    def search(self, filters: dict[str, Any], *, limit: int = 10) -> list[Any]:
+        return []
+
+    @cache.memoize(ttl=60, ignore=["self"])
+    async def describe(self, item: Any) -> dict[str, Any]:
+        return {}
+
+    @staticmethod
+    @cache.memoize(ttl=60)
+    async def currencies() -> list[str]:
+        return []
+
     @staticmethod
     @cache.memoize(ttl=60)
     def tax(item: int) -> float:
@@ -44,3 +61,16 @@ async def use(shop: Shop) -> Callable[[int], float]:
     plain.invalidate("1")  # type: ignore[arg-type]
     await shop.price("1")  # type: ignore[arg-type]
     return plain
+
+
+async def use_methods(shop: Shop) -> None:
+    """A method keeps its signature, also if that contains `Any`."""
+    assert_type(shop.stock(1), int)
+    assert_type(shop.search({}, limit=1), list[Any])
+    assert_type(await shop.describe(1), dict[str, Any])
+    assert_type(await Shop.describe(shop, 1), dict[str, Any])
+    assert_type(await shop.currencies(), list[str])
+    assert_type(Shop.search.invalidate(shop, {}), None)
+    shop.stock("1")  # type: ignore[arg-type]
+    shop.search({}, limit="1")  # type: ignore[arg-type]
+    await shop.describe()  # type: ignore[call-arg]

@@ -196,7 +196,9 @@ class SoakCluster(ChaosServers):
         self, user: str, *, member: Member | None = None, timeout: float | None = CALL_TIMEOUT_SECONDS
     ) -> Copycat:
         """Return a user's client, which is not open yet. With `member`, it connects only to that member."""
-        options = self.client_options(user) | ({"members": str(member)} if member else {})
+        options = self.client_options(user)
+        if member:
+            options["members"] = str(member)
         return CopycatClient(**options, discover=False, timeout=timeout)
 
     async def call_etcd(self, member: str, user: str, call: str, request: dict[str, Any]) -> tuple[int, dict[str, Any]]:

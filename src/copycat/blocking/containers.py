@@ -93,7 +93,8 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
         return bool(_look_up(self._handle.contains_key, key))
 
     def __iter__(self) -> Iterator[K]:
-        return iter(self._handle.keys())
+        keys: Iterable[K] = self._handle.keys()
+        return iter(keys)
 
     def __copy__(self) -> dict[K, V]:
         return dict(self._items())
@@ -123,7 +124,8 @@ class _MapDict(_Adapter, MutableMapping[K, V]):
         return default if value is None else value
 
     def _items(self) -> Iterator[tuple[K, V]]:
-        return iter(self._handle.items())
+        items: Iterable[tuple[K, V]] = self._handle.items()
+        return iter(items)
 
     def _take(self, key: K) -> Any:
         return self._handle.remove(key)
@@ -141,7 +143,8 @@ class _CacheDict(_MapDict[K, V]):
         return _look_up(self._handle.get, key) is not None
 
     def _items(self) -> Iterator[tuple[K, V]]:
-        return iter(self._handle._iterate(self._handle._awaited._list_entries))
+        items: Iterable[tuple[K, V]] = self._handle._iterate(self._handle._awaited._list_entries)
+        return iter(items)
 
     def _take(self, key: K) -> Any:
         value = self._handle.get(key)  # no command returns the removed value
@@ -180,7 +183,8 @@ class SetAdapter(_Adapter, MutableSet[V]):
         return bool(_look_up(self._handle.contains, value))
 
     def __iter__(self) -> Iterator[V]:
-        return iter(self._handle.members())
+        members: Iterable[V] = self._handle.members()
+        return iter(members)
 
     def __copy__(self) -> set[V]:
         return set(self)

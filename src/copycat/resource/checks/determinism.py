@@ -98,7 +98,8 @@ def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
 
 def _all_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     cls: Any = type(machine)
-    return _search(cls, tuple((name, type(each)) for name, each in vars(machine).items()))
+    initial: _AttributeClasses = tuple((name, type(each)) for name, each in vars(machine).items())
+    return _search(cls, initial)
 
 
 def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
