@@ -53,8 +53,8 @@ test-long: $(STAMP)  ## Run CI's other tests: many seeds, real servers, old rele
 
 nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, each Python, Wine
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m nightly $(ARGS)
-	@$(BIN)/python -m tools.versions --quick
 	@$(BIN)/python -m tools.windows --quick
+	@$(BIN)/python -m tools.versions --quick $(VERSIONS_ARGS)
 
 versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
@@ -107,8 +107,11 @@ calls: $(STAMP)
 release: check
 	@$(BIN)/python -m tools.release.build $(ARGS)
 
+$(VENV)/.docs: requirements-docs.lock $(STAMP)
+	@$(INSTALL) --quiet -r requirements-docs.lock && touch $@
+
 # Each of these extras has dozens of packages that nothing else needs.
-$(addprefix $(VENV)/., docs mutation fuzzing judges): $(VENV)/.%: $(STAMP)
+$(addprefix $(VENV)/., mutation fuzzing judges): $(VENV)/.%: $(STAMP)
 	@$(INSTALL) --quiet --no-build-isolation -e '.[$*]' && touch $@
 
 # Creates .venv, and runs the commands in INSTALL_STEPS. Their log is printed only after a failure.
