@@ -4,6 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:  # from release.yml
 
 permissions:
   contents: read
@@ -17,8 +18,10 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v7
-      - uses: actions/setup-python@v7
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
           python-version: "3.11"
       - run: make check docs
@@ -30,27 +33,34 @@ jobs:
         os: [ubuntu-latest, macos-latest]
         python: ["3.11", "3.15"]  # the oldest and the newest supported version
         include:
+          - os: ubuntu-latest  # only this image has all other programs that tests need: Chromium, kubectl and Node
+            skips: --strict-skips
           - os: ubuntu-24.04-arm  # ARM has no local reads, so every read is a query
             python: "3.14"
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v7
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
         with:
+          persist-credentials: false
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
-      - uses: actions/setup-python@v7
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
           python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: requirements-dev.lock
-      - name: Install the servers that tests compare Copycat with
+      - name: Install the programs that tests need
         if: runner.os == 'Linux'
-        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends etcd-server redis-server
-      - name: Install the servers that tests compare Copycat with
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends etcd-server prometheus redis-server strace
+      - name: Install the programs that tests need
         if: runner.os == 'macOS'
         run: brew install etcd redis
-      - run: make test
-      - run: make test-long
+      - run: make docs  # for the tests of the site's search
+        if: matrix.skips
+      - run: make test ARGS=${{ matrix.skips }}
+      - run: make test-long ARGS=${{ matrix.skips }}
 
   # Experimental: these tests have passed under Wine (`make windows`), but have not yet run on Windows itself.
   windows:
@@ -62,8 +72,10 @@ jobs:
     timeout-minutes: 60
     steps:
       - run: git config --global core.symlinks true  # the package links to the runbooks in the manual
-      - uses: actions/checkout@v7
-      - uses: actions/setup-python@v7
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
           python-version: ${{ matrix.python }}
           cache: pip

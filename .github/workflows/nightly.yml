@@ -4,6 +4,7 @@ on:
   schedule:
     - cron: "17 2 * * *"
   workflow_dispatch:
+  workflow_call:  # from release.yml
 
 permissions:
   contents: read
@@ -11,12 +12,13 @@ permissions:
 jobs:
   nightly:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v7
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
         with:
+          persist-credentials: false
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
-      - uses: actions/setup-python@v7
+      - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
           python-version: |  # the last one is the default, and `make versions` finds the others
             3.15
@@ -26,7 +28,11 @@ jobs:
             3.11
           cache: pip
           cache-dependency-path: requirements-dev.lock
-      - uses: mamba-org/setup-micromamba@v2  # it installs Windows Python
-      - name: Install Wine, and the servers that tests compare Copycat with
-        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends etcd-server redis-server wine wine64
-      - run: make nightly
+      - name: Install micromamba, which installs Windows Python
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476  # v3.0.0
+      - name: Install the programs that tests need
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends etcd-server prometheus redis-server strace wine wine64
+      - run: make docs  # for the tests of the site's search
+      - run: make nightly ARGS=--strict-skips

@@ -2,7 +2,8 @@
 
 The wheel, the source archive and the release notes are written to `dist`. The release is then installed from each
 archive and from a git URL, each time into a new virtual environment, where the README's programs must run.
-The release workflow repeats these steps with `--tag`, and publishes the archives.
+The release workflow repeats these steps with `--tag`. It publishes the archives and the notes once CI and the nightly
+run have passed for the same commit.
 """
 
 import os
@@ -27,14 +28,14 @@ WHEEL: Final = DIST / f"{DISTRIBUTION_NAME}-py3-none-any.whl"
 SOURCE_ARCHIVE: Final = DIST / f"{DISTRIBUTION_NAME}.tar.gz"
 NOTES_FILE: Final = DIST / f"{DISTRIBUTION_NAME}.md"
 RELEASE_TESTS: Final = ("tests/test_package.py", "tests/releases")
-"""The tests to run before a release: those of the package, and those of compatibility with earlier releases."""
+"""The tests of the package and of compatibility. Their `long` cases are left to CI and the nightly run."""
 EXAMPLE_TIMEOUT_SECONDS: Final = 60
 
 NEXT_STEPS_TEMPLATE: Final = """
 {wheel}
 {source}
 {notes}
-are ready. Nothing is published. This tag starts the workflow that publishes the release on PyPI:
+are ready. Nothing is published. This tag starts the workflow that tests the release, and publishes it on PyPI:
 
   git tag --annotate v{release} {commit} --message "Copycat {release}" && git push origin v{release}
 
