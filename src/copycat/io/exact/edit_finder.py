@@ -656,6 +656,7 @@ def find_class_edits(
     """Say how the present classes misread the `objects` that were pickled with a schema of `describe_classes`."""
     if describe_classes(classes) in (schema, ""):
         return []
+    # The ordinary comparison applies to an imaginary state machine that has one attribute for each class.
     attributes = dict(zip(decode_schema(schema).attributes, classes, strict=True))
     declared = Declarations(
         cls=object, attributes={**attributes}, pickles=True, has_varying_default=has_varying_default

@@ -1,6 +1,7 @@
-"""Handles a result that both encodings have refused: replaces what stands for plain values, or names the obstacle.
+"""Handles a result or an argument that both encodings have refused.
 
-The obstacle in a refused argument is found in the same way.
+`to_plain_result` converts values such as numpy's scalars, so that a second attempt may succeed. `find_obstacle` names
+the part of a value that cannot be encoded.
 
 The failure of a command is replicated state. Its message therefore depends on neither the order of a set nor the name
 of a module, and changes only with a new feature level.
@@ -30,8 +31,9 @@ class Wording(enum.Enum):
 
 
 def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int = 0) -> Any:
-    """Return a copy with Python's scalars for numpy's, lists for dict views, and a Decimal for an empty `sum`.
+    """Return a copy of a result in which plain values replace their equivalents.
 
+    A numpy scalar becomes a Python scalar, a dict view becomes a list, and the `sum` of no Decimals becomes a Decimal.
     A member of an Enum that extends `str` or `int` becomes its value where the annotation asks for that.
 
     Args:
@@ -59,6 +61,7 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
 
 def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], wording: Wording) -> str:
     """Describe the innermost part of a value that cannot be encoded, and suggest a fix if one is known."""
+    # Descend into the first part that is refused on its own. A value without such a part is itself the obstacle.
     path = "$"
     visited = set[int]()
     while id(value) not in visited and len(visited) < _DEPTH_MAX:

@@ -22,6 +22,7 @@ def find_hook_effect(machine: type, record: type) -> HookEffect:
     with logging_search_errors(machine):
         search = _Search(machine, ())
         left = [_HookSource(each, record, each.__code__.co_varnames[0]) for each in _hook_methods(record)]
+        # The search follows calls from the hooks, and tracks the parameter that holds the record in each function.
         visited = set[tuple[FunctionType, str]]()
         for source in left:  # the list grows during the iteration
             if any(search._changed_globals(source)):
@@ -80,6 +81,7 @@ class _HookSource(_Source):
             return None
         arguments = [ast.unparse(each) for each in call.args]
         receiver = None
+        # Add the implicit first argument of a method, so that arguments and parameters match by position.
         if isinstance(call.func, ast.Attribute) and type(target) is not staticmethod and function.__code__.co_argcount:
             owner = self.resolve(call.func.value)
             if type(target) is classmethod:
