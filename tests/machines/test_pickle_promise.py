@@ -17,7 +17,9 @@ from copycat.io.comparison import attributes_of
 from copycat.io.exact.guesses import StrictTrial
 from copycat.io.exact.pickles import PickleFallback
 from copycat.raft.machine.failures import EditedClassError
+from copycat.raft.machine.snapshot import SnapshotRecordKind
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.wire import decode_chunks
 from copycat.raft.server.start_check import edit_check_of, may_be_undone
 from copycat.resource.checks.edited_code import _digests
 from copycat.util.users_code import is_users_module
@@ -180,6 +182,8 @@ def test_hook_that_only_counts_its_records_keeps_the_guard(shop):
         ("hmac.new(b'k', digestmod='md5')", ""),
         ("None", "self.item._helper = hmac.new(b'k', digestmod='md5')"),
         ("None", "self.item._helper = Plain(lambda: 1)"),
+        ("threading.local()", "self.item._helper.depth = 0"),
+        ("functools.partial(lambda known: known.setdefault(1, 2), {})", "self.item._helper()"),
         ("self.compiled = None", "self.item.compiled = lambda: 1; self.other = Plain()"),
         ("None", "self.item._helper = self.item._Item__hidden"),  # it can be pickled, but not unpickled
     ],
@@ -265,12 +269,6 @@ HIDDEN = "del Status, Right, Spot, Line"
         ("row", "seat", "lost the field 'row'"),
         ("float", "decimal.Decimal", r"float \| Decimal"),
         ("= None", "= None; id: uuid.UUID = field(default_factory=uuid.uuid4)", "constant default"),
-        ("Spot(3)]", "Spot(3)]; self.notes = []\n    notes = []", "if that value is immutable"),
-        (
-            "    def __init__(self):\n        self.parts",
-            "    all = ()\n    def __init__(self, all): self.all",
-            "'parts'",
-        ),
         ("tags: list", "tags: dict", "holds a list"),
         ("tags: list", "tags: dict | None", "holds a list"),
         ("= None", "= None; day: object = field(default_factory=datetime.date.today)", "constant default"),
@@ -313,13 +311,26 @@ def test_allowed_edit_of_such_a_class_is_read_in_both_directions(shop, old, new)
     assert cluster.machines[0].item.parts[0].cents == 7.5
 
 
-def test_new_attribute_of_an_installed_class_refuses_only_a_start(shop, site_packages):
+def report_of_start(cluster, cls):
+    """Start a member with an edited class, and return the problem in its status."""
+    cluster.restart(0, cls)
+    machines = cluster.members[0].executor.machines
+    assert may_be_undone(machines)
+    (report,) = edit_check_of(machines).misreadings(has_peers=False)
+    return report
+
+
+def refusal_of_start(cluster, cls):
+    with pytest.raises(CopycatError) as caught:
+        cluster.restart(0, cls)
+    return str(caught.value)
+
+
+def test_new_attribute_of_an_installed_class_is_only_reported(shop, site_packages):
     cluster = restarted(shop(MODELS, folder=site_packages("old")))
     edited = shop(MODELS.replace("Spot(3)]", "Spot(3)]; self.note = ''"), folder=site_packages("new"))
-    cluster.members[0].start(edited)
 
-    with pytest.raises(EditedClassError, match="lack the attribute 'note'"):
-        cluster.restart(0, edited)
+    assert "lack the attribute 'note'" in report_of_start(cluster, edited)
 
 
 def test_digests_omit_other_installed_packages_as_in_release_0_13(shop, site_packages):
@@ -423,6 +434,7 @@ class Item:
     def __post_init__(self):
         %s
 def stamp(item): item.notes.append("made")
+RATES = {1: [1]}
 """
 MANY = "self.item = [Item() for _ in range(3)]; first = self.item[0]; "
 
@@ -436,6 +448,9 @@ MANY = "self.item = [Item() for _ in range(3)]; first = self.item[0]; "
         "self.rule = functools.partial(max, self.size); self.lock = threading.Lock()",
         "self.rule = Plain; self.notes.append(len(self.lines))",
         "self.lines[1].rule = max",
+        "stamp(self); self.rule = max",
+        "self.rates = RATES; self.rule = [min, max][self.rates[1][0]]",
+        "self.recent = collections.deque([1], 2); self.rule = [min, max][self.recent.maxlen - 1]",
     ],
 )
 def test_unchanged_functions_need_no_trial_restore(shop, monkeypatch, hook):
@@ -470,6 +485,71 @@ def test_function_that_the_hook_would_not_assign_again_is_kept(shop, hook, chang
     machines = restarted(shop(ORDERS % hook, MANY + change)).machines
 
     assert [eval(check, {"first": each.item[0]}) for each in machines] == [True, True]
+
+
+SHARING = "self.other = {1: Line()}; notes = []; self.item = [Item(1, notes, self.other) for _ in range(300)]; "
+
+
+@pytest.mark.parametrize(
+    ("hook", "change", "check"),
+    [
+        ("self.rule = max if self.notes else min", "notes.append(1)", "last.rule is min"),
+        ("self.lines[1].rule = max", "self.other[1].rule = min", "last.lines[1].rule is min"),
+        ("if not self.size: self.lines[1].rule = max", "self.item[-1].size = 0", "last.lines[1].rule is min"),
+        ("self.notes.append(1); self.rule = max", "pass", "len(last.notes) == 300"),
+    ],
+)
+def test_hook_that_uses_shared_objects_changes_neither_the_live_nor_the_restored_state(shop, hook, change, check):
+    machines = restarted(shop(ORDERS % hook, SHARING + change)).machines
+
+    assert [eval(check, {"last": each.item[-1]}) for each in machines] == [True, True]
+
+
+def test_function_that_a_validator_chooses_by_a_changed_private_attribute_is_kept(shop):
+    models = """
+    class Item(pydantic.BaseModel):
+        _mode: int = 0
+        _rule: object
+        @pydantic.model_validator(mode="after")
+        def choose(self):
+            self._rule = [min, max][self._mode]
+            return self
+    """
+
+    assert restarted(shop(models, "self.item = Item(); self.item._mode = 1")).machines[0].item._rule is min
+
+
+def stored_parts(cluster):
+    """Return the parts of the resource in the first member's snapshot, which an export would hold."""
+    parts = []
+    for kind, *fields in decode_chunks(cluster.members[0].chunks):
+        if kind == SnapshotRecordKind.MACHINE:
+            parts = []
+        elif kind == SnapshotRecordKind.PART:
+            parts.append(fields[0])
+    return parts
+
+
+@pytest.mark.parametrize("other", ["[5]", "first.notes", "[[5]] * 2; first.lines = self.item[1].lines"])
+def test_state_that_release_0_13_does_not_pickle_is_imported_without_unpickling(shop, monkeypatch, caplog, other):
+    fill = f"first.rule = max; first.notes.append(5); self.other = {other}"
+    cluster = restarted(cls := shop(ORDERS % "self.rule = min", MANY + fill))
+    assert is_pickled(cluster)
+    parts = stored_parts(cluster)
+    target = Members(cls).members[0].host
+    monkeypatch.setattr(PickleFallback, "_unpickler", None)
+    target.restore(parts)
+
+    live = cluster.machines[1]
+    live.item[0].rule = min  # as in release 0.13
+    assert graph_of([target.machine.item, target.machine.other]) == graph_of([live.item, live.other])
+    assert "without what only pickle keeps" in caplog.text
+
+
+def test_state_with_a_plain_class_beside_a_changed_function_is_not_imported(shop):
+    cluster = restarted(cls := shop(ORDERS % "self.rule = min", MANY + "first.rule = max; self.other = Plain()"))
+    with pytest.raises(SnapshotError, match="only the snapshot of a member"):
+        Members(cls).members[0].host.restore(stored_parts(cluster))
 
 
 def test_closure_with_another_value_fails_the_snapshot(shop):
@@ -532,6 +612,88 @@ def test_unpicklable_index_that_is_created_on_first_use_is_only_reported(shop, e
     assert "cannot be pickled" in problems_of(restarted(shop(ORDERS % "self._index = None", MANY + fill)))
 
 
+FIRST_USE = """
+class Ranked(list):
+    def __init__(self, items=()): self += items; self.key = lambda: 1
+@dataclass
+class Item:
+    lines: list = field(default_factory=lambda: [1, 2])
+    def __post_init__(self): self._held = self.__own = None; self.rules = {}
+    def empty(self): return Ranked()
+    def doubled(self): return Ranked(2 * each for each in self.lines)
+    def use(self, n):
+        %s
+"""
+NEW_TABLE = "if self._held is None: self._held = collections.defaultdict(lambda: len(self.lines))|"
+
+
+def used_once(shop, body):
+    models = FIRST_USE % body.replace("|", "\n        ")
+    return shop(models, "self.item = Item(); self.item.use(3)")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "if self._held is None: self._held = self.doubled()|return sum(self._held)",
+        "self._held = self._held or Ranked([7, 8])|return sum(self._held)",
+        "if self._held: return len(self._held)|self._held = Ranked()|for e in 'ab': self._held.append(e)|return 2",
+        "if not self._held: self._held = self.doubled()|self.lines += [n]; self._held += [2*n]|return sum(self._held)",
+        "if self._held is None: self._held = Ranked()|self._held.clear(); self._held.extend(self.lines)|return 1",
+        NEW_TABLE + "if n not in self._held: self._held[n] = n * n|return self._held[n]",
+        NEW_TABLE + "if (v := self._held.get(n)) is None: v = self._held[n] = n * n|return v",
+        "try: return self.rules[n]()|except KeyError: self.rules[n] = lambda: n|return n",
+        "return self.rules.setdefault(n, lambda: n)()",
+        "if not hasattr(self, 'rule'): self.rule = lambda: 5|return self.rule()",
+    ],
+)
+def test_unpicklable_value_that_is_computed_on_first_use_is_only_reported(shop, body):
+    cluster = restarted(used_once(shop, body))
+    restored, live = cluster.machines
+
+    assert "cannot be pickled" in problems_of(cluster)
+    assert restored.item.use(3) == live.item.use(3)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "if self._held is None: self._held = self.empty()|if n not in self._held: self._held.append(n)",
+        "held = self.__own = self.__own or Ranked()|held.append(n)",
+        "self.held.append(n)\n    @property\n    def held(self):|self._held = self._held or Ranked()|return self._held",
+        "if self._held is None: self._held = (each for each in range(9))|return next(self._held)",
+        NEW_TABLE + "self._held[n] += 1",
+        NEW_TABLE + "self._held[n] = self._held.get(n, 0) + 1|return self._held[n]",
+        "self.rules[n] = lambda: n",
+        "self.rule = lambda: n",
+    ],
+)
+def test_unpicklable_collection_that_commands_fill_fails_the_snapshot(shop, body):
+    with pytest.raises(SnapshotError, match="The log is kept"):
+        restarted(used_once(shop, body))
+
+
+def test_table_of_callable_objects_that_has_grown_fails_the_snapshot_as_in_release_0_13(shop):
+    models = "class Rule(Plain):\n    def __call__(self): ...\n" + HOOKED.format("self.rules = {}")
+    with pytest.raises(SnapshotError, match="The log is kept"):
+        restarted(shop(models, "self.item = Item(); self.item.rules.setdefault(1, Rule(lambda: 1))()"))
+
+
+def test_helper_of_an_installed_application_may_compute_a_public_attribute_on_first_use(shop, site_packages):
+    models = HOOKED.format("self.box = Plain(); self.box.key = lambda: 1")
+    cls = shop(models, "self.item = Item(); self.item.box.content = 1", folder=site_packages("app"))
+
+    assert "cannot be pickled" in problems_of(restarted(cls))
+
+
+def test_lookup_in_an_installed_table_of_constants_is_no_comparison(shop, site_packages):
+    models, fill = "TIERS = {1: Plain()}", "self.item = TIERS[1]"
+    assert "as a copy" in problems_of(restarted(shop(models, fill, "1 in TIERS", folder=site_packages("used"))))
+
+    with pytest.raises(SnapshotError, match="the Plain in TIERS"):
+        restarted(shop(models, fill, "self.item is TIERS[1]", folder=site_packages("compared")))
+
+
 CONTACTS = """
 class Item(pydantic.BaseModel):
     quota: pydantic.ByteSize = pydantic.ByteSize(5)
@@ -586,31 +748,56 @@ OWN_STATE = "@dataclass\nclass Item:\n    cents: int = 0\n    def __getstate__(s
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "expected"),
+    ("old", "new", "expected", "start"),
     [
-        (PLAIN_ITEM, PLAIN_ITEM + "        self.amount = 0\n", {"cents": 7, "amount": 1}),
-        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount"), {"amount": 8}),
-        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount") + "    amount = 0\n", {"amount": 8}),
+        (PLAIN_ITEM, PLAIN_ITEM + "        self.amount = 0\n", {"cents": 7, "amount": 1}, refusal_of_start),
+        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount"), {"amount": 8}, refusal_of_start),
+        (PLAIN_ITEM, PLAIN_ITEM.replace("cents", "amount") + "    amount = 0\n", {"amount": 8}, report_of_start),
         (
             PLAIN_ITEM,
             PLAIN_ITEM.replace("cents", "amount") + "    def __setstate__(self, state): vars(self).update(state)\n",
             {"amount": 8},
+            report_of_start,
         ),
-        (OWN_STATE, OWN_STATE.replace("cents", "amount") + "    __renamed__ = {'cents': 'amount'}\n", {"amount": 8}),
+        (
+            OWN_STATE,
+            OWN_STATE.replace("cents", "amount") + "    __renamed__ = {'cents': 'amount'}\n",
+            {"amount": 8},
+            refusal_of_start,
+        ),
     ],
     ids=["new", "renamed", "with a default", "with another setstate", "record with getstate"],
 )
-def test_code_in_the_advice_keeps_the_data_through_later_restarts(shop, old, new, expected):
+def test_code_in_the_advice_keeps_the_data_through_later_restarts(shop, old, new, expected, start):
     cluster = restarted(shop(old, "self.item = Item(7); self.other = Plain(self.item)"))
-    with pytest.raises(CopycatError) as caught:
-        cluster.restart(0, shop(new))
-    advice = re.search("`(def .*?)`", str(caught.value))[1].replace("...", "0")
+    advice = re.search("`(def .*?)`", start(cluster, shop(new)))[1].replace("...", "0")
 
     cluster.restart(0, shop(f"{new}    {advice}"))
     cluster.machines[0].item.amount += 1
     cluster.restart(0, snapshots=True)
 
     assert vars(cluster.machines[0].item) == expected
+
+
+def test_each_stored_object_gets_its_own_copy_of_a_mutable_default(shop):
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = [Item(1), Item(2)]"))
+    cluster.restart(0, shop(PLAIN_ITEM + "        self.tags = {1: []}\n    tags = {1: []}"))
+    cluster.machines[0].item[0].tags[1].append("gift")
+    cluster.restart(0, snapshots=True)
+
+    assert [vars(each)["tags"] for each in cluster.machines[0].item] == [{1: ["gift"]}, {1: []}]
+
+
+@pytest.mark.parametrize("default", ["0", "[]"])
+def test_advice_for_a_rename_destroys_no_value_after_the_report_was_ignored(shop, default):
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = [Item(1), Item(2)]"))
+    new = PLAIN_ITEM.replace("cents", "amount") + f"    amount = {default}\n"
+    advice = re.search("`(def .*?)`", report_of_start(cluster, shop(new)))[1]
+    cluster.machines[0].item[1].amount = 5
+    cluster.members[0].snapshot()
+    cluster.restart(0, shop(f"{new}    {advice}"))
+
+    assert [*map(vars, cluster.machines[0].item)] == [{"amount": 1}, {"cents": 2, "amount": 5}]
 
 
 @pytest.fixture(params=[True, False], ids=["0.14", "0.13"])
@@ -627,22 +814,27 @@ SLOTS_ITEM = "class Item:\n    __slots__ = ('cents',)\n    def __init__(self, ce
 
 @pytest.mark.usefixtures("lists_optional_names")
 @pytest.mark.parametrize(
-    ("old", "new", "expected"),
+    ("old", "new", "expected", "start"),
     [
-        (PLAIN_ITEM, RECORD_ITEM, {"amount": 7}),
-        (PLAIN_ITEM, RECORD_ITEM.replace(" = 0", ""), {"amount": 7}),
-        (PLAIN_ITEM, RECORD_ITEM + "    __renamed__ = {'cents': 'amount'}\n", {"amount": 7}),
-        (PLAIN_ITEM, "@dataclass(slots=True)\nclass Item:\n    cents: int\n", {"cents": 7}),
-        (SLOTS_ITEM, SLOTS_ITEM.replace("cents", "amount"), {"amount": 7}),
-        (SLOTS_ITEM, SLOTS_ITEM.replace(",)", ", 'tax')").replace("= cents", "= self.tax = 1"), {"cents": 7, "tax": 0}),
+        (PLAIN_ITEM, RECORD_ITEM, {"amount": 7}, report_of_start),
+        (PLAIN_ITEM, RECORD_ITEM.replace(" = 0", ""), {"amount": 7}, report_of_start),
+        (PLAIN_ITEM, RECORD_ITEM + "    __renamed__ = {'cents': 'amount'}\n", {"amount": 7}, refusal_of_start),
+        (PLAIN_ITEM, "@dataclass(slots=True)\nclass Item:\n    cents: int\n", {"cents": 7}, refusal_of_start),
+        (SLOTS_ITEM, SLOTS_ITEM.replace("cents", "amount"), {"amount": 7}, refusal_of_start),
+        (
+            SLOTS_ITEM,
+            SLOTS_ITEM.replace(",)", ", 'tax')").replace("= cents", "= self.tax = 1"),
+            {"cents": 7, "tax": 0},
+            refusal_of_start,
+        ),
     ],
     ids=["record", "no default", "declared", "gains slots", "renamed slot", "new slot"],
 )
-def test_advice_for_new_records_and_for_slots_keeps_the_data(shop, old, new, expected):
+def test_advice_for_new_records_and_for_slots_keeps_the_data(shop, old, new, expected, start):
     cluster = restarted(shop(old, "self.item = Item(7)"))
-    with pytest.raises(CopycatError) as caught:
-        cluster.restart(0, shop(new))
-    advice = re.search("`(def .*?)`", str(caught.value))[1].replace("...", "0").replace("its new name", "amount")
+    advice = (
+        re.search("`(def .*?)`", start(cluster, shop(new)))[1].replace("...", "0").replace("its new name", "amount")
+    )
 
     cluster.restart(0, shop(f"{new}    {advice}"))
     cluster.restart(0, snapshots=True)
@@ -673,8 +865,7 @@ def test_rename_of_an_attribute_that_only_commands_assign_is_noticed(shop, body,
     assert "has lost" not in caplog.text
     edited = shop("", "self.amount += 7" if body else "self.amount = 7", more=body)
     if lists_optional_names:
-        with pytest.raises(EditedClassError, match="has lost the attribute 'cents'"):
-            cluster.restart(0, edited)
+        assert "has lost the attribute 'cents'" in report_of_start(cluster, edited)
     else:
         cluster.restart(0, edited)
     advice = re.search("__renamed__ = {.*?}", caplog.text)[0]

@@ -35,6 +35,9 @@ class Effect(Enum):
     UNREADABLE = auto()
     """Reading the data fails, with advice of its own."""
 
+    SUSPECTED = auto()
+    """Pickled data may get another meaning, but the edit may also be harmless. No stored value is dropped."""
+
     INTENDED = auto()
     """The data is dropped or changed, presumably on purpose."""
 

@@ -3,6 +3,9 @@
 A snapshot lists the attributes that each class gave a new object. If the class now gives it others, the loaded objects
 show whether a `__setstate__` has made up for that. It also lists the optional attributes, which an object has only once
 a command assigns them. Their absence proves nothing, unless the object holds an attribute that the class has lost.
+
+A rename looks like the removal of one attribute and the addition of another, and a program may read a new attribute
+with `getattr`. Release 0.13 runs such programs, so most findings are only reported. The objects keep all stored values.
 """
 
 import dis
@@ -10,6 +13,8 @@ import enum
 import inspect
 import re
 from collections.abc import Collection, Hashable, Iterable, Iterator
+from contextlib import suppress
+from copy import deepcopy
 from functools import lru_cache
 from types import FunctionType, MemberDescriptorType
 from typing import Any
@@ -48,7 +53,8 @@ def optional_names(cls: type, machine: type) -> set[str]:
 
 
 def _members_of(cls: type, machine: type) -> list[tuple[str, Any]]:
-    return [each for base in cls.__mro__ if is_users_module(base.__module__, machine) for each in vars(base).items()]
+    bases = [each for each in cls.__mro__ if is_users_module(each.__module__, machine)]
+    return [member for base in bases for member in vars(base).items()]
 
 
 def _methods_of(cls: type, machine: type) -> list[FunctionType]:
@@ -67,12 +73,8 @@ def find_unused_attributes(machine: Any, undeclared: set[str], recorded: list[st
     """
     cls: Any = type(machine)
     known = set(vars(machine) if recorded is None else recorded)
-    methods = _methods_of(cls, cls)
-    globals_read = [each.__globals__.get(name) for each in methods for name in each.__code__.co_names]
-    codes = [each.__code__ for each in (*methods, *globals_read) if type(each) is FunctionType]
-    used = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
+    used, assigned = _names_in_methods(cls)
     # A new value in the body of the class is a constant, unless some code assigns it, as in `self.amount += 1`.
-    assigned = {step.argval for code in codes for step in dis.get_instructions(code) if step.opname == "STORE_ATTR"}
     gained = sorted((optional_names(cls, cls) & assigned) - known - undeclared)
     lost = sorted((undeclared & known).difference(used, dir(cls), declared_renames(cls)))
     for name in lost if gained or recorded else ():
@@ -81,67 +83,98 @@ def find_unused_attributes(machine: Any, undeclared: set[str], recorded: list[st
             text += ". For a rename, write the new name instead of None"
         elif not all(hasattr(machine, each) for each in gained):
             text += ". The new name needs a default in the body of the class"
-        yield Finding(effect=Effect.MISREAD if gained and recorded else Effect.INTENDED, text=text)
+        if gained:
+            text += ". If a snapshot already holds both names, merge their values in a command instead"
+        yield Finding(effect=Effect.SUSPECTED if gained and recorded else Effect.INTENDED, text=text)
 
 
-def find_missing_attributes(
-    cls: Any, gained: set[str], optional: set[str], lost: set[str], objects: Collection[object], *, sets_state: bool
+def _names_in_methods(machine: type) -> tuple[set[str], set[str]]:
+    """Return the names that a state machine's methods and their helpers mention, and the attributes they assign."""
+    functions = _methods_of(machine, machine)
+    for method in [*functions]:
+        globals_read = map(method.__globals__.get, method.__code__.co_names)
+        functions += [each for each in globals_read if type(each) is FunctionType]
+    used = set[str]()
+    assigned = set[str]()
+    for code in (each.__code__ for each in functions):
+        used.update(code.co_names)
+        used.update(each for each in code.co_consts if type(each) is str)  # as in `getattr(self, "cents")`
+        assigned.update(each.argval for each in dis.get_instructions(code) if each.opname == "STORE_ATTR")
+    return used, assigned
+
+
+def check_new_attributes(
+    cls: Any,
+    gained: set[str],
+    optional: set[str],
+    lost: set[str],
+    objects: Collection[object],
+    *,
+    sets_state: bool,
+    was_record: bool,
 ) -> Iterator[Finding]:
-    """Yield a finding for each new attribute of a class that its loaded objects lack, unless a default suffices.
+    """Yield a finding for each new attribute that the loaded objects lack, and give each a copy of a mutable default.
 
-    UNREADABLE fails the restore, MISREAD refuses only a start, and INTENDED is only logged.
+    UNREADABLE fails the restore, MISREAD refuses only a start, SUSPECTED shows in the status, and INTENDED is logged.
 
     Args:
         gained: The attributes that only the present class gives its objects.
         optional: The `optional_names` that only the present class has.
         lost: The attributes that only the stored class gave them.
         sets_state: Whether the class has a `__setstate__` of its own.
+        was_record: Whether the stored class had fields.
     """
     renames = declared_renames(cls)
     fields = record_class(cls).stored_names if has_fields(cls) else {}
     for name in sorted(gained | optional):
-        default = getattr(cls, name, ABSENT)
+        default: Any = getattr(cls, name, ABSENT)
+        is_slot = isinstance(default, MemberDescriptorType)
         # `attributes_of` would return the default of a field.
-        is_field_in_dict = name in fields and cls.__dictoffset__ and not isinstance(default, MemberDescriptorType)
-        tables = (vars(each) if is_field_in_dict else attributes_of(each) for each in objects)
-        held = max((each for each in tables if name not in each), key=lambda e: len(lost & e.keys()), default=None)
-        if held is None:
+        get_attributes = vars if name in fields and cls.__dictoffset__ and not is_slot else attributes_of
+        lacking = [each for each in objects if name not in get_attributes(each)]
+        is_property = hasattr(default, "__get__") and not is_slot
+        if not lacking or is_property:
             continue
-        class_of_default: Any = type(default)
-        lacks_default = default is ABSENT or isinstance(default, MemberDescriptorType)
-        if hasattr(default, "__get__") and not lacks_default:  # a property computes it
+        held = set[str]().union(*(lost.intersection(get_attributes(each)) for each in lacking))
+        former_names = sorted(each for each in held if renames.get(each, name) == name)
+        if name not in gained and not former_names:
             continue
-        former_names = sorted(each for each in lost & held.keys() if renames.get(each, name) == name)
-        # A default would hide the values of a renamed attribute. But one release may also remove an attribute and add
-        # another, so a refusal needs a further sign.
-        is_renamed = bool(former_names) and (name in renames.values() or name in fields or _is_required(cls, name))
-        if name not in gained and not is_renamed:
-            if not former_names:
-                continue
-            effect = Effect.INTENDED
-        elif (
-            lacks_default
-            and name in gained
-            and not (sets_state or name in fields or is_in_site_packages(cls.__module__))
-        ):
+        lacks_default = name in gained and (default is ABSENT or is_slot)
+        lacks_value = lacks_default and not sets_state
+        is_copied = name in gained and not isinstance(default, Hashable) and _copy_default(lacking, name, default)
+        breaks_rule_for_fields = was_record and name in fields and (former_names or lacks_value)
+        hides_renamed_values = former_names and name in renames.values()
+        advice = _advise(cls, name, former_names, is_copied=is_copied)
+        if lacks_value and name not in fields and not is_in_site_packages(cls.__module__):
             effect = Effect.UNREADABLE  # this also halts a follower, so it applies only where it did in release 0.13
-        elif is_renamed or (not sets_state and (lacks_default or not isinstance(default, Hashable))):
+        elif breaks_rule_for_fields or hides_renamed_values:
             effect = Effect.MISREAD
-        elif former_names or lacks_default or has_identity(class_of_default):
+        elif former_names or lacks_default:
+            effect = Effect.SUSPECTED
+        elif is_copied:
             effect = Effect.INTENDED
+            advice = "each gets its own copy of the default in the body of the class"
+        elif has_identity(default.__class__):  # it may be a marker, which a copy would not equal
+            effect = Effect.SUSPECTED
         else:
             continue
-        text = f"the stored objects of {cls.__qualname__} lack the attribute {name!r}"
-        yield Finding(effect=effect, text=f"{text}: {_advise(cls, name, former_names)}")
+        text = f"the stored objects of {cls.__qualname__} lack the attribute {name!r}: {advice}"
+        yield Finding(effect=effect, text=text)
 
 
-def _is_required(cls: type, name: str) -> bool:
-    """Return whether each caller of the constructor must give an attribute a value, so that no default fits."""
-    parameter = inspect.signature(cls.__init__).parameters.get(name.lstrip("_"))  # type: ignore[misc]  # of a class
-    return parameter is not None and parameter.default is parameter.empty
+def _copy_default(objects: list[object], name: str, default: object) -> bool:
+    """Give each object a copy of a default such as `tags = []`, and return whether that was possible.
+
+    The objects would otherwise share the list in the class, which no snapshot holds.
+    """
+    with suppress(Exception):  # users' `__deepcopy__` may raise anything
+        for each in objects:
+            object.__setattr__(each, name, deepcopy(default))
+        return True
+    return False
 
 
-def _advise(cls: type, name: str, former_names: list[str]) -> str:
+def _advise(cls: type, name: str, former_names: list[str], *, is_copied: bool) -> str:
     if has_fields(cls) and name not in record_class(cls).stored_names:  # records are loaded without `__setstate__`
         advice = "make it a field with a default, or a cached_property if it never changes"
         if former_names:
@@ -151,7 +184,7 @@ def _advise(cls: type, name: str, former_names: list[str]) -> str:
     if not former_names:
         return advice if _has_slots(cls) else f"{advice}, or `{name} = ...` in the class if that value is immutable"
     former = repr(former_names[0]) if len(former_names) == 1 else "its former name"
-    rename = _advise_rename(cls, former, name)
+    rename = _advise_rename(cls, former, name, is_copied=is_copied)
     if name in declared_renames(cls).values():
         return f"__renamed__ does not apply to them, so {rename}"
     return f"if it was called {' or '.join(map(repr, former_names))}, {rename}. If it is new, {advice}"
@@ -168,12 +201,22 @@ def advise_on_failed_load(error: Exception, classes: Iterable[type]) -> str:
     return "use the versions of its classes that have stored it, or correct their __reduce__"
 
 
-def _advise_rename(cls: type, former: str, name: str) -> str:
-    return _advise_setstate(cls, f"{{{name!r} if k == {former} else k: v for k, v in state.items()}}")
+def _advise_rename(cls: type, former: str, name: str, *, is_copied: bool = False) -> str:
+    # After a start that was only warned, an object may have a value under each name. Neither may replace the other.
+    is_unused = f"{name!r} not in state"
+    items = "state.items()"
+    if is_copied:  # the former value comes first in `state`, and must replace an unchanged copy of the default
+        is_unused = f"state.get({name!r}, self.{name}) == self.{name}"
+        items = f"reversed({items})"
+    return _advise_setstate(cls, f"{{{name!r} if k == {former} and {is_unused} else k: v for k, v in {items}}}")
 
 
 def _advise_setstate(cls: Any, attributes: str) -> str:
-    """Advise a method that assigns `attributes`: the source of a dict, in which `state` has the stored attributes."""
+    """Return the advice to write a `__setstate__`.
+
+    Args:
+        attributes: A Python expression that computes the attributes of the object from the dict `state`.
+    """
     # The code is spelled out, because a `__setstate__` that only assigns the attribute would lose the stored data.
     if not _has_slots(cls):
         return f"write `def __setstate__(self, state): vars(self).update({attributes})`"

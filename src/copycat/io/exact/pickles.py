@@ -33,19 +33,20 @@ import msgspec
 
 from copycat.errors import CopycatError, DecodeError, SerializationError, SnapshotError
 from copycat.io.comparison import attributes_of, has_native_base
-from copycat.io.exact.constants import find_constants, is_compared
+from copycat.io.exact.constants import ITEM_SUFFIX, find_constants, is_compared
 from copycat.io.exact.edit_finder import find_class_edits
 from copycat.io.exact.guesses import StrictTrial
 from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, record_class
 from copycat.io.exact.pickled_edits import (
     advise_on_failed_load,
-    find_missing_attributes,
+    check_new_attributes,
     find_unused_attributes,
     initialized_names,
     optional_names,
 )
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
+from copycat.io.exact.shapes import SHARED_PART
 from copycat.io.exact.stored_names import warn_of_dropped_fields
 from copycat.io.exact.writer import (
     PIECE_BYTES,
@@ -55,7 +56,7 @@ from copycat.io.exact.writer import (
     describe_unsupported,
     is_constant_factory,
 )
-from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
+from copycat.io.msgpack import DECODE_ERRORS, SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, Effect, Finding
 from copycat.util.collector import paused_collector
@@ -105,14 +106,16 @@ class PickleFallback:
         self._owner = type(machine).__name__
         self._factories = factories
         self._avoids_guess = False  # whether an attribute is pickled only because a guess of the writer is wrong
+        self._scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
         # A new process has its own version of each of these objects, so a pickle holds only their names.
-        scopes = self._scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
-        self._named: dict[str, Any] = {
-            **{f"marker {name}": e for scope in scopes for name, e in [*vars(scope).items()] if type(e) is object},
-            **{f"factory {name}": each for name, each in factories.items() if _is_nameless(each)},
-            **{f"attribute {name}": each for name, each in helpers.items()},
-            "self": machine,
-        }
+        self._named: dict[str, Any] = {}
+        for scope in self._scopes:
+            for name, value in [*vars(scope).items()]:
+                if type(value) is object:  # `REMOVED = object()`
+                    self._named[f"marker {name}"] = value
+        self._named |= {f"factory {name}": each for name, each in factories.items() if _is_nameless(each)}
+        self._named |= {f"attribute {name}": each for name, each in helpers.items()}
+        self._named["self"] = machine
 
     def capture(
         self,
@@ -124,36 +127,36 @@ class PickleFallback:
         guard: Any,
         allows_guesses: bool,
     ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
+        # A capture has three phases: it divides the attributes between the pickler and the exact writer, describes the
+        # pickled classes, and loads the pickle as a trial. Commands wait until it returns, but not for its pieces.
         if verifies:
             for problem in self._find_array_views():
                 raise SnapshotError(problem)
         pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
         pieces: _Pieces = {}
+        guessed_pieces: _Pieces = {}  # of the whole state, if only wrong guesses cause a pickle
         # The set of pickled attributes grows in rounds. Each round pickles the attributes that are known to be inexact,
         # and gives all others to a new writer. The writer may find more: an attribute that it cannot store, or that
         # shares a mutable object with the pickle. A sample finds most of them in advance, so one round is usual.
+        # The loop ends, because each further round moves at least one attribute to the pickler.
         inexact = {*undeclared, *self._sample_inexact(attributes, _SAMPLE_SIZE)}
         while True:
             # In the order of `__init__`, because a key function may read an earlier attribute during a restore.
-            for name in dict.fromkeys(each for each in (*vars(self._machine), *sorted(inexact)) if each in inexact):
+            ordered = [each for each in vars(self._machine) if each in inexact]
+            for name in ordered + sorted(inexact.difference(ordered)):
                 self._dump(pickler, name)
                 pickled.append(name)
                 yield
             rest = [Attribute(*each) for each in attributes if each[0] not in pickled]
             writer = self._writer()
-            if any(type(each.value) not in SCALAR_OR_NONE_TYPES for each in rest):
-                with paused_collector():
-                    writer.pickled_ids = pickler.memo.copy().keys()  # the memo has each pickled object, by id
-            try:
-                pieces = yield from writer.write(rest)
-                inexact = {*writer.losses, *writer.doubts}
-            except Exception:  # users' serializers and properties may raise anything
-                inexact = {writer.attribute}
+            pieces, inexact = yield from _write_beside_pickle(writer, rest, pickler)
             # Guesses come last, because their check runs hooks, and is wasted on an attribute that is pickled anyway.
             if not inexact and not allows_guesses:
                 inexact = yield from self._find_wrong_guesses(rest, writer)
                 self._avoids_guess |= bool(inexact)
+                if not pickled:
+                    guessed_pieces = pieces
             if not inexact:
                 break
         if guard is not None:
@@ -172,8 +175,11 @@ class PickleFallback:
                 part = msgspec.structs.replace(part, fields={}, optional={}, schema="")
             if must_finish_trial:
                 yield from trial
+            # References are positions in SHARED_PART, so the parts of two writers fit together only without that part.
+            needed = [name for name in guessed_pieces if name in pickled or SHARED_PART in guessed_pieces]
+            exact_parts = {stored_name(name): guessed_pieces[name] for name in needed}
             # Each remaining step of the trial becomes an empty piece.
-            pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part))
+            pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part, exact_parts))
         return pieces, pickled
 
     def _describe(self, pickler: "_Pickler", attributes: dict[str, bool], output: BytesIO) -> "_Part":
@@ -228,19 +234,29 @@ class PickleFallback:
                     f"{self._owner} cannot be unpickled: {each.text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are"
                 )
             _warn_of_edit(self._machine.__class__, each.text)
-            if each.effect is not Effect.INTENDED:
+            if each.effect is Effect.SUSPECTED:
+                self.problems.append(each.text)
+            elif each.effect is not Effect.INTENDED:
                 self.edits.append(each.text)
+
+    def exact_parts(self, data: bytes) -> dict[str, bytes]:
+        try:
+            part = msgspec.msgpack.decode(data, type=_Part)
+        except DECODE_ERRORS:  # anyone may have written an export
+            return {}
+        if part.exact:
+            _warn_of_import(self._machine.__class__, tuple(part.attributes))
+        return part.exact
 
     def _find_array_views(self) -> Iterator[str]:
         """Report `self.row = self.grid[0]`. After a restore, a write to one array would no longer reach the other."""
         if (numpy := sys.modules.get("numpy")) is None:
             return
-        arrays = [
-            (name, each)
-            for name, value in vars(self._machine).items()
-            for each in _first_objects_in(value, self._named.values())
-            if isinstance(each, numpy.ndarray)
-        ]
+        arrays = []
+        for name, value in vars(self._machine).items():
+            sample = _first_objects_in(value, self._named.values())
+            arrays += [(name, each) for each in sample if isinstance(each, numpy.ndarray)]
+        # The `base` of a view is the array that owns its memory. A read-only array has no writes to lose.
         owners = {id(each): name for name, each in arrays if each.flags.writeable}
         for name, each in arrays:
             if id(each.base) in owners:
@@ -294,7 +310,7 @@ class PickleFallback:
             raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error
 
     def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, Iterator[None]]:
-        """Capture what state checks see of the attributes. Commands may run between the steps that are returned."""
+        """Capture the expected values of the attributes, and return the trial. Commands may run between its steps."""
         expected = {}
         for name in names:
             expected[name] = yield from self._capture_comparable(getattr(self._machine, name))
@@ -302,6 +318,7 @@ class PickleFallback:
 
     def _try_to_restore(self, part: "_Part", expected: _Pieces) -> Iterator[None]:
         """Raise SnapshotError unless the pickle can be loaded. Many classes can be pickled, but not unpickled."""
+        # Pickled objects may refer to the state machine. Their copies get a stand-in, whose attributes are the copies.
         stand_in = object.__new__(type(self._machine))
         vars(stand_in).update((name, each) for name, each in vars(self._machine).items() if name not in expected)
         unpickler = self._unpickler(part, stand_in)
@@ -352,6 +369,8 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         fields: The fields of each record class that has pickling methods of its own. Release 0.13 ignores them.
         optional: The `optional_names` of each plain class, and under "self" those of the state machine. Since 0.14.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
+        exact: The parts that an import reads instead of `data`. They exist only for a state that release 0.13 does not
+            pickle, and can therefore import.
     """
 
     module: str
@@ -360,6 +379,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     fields: dict[str, list[str]] = {}
     optional: dict[str, list[str]] = {}
     schema: str = ""
+    exact: dict[str, bytes] = {}
     data: bytes
 
 
@@ -397,7 +417,11 @@ class _Pickler(pickle.Pickler):
         self._new_probe = partial(_Pickler, named, scopes)
 
     def dump_attribute(self, value: Any) -> None:
-        """Write a value, then the attributes that `reduce_subclass` has noted, which may lead to more, then None."""
+        """Write one attribute of the state machine as a series of pickles with a common memo.
+
+        The first pickle holds the value. Each further pickle holds the attributes that `reduce_subclass` has noted
+        while the previous pickle was written. None ends the series.
+        """
         self.dump(value)
         while additions := self._additions:
             self._additions = []
@@ -439,8 +463,9 @@ class _Pickler(pickle.Pickler):
         return NotImplemented if reduce is None else reduce(self, value)
 
     def _report_constant(self, cls: type, names: list[str]) -> None:
+        holder = names[-1].removesuffix(ITEM_SUFFIX)
         problem = (
-            f"the {cls.__name__} in {names[-1]} would come back as a copy that does not equal it: make {cls.__name__} "
+            f"the {cls.__name__} in {holder} would come back as a copy that does not equal it: make {cls.__name__} "
             "an Enum, or give it an __eq__ and compare with =="
         )
         # Release 0.13 takes the snapshots of an installed application, and that is right unless the copy is compared.
@@ -465,6 +490,7 @@ class _Pickler(pickle.Pickler):
         return _load_lock, (type(lock) is not _LOCKS[0],)
 
     def reduce_defaultdict(self, mapping: Any) -> Any:
+        """Store one result of a factory such as `lambda: deque(maxlen=5)`, which pickle itself would refuse."""
         factory = mapping.default_factory
         is_sampled = isinstance(factory, CopyFactory) or (_is_nameless(factory) and is_constant_factory(factory))
         if id(factory) in self._names or not is_sampled:
@@ -473,9 +499,10 @@ class _Pickler(pickle.Pickler):
 
     def reduce_record(self, record: Any) -> Any:
         kind = record_class(type(record))
-        fields = {
-            key: e for name, key in kind.stored_names.items() if (e := getattr(record, name, ABSENT)) is not ABSENT
-        }
+        fields = {}
+        for name, key in kind.stored_names.items():
+            if (value := getattr(record, name, ABSENT)) is not ABSENT:
+                fields[key] = value
         if kind.is_tuple:
             return _load_named_tuple, (kind.cls, fields), getattr(record, "__dict__", None) or None
         others = kind.other_attributes(record)
@@ -483,9 +510,11 @@ class _Pickler(pickle.Pickler):
             others |= {name: each for name in _MODEL_ATTRIBUTES if (each := getattr(record, name)) is not None}
         if isinstance(record, BaseException):
             others["args"] = record.args
+        # The record is created before its fields are loaded, because a field may refer back to it.
         return _load_record, (kind.cls,), (fields, others or None), None, None, _load_fields
 
     def reduce_subclass(self, value: Any) -> Any:
+        """Leave an object to its base class, and note the attributes of the subclass for `dump_attribute`."""
         names = _added_names(value.__class__)
         self._additions.append((value, {name: each for name, each in attributes_of(value).items() if name in names}))
         return NotImplemented
@@ -518,6 +547,7 @@ class _Unpickler(pickle.Unpickler):
                 yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default)
 
     def _find_attribute_edits(self, key: str, cls: Any) -> Iterator[Finding]:
+        """Compare the attributes that a class gives its objects with the names that the snapshot lists for it."""
         stored = {*self.part.classes[key], *self.part.fields.get(key, ())}
         was_plain = self._has_become_record(key, cls)
         # The `__setstate__` of such a dataclass would take the stored names for the values of its fields.
@@ -526,17 +556,22 @@ class _Unpickler(pickle.Unpickler):
             text = f"{cls.__qualname__} was stored as a plain class, and cannot be frozen with slots: remove slots=True"
             yield Finding(effect=Effect.MISREAD, text=text)
             return
+        # `reduce_record` and the schema handle the fields of all other records.
         checks_fields = was_plain or (has_fields(cls) and key in self.part.fields)
         fields = {*record_class(cls).stored_names} if checks_fields else set()
         optional = optional_names(cls, self._machine)
         stored_optional = {*self.part.optional.get(key, ())}
         gained = (initialized_names(cls, self._machine) | fields) - stored
         lost = (stored | (stored_optional - optional)) - initialized_names(cls) - fields
+        # An object may lack an optional attribute, so a new name matters only if a former name has gone.
         gained_optional = optional - stored_optional - stored if lost - optional else set()
         if gained or gained_optional:
             objects = [*self._loaded_objects([cls])]
             sets_state = _has_own(cls, "__setstate__")
-            yield from find_missing_attributes(cls, gained, gained_optional, lost, objects, sets_state=sets_state)
+            was_record = key in self.part.fields
+            yield from check_new_attributes(
+                cls, gained, gained_optional, lost, objects, sets_state=sets_state, was_record=was_record
+            )
 
     def _has_become_record(self, key: str, cls: type) -> bool:
         """Return whether a user's record class was a plain class when its objects were stored."""
@@ -561,6 +596,7 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str, /) -> Any:
         found = self._find_definition(module, name)
+        # Some loaders take an object of this restore as their first argument, which the pickle cannot hold.
         if module == __name__ and name in self._contexts:
             return partial(found, self._contexts[name])
         if f"{module}:{name}" in self.part.classes and isinstance(found, type):
@@ -582,6 +618,30 @@ class _Unpickler(pickle.Unpickler):
                 f"{module}.{name} is stored, but not found ({error}): install the version of the library that has it. "
                 f"If you have moved or renamed it, write `from ... import ... as {name}` in {module}"
             ) from error
+
+
+def _write_beside_pickle(
+    writer: ExactWriter, attributes: list[Attribute], pickler: _Pickler
+) -> Generator[None, None, tuple[_Pieces, set[str]]]:
+    """Capture attributes in the exact encoding. Return their pieces, and the attributes that must be pickled, too."""
+    if any(type(each.value) not in SCALAR_OR_NONE_TYPES for each in attributes):  # scalars share no objects
+        with paused_collector():
+            writer.pickled_ids = pickler.memo.copy().keys()  # the memo has each pickled object, by id
+    try:
+        pieces = yield from writer.write(attributes)
+    except Exception:  # users' serializers and properties may raise anything
+        return {}, {writer.attribute}
+    return pieces, {*writer.losses, *writer.doubts}
+
+
+@lru_cache(maxsize=1024)
+def _warn_of_import(machine: type, names: tuple[str, ...]) -> None:
+    _log.warning(
+        "only a member unpickles, so %s of %s is read without what only pickle keeps, such as a function that a "
+        "command has assigned to a record: to keep that, move the data with `copycat backup` and `copycat restore`",
+        " and ".join(map(repr, names)),
+        machine.__name__,
+    )
 
 
 @lru_cache(maxsize=1024)
@@ -619,7 +679,14 @@ def _digest(pieces: Iterator[bytes]) -> Generator[None, None, bytes]:
     return digest.digest()
 
 
-def _encode_in_pieces(part: _Part) -> Iterator[bytes]:
+def _encode_in_pieces(part: _Part, exact_parts: _Pieces) -> Iterator[bytes]:
+    encoded = {name: bytearray() for name in exact_parts}
+    with suppress(SerializationError):  # only an import needs these parts, so they must not fail the snapshot
+        for name, pieces in exact_parts.items():
+            for piece in pieces:
+                encoded[name] += piece
+                yield b""
+        part = msgspec.structs.replace(part, exact=encoded)
     data = encode_plain(part)
     for start in range(0, len(data), PIECE_BYTES):
         yield data[start : start + PIECE_BYTES]
@@ -643,7 +710,7 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
 
 
 def _has_own(cls: type, method: str) -> bool:
-    """Return whether a class has a method in Python that no library for records has given it."""
+    """Return whether a class has a custom method: it is neither built in, nor generated by a library for records."""
     function = getattr(cls, method, None)
     module = getattr(function, "__globals__", {}).get("__name__", "builtins")
     return _package(module) not in _RECORD_LIBRARIES
@@ -668,10 +735,16 @@ def _added_names(cls: type) -> set[str]:
     """Return the attributes that a class adds to a base such as Random or Counter, whose `__reduce__` omits them."""
     base = next(each for each in cls.__mro__ if vars(each).keys() & _PICKLING_METHODS)
     subclasses = cls.__mro__[: cls.__mro__.index(base)] if base is not object else ()
-    bodies = [vars(each) for each in subclasses if _package(each.__module__) != _package(base.__module__)]
-    methods = [each for body in bodies for each in body.values() if type(each) is FunctionType]
-    with_default = {name for body in bodies for name, each in body.items() if type(each) in SCALAR_OR_NONE_TYPES}
-    return _assigned_names(methods) | {name for name in with_default if not name.startswith("__")}
+    names = set[str]()
+    for subclass in subclasses:
+        if _package(subclass.__module__) == _package(base.__module__):  # a library knows its own subclasses
+            continue
+        for name, member in vars(subclass).items():
+            if type(member) is FunctionType:
+                names |= _assigned_names([member])
+            elif type(member) in SCALAR_OR_NONE_TYPES and not name.startswith("__"):  # a default, such as `draws = 0`
+                names.add(name)
+    return names
 
 
 def _load_named(named: Mapping[str, Any], name: str) -> Any:
@@ -690,8 +763,8 @@ def _load_defaultdict(sample: Any) -> object:
 
 def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
     kind = record_class(cls)
-    names = kind.stored_names.items()
-    return tuple.__new__(cls, [fields[key] if key in fields else _default(kind, name, None) for name, key in names])
+    values = [fields[key] if key in fields else _default(kind, name, None) for name, key in kind.stored_names.items()]
+    return tuple.__new__(cls, values)
 
 
 def _load_record(loaded: set[type], cls: type) -> object:
@@ -705,6 +778,8 @@ def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], 
     kind = record_class(type(record))
     warn_of_dropped_fields(kind, tuple(fields))
     attributes = {name: each for name, each in others.items() if _can_hold(record, name)} if others else {}
-    attributes |= {name: fields[key] for name in kind.stored_names if (key := kind.key_in(fields, name)) in fields}
+    for name in kind.stored_names:
+        if (key := kind.key_in(fields, name)) in fields:
+            attributes[name] = fields[key]
     reader.complete_record(record, attributes)
     fields.clear()  # the unpickler's memo keeps this dict until the end

@@ -12,14 +12,14 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from copycat.errors import SerializationError
-from copycat.io.comparison import Difference, Mismatch, attributes_of, differences
+from copycat.io.comparison import Difference, Mismatch, differences
 from copycat.io.exact.objects import (
     MAPPINGS,
     SEQUENCES,
@@ -36,7 +36,7 @@ from copycat.io.values import ValueEncoding
 from copycat.util import loss_rules
 from copycat.util.loss_rules import FindHookEffect, HookEffect
 from copycat.util.typedefs import TypeHint
-from copycat.util.users_code import is_users_module
+from copycat.util.users_code import is_in_site_packages, is_users_module
 
 SLICE_OBJECTS: Final = 200  # records and items of containers; about 5 ms
 RECORD_OBJECTS_MAX: Final = 2000  # in a record with hooks, which may read all of its contents
@@ -123,6 +123,9 @@ class TrialRestore:
                 yield from self._try_attribute(Attribute(*each), attributes)
 
     def _try_attribute(self, attribute: Attribute, attributes: _Attributes) -> Iterator[None]:
+        """Try one slice of an attribute in each step, and raise LossySnapshotError for the first proven loss."""
+        # This is a breadth-first search. A slice takes some values from the first column in the queue, and its writer
+        # appends a column for each container or record that it has cut.
         progress = _Progress({}, {})
         columns = deque([_Column([attribute.value], shape_of(attribute.hint), is_below_hooks=False)])
         while columns:
@@ -139,10 +142,11 @@ class TrialRestore:
                 if loss is not None:
                     self._fail_unless_refuted(loss, attribute, attributes, writer)
                     yield
-                    return
+                    return  # the whole attribute was restored without a loss
                 progress.cut.update(writer.progress.cut)
                 progress.compared.update(writer.progress.compared)
                 columns += writer.cut_columns
+                # The next slice aims at half of the limit, so that larger values are seldom cut.
                 fitting = count * SLICE_OBJECTS // (2 * writer.object_count)
                 # Shared records may fill a slice however few values it has.
                 count = max(fitting, CUT_ITEMS if writer.link_count else 1)
@@ -154,6 +158,7 @@ class TrialRestore:
         """Raise LossySnapshotError, unless a restore of the whole state loses nothing of the attribute."""
         other_hooks_may_matter = writer.hides_objects_from_hooks or bool(self._shared_ids)
         if other_hooks_may_matter and loss.place not in self._proven_places:
+            # This restore pauses commands, so each place is proven only once.
             whole = [Attribute(*each) for each in attributes] if self._shared_ids else [attribute]
             writers = [ExactWriter(self._encoding, self._classes, self._factories, keeps_identity=True) for _ in "12"]
             if (proven := self._find_loss(whole, attribute.name, *writers)) is None:
@@ -186,8 +191,11 @@ class TrialRestore:
                 found = [*writer.discount_cuts(found)]
             if found and not self._excuses_unsteady_values:
                 return _describe_loss(found[0], writer, self._doubts_of(writer)[name])
+            if name not in writer.doubts:  # release 0.13 runs no trial for a guess, so only a certain loss counts
+                found = [each for each in found if not _may_be_harmless_change_of_helper(each, self._machine)]
             if found:
-                # The second writer of a slice cuts elsewhere, which shows what hooks build from a cut container.
+                # If even two restores differ in a place, the cause is a hook, and not a command. The second writer of
+                # a slice cuts elsewhere, so this also excuses the values that hooks build from a cut container.
                 second_copy = self._restore(attributes, second_writer.encode_parts(attributes), effect_max)[name]
                 unsteady = {*map(_place_of, compare(copy, second_copy))}
                 for each in found:
@@ -333,7 +341,7 @@ class _SliceWriter(ExactWriter):
         return defaultdict(container.default_factory, entries) if cls is defaultdict else cls(entries)
 
     def _cut(self, value: object) -> bool:
-        """Note that a value is not written whole. Return whether no other slice tries its contents."""
+        """Mark a value as cut. Return True the first time, in which case the caller must queue its contents."""
         self.hides_objects_from_hooks |= self._is_in_hooked_record
         is_new = id(value) not in self.progress.cut and id(value) not in self._earlier.cut
         self.progress.cut[id(value)] = value
@@ -356,34 +364,61 @@ def _loses_data(found: Difference, machine: Any) -> bool:
     if loss_rules.is_decimal_bookkeeping(found.original):
         return False
     place = _place_of(found)
-    is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
-    kind = type(found.original)
-    if machine._pickles and found.copy is None and loss_rules.is_stateless(found.original):
-        return False
-    if place and (found.copy is None or is_unset_in_helper) and not (machine._pickles and _is_own_collection(found)):
-        cls, name = place[-1]
-        is_of_library = not has_fields(cls) and not is_users_module(cls.__module__, machine)
-        if found.path.endswith(name) and loss_rules.may_be_computed_on_first_use(name, is_of_library=is_of_library):
-            return False
     for cls, name in place:
         is_cached_hash = has_fields(cls) and name in record_class(cls).cached_hash_names
-        if is_cached_hash or loss_rules.is_disposable(name, kind):
+        if is_cached_hash or loss_rules.is_disposable(name, type(found.original)):
             return False
-    return True
+    return not (place and _may_be_rebuilt_on_use(found, place, machine))
 
 
-def _is_own_collection(found: Difference) -> bool:
-    """Return whether a record has created a collection with data of its own, unlike a `self._signer` or an index."""
-    is_collection = len(_place_of(found)) == 1 and loss_rules.may_hold_data(type(found.original), is_users=False)
-    return is_collection and not loss_rules.is_index_of(found.original, attributes_of(found.owner).values())
+def _may_be_rebuilt_on_use(found: Difference, place: _Place, machine: Any) -> bool:
+    """Return whether a value that a restore leaves unset may be a result that the program computes on first use."""
+    cls, name = place[-1]
+    value = found.original
+    is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
+    if found.copy is not None and not is_unset_in_helper:
+        return False
+    # Release 0.13 takes an installed application for a library, so its snapshots must not fail.
+    is_installed = is_in_site_packages(cls.__module__) or not is_users_module(cls.__module__, machine)
+    is_private = loss_rules.may_be_computed_on_first_use(name, is_of_library=is_installed and not has_fields(cls))
+    is_function = machine._pickles and found.copy is None and loss_rules.is_stateless(value)
+    if not is_function and not (is_private and found.path.endswith(name)):
+        return False
+    if not machine._pickles:
+        return True
+    has_items = len(value) > 0 if isinstance(value, Sized) else isinstance(value, Iterator)
+    return not (has_items and _holds_data(place, machine))
+
+
+def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
+    """Return whether mere use may have caused a difference in a record's functions or `threading` objects."""
+    if not (place := _place_of(found)):
+        return False
+    if any(loss_rules.is_disposable("", cls) for cls, _ in place[1:]):  # such as a value in a `threading.local`
+        return True
+    helper = getattr(found.owner, place[-1][1], None)
+    has_grown = found.change is Mismatch.ITEMS and len(found.copy) < len(found.original)
+    if helper is not found.original:  # `partial(parse, {})` may memoize its results
+        return has_grown and callable(helper) and isinstance(found.original, dict)
+    # A function, or an entry in a table of functions, may be compiled on first use.
+    is_new = has_grown or found.change is Mismatch.LOST_ATTRIBUTE
+    return is_new and not _holds_data(place, machine)
+
+
+def _holds_data(place: _Place, machine: Any) -> bool:
+    from copycat.io.exact.first_use import holds_data  # only classes that ask for pickle load it
+
+    cls, name = place[0]
+    return len(place) == 1 and has_fields(cls) and holds_data(cls, name, machine)
 
 
 def _place_of(found: Difference) -> _Place:
-    return tuple(
-        (cls, name)
-        for cls, name in found.attributes
-        if not (has_fields(cls) and name in record_class(cls).stored_names)
-    )
+    place = []
+    for cls, name in found.attributes:
+        is_field = has_fields(cls) and name in record_class(cls).stored_names
+        if not is_field:
+            place.append((cls, name))
+    return tuple(place)
 
 
 def _describe_loss(found: Difference, writer: ExactWriter, doubt: str) -> _Loss:

@@ -12,7 +12,8 @@ from copycat.errors import SnapshotError
 from copycat.raft.machine.tables import Steps
 from copycat.raft.machine.user_state import Attributes, Pieces, UserState
 from copycat.raft.protocol.exact import PickleCodec
-from copycat.raft.protocol.state_machine import Commit, Derived, StateMachine, StatePart
+from copycat.raft.protocol.state_machine import Commit, Derived, SnapshotParts, StateMachine, StatePart
+from copycat.util.class_edits import PICKLE_PART
 from copycat.util.loss_rules import LossySnapshotError
 from copycat.util.typedefs import TypeHint
 
@@ -78,6 +79,16 @@ class PickledState(UserState):
     def _find_problems(self, machine: StateMachine, attributes: Attributes, sample_size: int) -> list[str]:
         return [*self._pickle_codec(machine).find_problems(attributes, self.undeclared_names(machine), sample_size)]
 
+    def restore(self, machine: StateMachine, parts: SnapshotParts) -> None:
+        if not self.is_restoring_member:
+            # An import or a command never unpickles, but the pickle may come with a version in the exact encoding.
+            stored = dict(parts)
+            if PICKLE_PART in stored and (exact := self._pickle_codec(machine).exact_parts(stored[PICKLE_PART])):
+                del stored[PICKLE_PART]
+                stored |= exact
+            parts = stored.items()
+        super().restore(machine, parts)
+
     def _unpickle(self, machine: StateMachine, data: bytes) -> None:
         owner = self._class.__name__
         if not self.is_restoring_member:
@@ -96,6 +107,7 @@ class PickledState(UserState):
             else:
                 setattr(machine, name, value)
         self.pickled_edits = codec.edits  # they refuse only a start, because a member must not halt for an edit
+        self.suspected_edits = codec.problems
 
     def _pickle_codec(self, machine: StateMachine) -> PickleCodec:
         found = {name: getattr(machine, name) for name in (*vars(machine), *self._host.existing_state_part_names())}
@@ -114,9 +126,9 @@ class PickledState(UserState):
 
     def undeclared_names(self, machine: StateMachine) -> list[str]:
         kinds = self.annotations(machine)
-        return [
-            name
-            for name in super()._attribute_names(machine, kinds)
-            if name not in kinds and not isinstance(getattr(machine, name), Commit)
-            if not isinstance(getattr(self._class, name, None), cached_property)
-        ]
+        names = []
+        for name in super()._attribute_names(machine, kinds):
+            is_cached = isinstance(getattr(self._class, name, None), cached_property)
+            if name not in kinds and not is_cached and not isinstance(getattr(machine, name), Commit):
+                names.append(name)
+        return names

@@ -118,7 +118,7 @@ def describe_way_back() -> str:
 def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
     """Return whether a rehearsal has warned of an edit or accepted it. If so, tell a sole member how to undo it."""
     check = edit_check_of(rehearsed.machines)
-    has_warned = check is not None and (check.has_warned or accepts_edits())
+    has_warned = check is not None and (check.has_warned or accepts_edits() or bool(check.pickled_misreadings()))
     if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
         _log.warning("no early snapshot follows this edit. %s", describe_way_back())
     return has_warned

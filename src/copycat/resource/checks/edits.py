@@ -131,7 +131,8 @@ class EditCheck(Derived):
         """Say, for each type that has resources, why its class misreads them.
 
         Args:
-            is_thorough: Whether to examine all objects and timers instead of a sample.
+            is_thorough: Whether to examine all objects and timers instead of a sample. Such a result refuses a start,
+                so it omits the edits of pickled classes that may be harmless.
         """
         found = []
         for key, hosts in self._edited_types().items():
@@ -146,12 +147,15 @@ class EditCheck(Derived):
             if not texts and is_thorough:
                 texts = self._unreadable_timers(hosts)
             found += _describe(hosts[0].current_description, texts)
-        return found + self.pickled_misreadings() if is_thorough else found
+        return found + self.pickled_misreadings(with_suspected=not is_thorough)
 
-    def pickled_misreadings(self) -> list[str]:
-        """Describe the first resource whose restored pickles are misread."""
-        states = _with_states([*self._context.user_defined_hosts.values()])
-        return next((_describe(host.current_description, e.pickled_edits) for host, e in states if e.pickled_edits), [])
+    def pickled_misreadings(self, *, with_suspected: bool = True) -> list[str]:
+        """Describe the first resource whose restored pickles are misread, or with `with_suspected`, may be misread."""
+        for host in self._context.user_defined_hosts.values():
+            state = host.user_state
+            if state is not None and (state.pickled_edits or (with_suspected and state.suspected_edits)):
+                return _describe(host.current_description, state.pickled_edits + state.suspected_edits)
+        return []
 
     def suspected_misreadings(self) -> list[str]:
         """Like `misreadings`, but for a state that could not be restored, and thus shows no evidence."""
