@@ -114,6 +114,7 @@ def test_kubernetes_manifest_configures_parallel_start_peer_discovery_and_disrup
         assert addresses == {name: f"{name}.{service['metadata']['name']}:5001" for name in of_kubernetes()}
 
 
+@pytest.mark.long
 def test_kubernetes_objects_pass_schema_validation() -> None:
     schema: Any = pytest.importorskip("kubernetes_validate", reason="needs pip install kubernetes-validate")
     for each in documents("kubernetes.yaml"):

@@ -185,7 +185,7 @@ def test_hook_that_only_counts_its_records_keeps_the_guard(shop):
         ("threading.local()", "self.item._helper.depth = 0"),
         ("functools.partial(lambda known: known.setdefault(1, 2), {})", "self.item._helper()"),
         ("self.compiled = None", "self.item.compiled = lambda: 1; self.other = Plain()"),
-        ("None", "self.item._helper = self.item._Item__hidden"),  # it can be pickled, but not unpickled
+        ("None", "self.item._helper = (lambda _: 1).__get__(self.item)"),  # it can be pickled, but not unpickled
     ],
 )
 def test_unpicklable_helper_without_data_is_only_reported(shop, helper, more):

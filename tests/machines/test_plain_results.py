@@ -79,6 +79,7 @@ def test_operations_return_the_plain_value(value, hint, expected):
     assert repr(Members(cls).call(cls.tell())) == repr(expected)
 
 
+@pytest.mark.slow
 def test_operations_return_scalars_of_numpy():
     numpy = pytest.importorskip("numpy")
     cls = returning([numpy.float32(0.5), numpy.int64(2) > 1, Counter(numpy.array([1, 1]))])

@@ -11,8 +11,7 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 import re
-from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Callable, Container
 from decimal import Context, Rounded
 from enum import IntEnum
 from typing import Any, Final
@@ -125,23 +124,6 @@ def may_be_computed_on_first_use(name: str, *, is_of_library: bool) -> bool:
     Example: `self._parsed = self._parsed or parse(self.text)`.
     """
     return name.startswith("_") or is_of_library
-
-
-def is_index_of(value: object, others: Iterable[object]) -> bool:
-    """Return whether a collection is empty, or holds just the objects of one of the other attributes of its record.
-
-    Example: `self._sorted = SortedList(self.lines, key=lambda line: line.price)`.
-    """
-    if not isinstance(value, Collection):
-        return False
-    # The keys of a mapping may be computed from its values, but not the reverse: `{name: votes}` is data.
-    items = Counter(map(id, value.values() if isinstance(value, Mapping) else value))
-    for other in others:
-        if other is not value and isinstance(other, Collection) and len(other) == len(value):
-            views = (other, other.values()) if isinstance(other, Mapping) else (other,)
-            if any(Counter(map(id, each)) == items for each in views):
-                return True
-    return not items
 
 
 def equals_its_copy(original: object, copy: object) -> bool:

@@ -657,10 +657,8 @@ def find_class_edits(
     if describe_classes(classes) in (schema, ""):
         return []
     # The ordinary comparison applies to an imaginary state machine that has one attribute for each class.
-    attributes = dict(zip(decode_schema(schema).attributes, classes, strict=True))
-    declared = Declarations(
-        cls=object, attributes={**attributes}, pickles=True, has_varying_default=has_varying_default
-    )
+    attributes: dict[str, Any] = dict(zip(decode_schema(schema).attributes, classes, strict=True))
+    declared = Declarations(cls=object, attributes=attributes, pickles=True, has_varying_default=has_varying_default)
     known = KnownClasses(classes)
     findings = _PickledEditFinder(schema, declared, known).compare_data(())
     findings = [each for each in findings if each.effect is not Effect.UNREADABLE]  # the objects have been read

@@ -155,7 +155,8 @@ def describe(declared: Declarations, classes: KnownClasses, registry: TypeRegist
 def describe_classes(classes: tuple[type, ...]) -> str:
     """Return a schema whose attributes are these pickled classes, named "module:class", or "" if there is none."""
     with suppress(Exception):  # users' annotations may raise anything, which must not fail a snapshot
-        declared = Declarations(cls=object, attributes={f"{e.__module__}:{e.__qualname__}": e for e in classes})
+        attributes: dict[str, Any] = {f"{each.__module__}:{each.__qualname__}": each for each in classes}
+        declared = Declarations(cls=object, attributes=attributes)
         return describe(declared, KnownClasses(classes), TypeRegistry()) if classes else ""
     return ""
 
