@@ -326,11 +326,21 @@ def refusal_of_start(cluster, cls):
     return str(caught.value)
 
 
-def test_new_attribute_of_an_installed_class_is_only_reported(shop, site_packages):
+@pytest.mark.parametrize(
+    ("method", "start"),
+    [
+        ("def read(self): return self.note", refusal_of_start),
+        ("def read(self): return getattr(self, 'note', '')", report_of_start),
+        ("def read(self): return sum(hasattr(each, 'note') for each in [self])", report_of_start),
+        ("def read(self):\n        try: return self.note\n        except AttributeError: return ''", report_of_start),
+    ],
+)
+def test_new_attribute_of_an_installed_class_refuses_a_start_unless_expected(shop, site_packages, method, start):
     cluster = restarted(shop(MODELS, folder=site_packages("old")))
-    edited = shop(MODELS.replace("Spot(3)]", "Spot(3)]; self.note = ''"), folder=site_packages("new"))
+    edited = shop(MODELS.replace("Spot(3)]", f"Spot(3)]; self.note = ''\n    {method}"), folder=site_packages("new"))
+    cluster.members[0].start(edited)  # a member that installs the snapshot never halts
 
-    assert "lack the attribute 'note'" in report_of_start(cluster, edited)
+    assert "lack the attribute 'note'" in start(cluster, edited)
 
 
 def test_digests_omit_other_installed_packages_as_in_release_0_13(shop, site_packages):

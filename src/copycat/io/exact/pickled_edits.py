@@ -16,7 +16,7 @@ from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache
-from types import FunctionType, MemberDescriptorType
+from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any
 
 from copycat.io.comparison import attributes_of
@@ -110,6 +110,7 @@ def check_new_attributes(
     lost: set[str],
     objects: Collection[object],
     *,
+    machine: type,
     sets_state: bool,
     was_record: bool,
 ) -> Iterator[Finding]:
@@ -121,6 +122,7 @@ def check_new_attributes(
         gained: The attributes that only the present class gives its objects.
         optional: The `optional_names` that only the present class has.
         lost: The attributes that only the stored class gave them.
+        machine: The class of the state machine.
         sets_state: Whether the class has a `__setstate__` of its own.
         was_record: Whether the stored class had fields.
     """
@@ -144,10 +146,11 @@ def check_new_attributes(
         is_copied = name in gained and not isinstance(default, Hashable) and _copy_default(lacking, name, default)
         breaks_rule_for_fields = was_record and name in fields and (former_names or lacks_value)
         hides_renamed_values = former_names and name in renames.values()
+        will_raise = lacks_value and name not in fields and not _may_expect_absence(cls, machine, name)
         advice = _advise(cls, name, former_names, is_copied=is_copied)
         if lacks_value and name not in fields and not is_in_site_packages(cls.__module__):
             effect = Effect.UNREADABLE  # this also halts a follower, so it applies only where it did in release 0.13
-        elif breaks_rule_for_fields or hides_renamed_values:
+        elif will_raise or breaks_rule_for_fields or hides_renamed_values:
             effect = Effect.MISREAD
         elif former_names or lacks_default:
             effect = Effect.SUSPECTED
@@ -160,6 +163,16 @@ def check_new_attributes(
             continue
         text = f"the stored objects of {cls.__qualname__} lack the attribute {name!r}: {advice}"
         yield Finding(effect=effect, text=text)
+
+
+def _may_expect_absence(cls: type, machine: type, name: str) -> bool:
+    """Return whether the code may handle objects that lack an attribute, as `getattr(self, "note", "")` does."""
+    codes = [each.__code__ for each in (*_methods_of(cls, machine), *_methods_of(machine, machine))]
+    for code in codes:
+        if name in code.co_consts or "AttributeError" in code.co_names:
+            return True
+        codes += [each for each in code.co_consts if isinstance(each, CodeType)]  # lambdas and comprehensions
+    return hasattr(cls, "__getattr__")
 
 
 def _copy_default(objects: list[object], name: str, default: object) -> bool:

@@ -570,7 +570,14 @@ class _Unpickler(pickle.Unpickler):
             sets_state = _has_own(cls, "__setstate__")
             was_record = key in self.part.fields
             yield from check_new_attributes(
-                cls, gained, gained_optional, lost, objects, sets_state=sets_state, was_record=was_record
+                cls,
+                gained,
+                gained_optional,
+                lost,
+                objects,
+                machine=self._machine,
+                sets_state=sets_state,
+                was_record=was_record,
             )
 
     def _has_become_record(self, key: str, cls: type) -> bool:
