@@ -143,6 +143,7 @@ def test_blocking_api_mirrors_values_and_sets() -> None:
             _ = local.value
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])

@@ -69,6 +69,7 @@ async def test_run_with_too_few_starts_neither_passes_nor_reports_growth(growth:
     assert reason == "Too short to check: 32 of 400 starts were measured. Use --share 0.25 or more."
 
 
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.long

@@ -82,6 +82,7 @@ def test_run_stops_before_a_benchmark_that_would_exceed_the_time(
     assert "Continue with --from third, for about 2 minutes." in capsys.readouterr().out
 
 
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.long

@@ -31,6 +31,7 @@ def holds(patched: str, place: str, *parts: str) -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("patched", ["first", pytest.param("later", marks=pytest.mark.long)])
 def test_greenlets_can_serve_a_directory_and_then_use_its_keeper_process(patched: str, tmp_path: Path) -> None:

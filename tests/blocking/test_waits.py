@@ -63,6 +63,7 @@ def hold_together_shortly(lock: DistributedLock) -> None:
         pass
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("take", [DistributedLock.lock, hold_shortly, hold_together_shortly])
 def test_ctrl_c_at_any_line_of_acquisition_leaves_lock_free(
@@ -86,6 +87,7 @@ def _raise_soft_time_limit() -> None:
     raise SoftTimeLimitError
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 def test_signal_handler_exception_in_election_run_releases_leadership_and_propagates(cc: blocking.Copycat) -> None:
     first, second = (cc.create("election", DistributedLeaderElection) for _ in range(2))

@@ -163,6 +163,7 @@ async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() ->
         leading.cancel()
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))

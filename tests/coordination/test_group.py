@@ -322,6 +322,7 @@ def test_leave_during_partition_completes_after_partition_heals() -> None:
     simulate(scenario, 1)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_members_converge_after_partitions_and_leader_changes(seed: int) -> None:

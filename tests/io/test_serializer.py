@@ -702,6 +702,7 @@ def is_taken(code: Callable[[], object], refusal: type[SerializationError]) -> b
     return True
 
 
+@pytest.mark.nightly_after(6)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KEY_TYPES, ids=str)
 @given(KEYS | st.sampled_from(["a", 1, True, ("a", 1), (1, 2)]))

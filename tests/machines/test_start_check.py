@@ -290,6 +290,7 @@ def test_failure_of_the_comparison_neither_halts_nor_fails_a_command(monkeypatch
     assert "cannot be compared with its stored schema" in caplog.text
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_history_of_allowed_edits_keeps_the_data(seed):

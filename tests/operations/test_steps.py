@@ -61,6 +61,7 @@ async def levels_of(cc):
     return non_default_levels((await cc.status())["levels"])
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=COMMITS.get)
 async def test_level_of_a_release_gives_exactly_the_levels_of_that_release(commit):

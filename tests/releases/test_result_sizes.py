@@ -114,6 +114,7 @@ def test_in_a_batch_of_two_one_result_may_exceed_the_limit_of_a_single_result() 
     assert pair.run(other, pair.new.returning("list", largest + 1)) == [True, True]
 
 
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("is_single", [False, pytest.param(True, marks=pytest.mark.long)])

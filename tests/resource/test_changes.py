@@ -90,6 +90,7 @@ def test_every_changed_answer_is_reported_in_random_logs() -> None:
     assert counts["whole"] > 50
 
 
+@pytest.mark.nightly_after(8)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(5, 30))
 def test_every_changed_answer_is_reported_in_more_random_logs(seed: int) -> None:

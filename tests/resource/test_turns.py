@@ -73,7 +73,7 @@ async def read_all(handle: Any) -> list[Any]:
     return [each async for each in handle.items()]
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 async def test_mass_expiry_does_bounded_work_per_block(kind: Any) -> None:
@@ -205,7 +205,7 @@ async def test_member_joining_during_mass_expiry_stays_consistent() -> None:
     assert list(capture(joined.executor)) == list(capture(replicas.replicas[0].executor))
 
 
-@pytest.mark.nightly_after(5)
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("ttl", [None, 10])
@@ -291,6 +291,7 @@ async def test_entries_of_ended_session_vanish_immediately_and_are_freed_increme
     assert await most(5_000) < 1.1 * await most(2_000)
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @each_with_sessions
 @pytest.mark.parametrize("seconds", [0, 0.1, 10])

@@ -131,7 +131,7 @@ def test_result_is_reused_until_a_command_transaction_timer_hook_or_deletion(nam
     simulate(scenario, name=name)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("seed", range(10))
 def test_no_result_is_stale_under_random_commands_timers_pauses_and_kills(seed):

@@ -162,6 +162,7 @@ async def read_map(caller: Caller, users: DistributedMap[str, int], chooser: ran
     await caller.record("get", partial(users.get, key), key=key)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, quick=1))

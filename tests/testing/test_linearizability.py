@@ -293,6 +293,7 @@ def test_checking_a_thousand_operations_takes_few_steps_per_operation(seed: int)
     assert verdict.operations == 1000
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_step_count_grows_linearly_up_to_ten_thousand_operations(seed: int) -> None:

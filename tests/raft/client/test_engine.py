@@ -519,6 +519,7 @@ async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
         sent += map(repr, outcomes)
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_engine_fast_path_sends_the_same_frames_as_the_full_path(seed: int) -> None:

@@ -246,6 +246,7 @@ REPETITIONS = (World.repeat_on_the_way, World.repeat_on_the_way_back)
 """Of a frame on its connection, which only a test does."""
 
 
+@pytest.mark.nightly_after(25)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands_are_withdrawn_or_executed_once_when_disks_fill_up(seed: int) -> None:
@@ -254,6 +255,7 @@ def test_commands_are_withdrawn_or_executed_once_when_disks_fill_up(seed: int) -
     world.check_everything()
 
 
+@pytest.mark.nightly_after(25)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands_are_refused_or_executed_once_when_memory_runs_low(seed: int) -> None:
@@ -262,6 +264,7 @@ def test_commands_are_refused_or_executed_once_when_memory_runs_low(seed: int) -
     world.check_everything()
 
 
+@pytest.mark.nightly_after(25)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands_execute_at_most_once_and_in_order_under_random_faults(seed: int) -> None:

@@ -8,7 +8,7 @@ from copycat.raft.core.events import LeadershipTransferRequested
 from tests.seeds import seeds
 
 
-@pytest.mark.nightly_after(37)
+@pytest.mark.nightly_after(7)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(60, quick=15))
 @pytest.mark.parametrize("more", ["nothing", "snapshots", "members"])
@@ -93,7 +93,7 @@ def change_members(cluster: CoreCluster) -> None:
         cluster.propose_configuration(node.name, sorted(active), sorted(passive))
 
 
-@pytest.mark.nightly_after(15)
+@pytest.mark.nightly_after(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(80, quick=20))
 def test_damaged_logs_are_repaired_without_stale_reads_under_random_faults(seed: int) -> None:

@@ -479,6 +479,7 @@ def blocks_of(gap: IndexGap) -> list[Block]:
     return found
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 def test_later_restore_starts_at_a_higher_index_and_preserves_log_matching(seed: int) -> None:

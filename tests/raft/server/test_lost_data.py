@@ -32,7 +32,7 @@ def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:
     return {**files, newest: bytes(log)}
 
 
-@pytest.mark.nightly_after(17)
+@pytest.mark.nightly_after(7)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("all_stop", [False, True], ids=["one runs on", "all stop"])
@@ -97,7 +97,7 @@ async def move_to_another_port(cluster: SimulatedCluster, name: str, reach: Call
     return name
 
 
-@pytest.mark.nightly_after(12)
+@pytest.mark.nightly_after(5)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.parametrize("machine", ["refuses", "is off for a moment", "is off for long"])
@@ -172,6 +172,7 @@ def test_redial_does_nothing_after_peer_links_are_closed() -> None:
     assert simulate(scenario) == []
 
 
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6, quick=2))
 @pytest.mark.parametrize("spared", ["leader", "follower"])

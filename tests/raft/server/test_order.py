@@ -158,6 +158,7 @@ async def test_command_order_is_preserved_when_connected_server_crashes(seed: in
 # -- links that break --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6, quick=1))
 async def test_command_order_is_preserved_while_links_break_at_random(seed: int) -> None:

@@ -143,6 +143,7 @@ async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) ->
     await asyncio.sleep(1)
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
 @pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])

@@ -220,6 +220,7 @@ def test_read_behind_deferred_write_is_answered_when_write_is_refused() -> None:
     run(scenario)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_commands_continue_while_backups_state_checks_and_usage_counts_overlap(seed: int) -> None:

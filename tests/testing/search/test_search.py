@@ -30,7 +30,7 @@ def test_raft_core_survives_every_fault_at_every_step(ground: str, workload: str
     assert not left
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("kind", members.FAULT_DURATIONS_SECONDS)

@@ -46,7 +46,7 @@ def form(steps: list[str], *, seed: int) -> None:
         runner.run(main())
 
 
-@pytest.mark.nightly_after(12)
+@pytest.mark.nightly_after(5)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("end", ["-", "!"])
 @pytest.mark.parametrize(
@@ -103,7 +103,7 @@ def test_member_needed_for_quorum_cannot_be_removed_while_another_member_is_down
     simulate(scenario, seed=1)
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("megabits", "latency", "size", "pause", "keeps_up"),
     [

@@ -203,7 +203,7 @@ def test_simulated_cluster_requires_a_virtual_loop_and_a_valid_size() -> None:
         simulate(scenario, 8)
 
 
-@pytest.mark.nightly_after(15)
+@pytest.mark.nightly_after(5)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
 def test_cluster_survives_each_fault_kind_in_isolation(kind: str) -> None:

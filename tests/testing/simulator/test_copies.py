@@ -18,7 +18,7 @@ def follows(node: Node) -> bool:
     return node.server is not None and node.server.status().role == "follower"
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("members", [3, 5])

@@ -109,6 +109,7 @@ class OldAccount(Resource, machine=OldBank):
     """And those of the old one."""
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: int) -> None:

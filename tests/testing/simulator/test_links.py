@@ -114,7 +114,7 @@ async def writes_over_slow_links(cluster: SimulatedCluster, megabits: int, size:
     return max(map(cluster.term, names)) - term, cluster.loop.now - began
 
 
-@pytest.mark.nightly_after(4)
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("size", [20_000, 200_000])
 @pytest.mark.parametrize(("megabits", "members"), [(200, 3), (100, 3), (100, 5), (50, 3), (50, 2), (20, 3), (10, 3)])
 def test_large_writes_over_slow_links_cause_no_election(megabits: int, members: int, size: int) -> None:

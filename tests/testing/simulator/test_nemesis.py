@@ -31,7 +31,7 @@ def run(begin: Callable[[SimulatedCluster, Nemesis], None]) -> tuple[str, list[A
     return simulate(scenario, seed=5)
 
 
-@pytest.mark.nightly_after(8)
+@pytest.mark.nightly_after(3)
 @pytest.mark.long
 @pytest.mark.parametrize(
     "kind", [pytest.param(each, marks=[pytest.mark.long] * (each not in QUICK)) for each in FAULTS]
@@ -77,7 +77,7 @@ def test_stopped_nemesis_neither_starts_nor_ends_faults() -> None:
     assert up == ["b", "c"]
 
 
-@pytest.mark.nightly_after(11)
+@pytest.mark.nightly_after(4)
 @pytest.mark.long
 @pytest.mark.parametrize("kind", sorted(FAULTS))
 def test_faults_can_target_hosts_that_are_already_down(kind: str) -> None:

@@ -36,6 +36,7 @@ def test_different_seeds_produce_different_traces_and_settings() -> None:
     assert len({report.settings for report in reports}) == len(reports)
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_previously_isolated_leader_may_step_down_just_after_healing() -> None:
     """The followers still followed the isolated leader. Only the next leader must keep its leadership."""

@@ -90,6 +90,7 @@ class Mirror:
             self._learn(key, found.version)
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", range(3))

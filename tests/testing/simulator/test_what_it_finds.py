@@ -46,6 +46,7 @@ def test_simulator_detects_diverging_state_behind_identical_results(monkeypatch:
     assert "30: " in found()
 
 
+@pytest.mark.nightly
 @pytest.mark.long
 def test_simulator_detects_a_query_result_inconsistent_with_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     look, numbers = workload.LedgerMachine._look, count()
