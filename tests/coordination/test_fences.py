@@ -107,6 +107,7 @@ def test_prepared_write_is_not_sent_in_the_next_session(cc, lock, stock):
     assert stock.size() == 0
 
 
+@pytest.mark.slow
 def test_write_is_refused_once_a_lease_has_passed_the_lock_on(lock, stock):
     with reported_at_exit(), lock.hold(lease=0.2), ThreadPoolExecutor() as pool:
         pool.submit(lock.lock).result()

@@ -343,6 +343,57 @@ def test_new_attribute_of_an_installed_class_refuses_a_start_unless_expected(sho
     assert "lack the attribute 'note'" in start(cluster, edited)
 
 
+PRIVATE = """
+class Item(pydantic.BaseModel):
+    _paid: int = 0
+    {}
+    def model_post_init(self, _context): {}
+"""
+PAY = "self.item = Plain([Item(), Item()]); self.item.content[0]._paid = 7; del self.item.content[1]._paid"
+
+
+@pytest.mark.parametrize("is_in_hook", [False, True])
+@pytest.mark.parametrize(
+    ("default", "value"),
+    [("0", 0), ("pydantic.PrivateAttr(None)", None), ("[]", []), ("pydantic.PrivateAttr(default_factory=dict)", {})],
+)
+def test_new_private_attribute_of_a_pickled_model_gets_its_default(shop, default, value, is_in_hook):
+    cluster = restarted(shop(PRIVATE.format("", "pass"), PAY))
+    hook = f"self._new = {value}" if is_in_hook else "pass"
+    cluster.restart(0, shop(PRIVATE.format(f"_new: object = {default}", hook), PAY))
+
+    first, second = cluster.machines[0].item.content
+    assert (first._paid, first._new) == (7, value)
+    assert second.__pydantic_private__ == {"_new": value}
+    assert value in (0, None) or first._new is not second._new
+
+
+def test_new_private_attribute_that_only_the_hook_assigns_refuses_only_a_start(shop):
+    cluster = restarted(shop(PRIVATE.format("", "pass"), PAY))
+    edited = shop(PRIVATE.format("_new: int", "self._new = 1"), PAY)
+    cluster.members[0].start(edited)
+
+    assert "lack the attribute '_new'" in refusal_of_start(cluster, edited)
+
+
+def test_renamed_private_attribute_is_reported_and_keeps_its_value(shop):
+    cluster = restarted(shop(PRIVATE.format("", "pass"), PAY))
+    edited = shop(PRIVATE.format("", "pass").replace("_paid", "_cents"), PAY)
+
+    assert "if it was called '_paid'" in report_of_start(cluster, edited)
+    cluster.restart(0, shop(PRIVATE.format("", "pass"), PAY))
+    assert cluster.machines[0].item.content[0]._paid == 7
+
+
+def test_lambda_from_a_setter_fails_the_snapshot_only_if_it_differs_from_that_of_the_hook(shop):
+    models = HOOKED.format("self.rule = lambda: (self, 1)") + "    def reset(self): self.rule = lambda: (self, %d)"
+    fill = "self.item = Item(); self.item.reset()"
+
+    assert "cannot be pickled" in problems_of(restarted(shop(models % 1, fill)))
+    with pytest.raises(SnapshotError, match="The log is kept"):
+        restarted(shop(models % 2, fill))
+
+
 def test_digests_omit_other_installed_packages_as_in_release_0_13(shop, site_packages):
     first, second = (_digests(shop(f"def fee(): return {n}", "fee()", folder=site_packages(n)), (), ()) for n in "12")
 

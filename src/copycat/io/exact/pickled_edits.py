@@ -12,10 +12,10 @@ import dis
 import enum
 import inspect
 import re
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType, FunctionType, MemberDescriptorType
 from typing import Any
 
@@ -50,6 +50,21 @@ def optional_names(cls: type, machine: type) -> set[str]:
     values = {name for name, each in _members_of(cls, machine) if not hasattr(type(each), "__get__")}
     defaults = {name for name in values if not (name.isupper() or name.startswith("__"))}
     return defaults | _assigned_names(_methods_of(cls, machine))
+
+
+def private_defaults(cls: type) -> dict[str, Callable[[], object]]:
+    """Return a factory for each private attribute of a pydantic model that has a default."""
+    factories = {}
+    for name, each in _private_attributes(cls).items():
+        if each.default_factory is not None:
+            factories[name] = each.default_factory
+        elif type(each.default).__name__ != "PydanticUndefinedType":
+            factories[name] = partial(deepcopy, each.default)
+    return factories
+
+
+def _private_attributes(cls: Any) -> dict[str, Any]:
+    return cls.__private_attributes__ if has_fields(cls) and record_class(cls).is_model else {}
 
 
 def _members_of(cls: type, machine: type) -> list[tuple[str, Any]]:
@@ -141,19 +156,28 @@ def check_new_attributes(
         former_names = sorted(each for each in held if renames.get(each, name) == name)
         if name not in gained and not former_names:
             continue
-        lacks_default = name in gained and (default is ABSENT or is_slot)
+        is_private = name in _private_attributes(cls)  # then `default` is pydantic's declaration, and not a value
+        if is_private:
+            factory = private_defaults(cls).get(name)
+            is_copied = factory is not None and _assign_defaults(lacking, name, factory)
+            lacks_default = not is_copied
+        else:
+            is_mutable = name in gained and not isinstance(default, Hashable)
+            is_copied = is_mutable and _assign_defaults(lacking, name, partial(deepcopy, default))
+            lacks_default = name in gained and (default is ABSENT or is_slot)
         lacks_value = lacks_default and not sets_state
-        is_copied = name in gained and not isinstance(default, Hashable) and _copy_default(lacking, name, default)
         breaks_rule_for_fields = was_record and name in fields and (former_names or lacks_value)
         hides_renamed_values = former_names and name in renames.values()
         will_raise = lacks_value and name not in fields and not _may_expect_absence(cls, machine, name)
         advice = _advise(cls, name, former_names, is_copied=is_copied)
-        if lacks_value and name not in fields and not is_in_site_packages(cls.__module__):
+        if lacks_value and name not in fields and not is_private and not is_in_site_packages(cls.__module__):
             effect = Effect.UNREADABLE  # this also halts a follower, so it applies only where it did in release 0.13
         elif will_raise or breaks_rule_for_fields or hides_renamed_values:
             effect = Effect.MISREAD
         elif former_names or lacks_default:
             effect = Effect.SUSPECTED
+        elif is_private:  # pydantic gives each new model its own default too, so there is nothing to report
+            continue
         elif is_copied:
             effect = Effect.INTENDED
             advice = "each gets its own copy of the default in the body of the class"
@@ -172,17 +196,20 @@ def _may_expect_absence(cls: type, machine: type, name: str) -> bool:
         if name in code.co_consts or "AttributeError" in code.co_names:
             return True
         codes += [each for each in code.co_consts if isinstance(each, CodeType)]  # lambdas and comprehensions
-    return hasattr(cls, "__getattr__")
+    return "__getattr__" in dict(_members_of(cls, machine))
 
 
-def _copy_default(objects: list[object], name: str, default: object) -> bool:
-    """Give each object a copy of a default such as `tags = []`, and return whether that was possible.
+def _assign_defaults(objects: list[Any], name: str, factory: Callable[[], object]) -> bool:
+    """Give each object its own default, and return whether that was possible.
 
-    The objects would otherwise share the list in the class, which no snapshot holds.
+    With `tags = []`, the objects would otherwise share the list in the class, which no snapshot holds.
     """
-    with suppress(Exception):  # users' `__deepcopy__` may raise anything
+    with suppress(Exception):  # users' factories and `__deepcopy__` may raise anything
         for each in objects:
-            object.__setattr__(each, name, deepcopy(default))
+            if has_fields(each.__class__):
+                record_class(each.__class__).assign(each, {name: factory()})
+            else:
+                object.__setattr__(each, name, factory())
         return True
     return False
 

@@ -43,6 +43,7 @@ from copycat.io.exact.pickled_edits import (
     find_unused_attributes,
     initialized_names,
     optional_names,
+    private_defaults,
 )
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
@@ -172,7 +173,7 @@ class PickleFallback:
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
-                part = msgspec.structs.replace(part, fields={}, optional={}, schema="")
+                part = msgspec.structs.replace(part, fields={}, optional={}, private={}, schema="")
             if must_finish_trial:
                 yield from trial
             # References are positions in SHARED_PART, so the parts of two writers fit together only without that part.
@@ -188,11 +189,14 @@ class PickleFallback:
         names = {}
         fields = {}
         optional = {"self": sorted(optional_names(machine, machine))}
+        private = {}
         lacking_schema = []
         cls: Any
         for cls in pickler.classes:
             key = f"{cls.__module__}:{cls.__qualname__}"
             names[key] = sorted(initialized_names(cls))
+            if defaults := private_defaults(cls):
+                private[key] = sorted(defaults)
             if not is_users_module(cls.__module__, machine):
                 continue
             if issubclass(cls, enum.Enum) or _choose_reducer(cls) is _Pickler.reduce_record:
@@ -208,6 +212,7 @@ class PickleFallback:
             classes=names,
             fields=fields,
             optional=optional,
+            private=private,
             schema=describe_classes(tuple(lacking_schema)),
             data=output.getvalue(),
         )
@@ -368,6 +373,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         classes: The attributes that a new object got, by "module:class".
         fields: The fields of each record class that has pickling methods of its own. Release 0.13 ignores them.
         optional: The `optional_names` of each plain class, and under "self" those of the state machine. Since 0.14.
+        private: The `private_defaults` of each pydantic model that has any. Since 0.14.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
         exact: The parts that an import reads instead of `data`. They exist only for a state that release 0.13 does not
             pickle, and can therefore import.
@@ -378,6 +384,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     classes: dict[str, list[str]]
     fields: dict[str, list[str]] = {}
     optional: dict[str, list[str]] = {}
+    private: dict[str, list[str]] = {}
     schema: str = ""
     exact: dict[str, bytes] = {}
     data: bytes
@@ -548,7 +555,7 @@ class _Unpickler(pickle.Unpickler):
 
     def _find_attribute_edits(self, key: str, cls: Any) -> Iterator[Finding]:
         """Compare the attributes that a class gives its objects with the names that the snapshot lists for it."""
-        stored = {*self.part.classes[key], *self.part.fields.get(key, ())}
+        stored = {*self.part.classes[key], *self.part.fields.get(key, ()), *self.part.private.get(key, ())}
         was_plain = self._has_become_record(key, cls)
         # The `__setstate__` of such a dataclass would take the stored names for the values of its fields.
         expects_list = was_plain and getattr(cls, "__setstate__", object).__name__ == "_dataclass_setstate"
@@ -558,11 +565,11 @@ class _Unpickler(pickle.Unpickler):
             return
         # `reduce_record` and the schema handle the fields of all other records.
         checks_fields = was_plain or (has_fields(cls) and key in self.part.fields)
-        fields = {*record_class(cls).stored_names} if checks_fields else set()
+        declared = {*private_defaults(cls), *(record_class(cls).stored_names if checks_fields else ())}
         optional = optional_names(cls, self._machine)
         stored_optional = {*self.part.optional.get(key, ())}
-        gained = (initialized_names(cls, self._machine) | fields) - stored
-        lost = (stored | (stored_optional - optional)) - initialized_names(cls) - fields
+        gained = (initialized_names(cls, self._machine) | declared) - stored
+        lost = (stored | (stored_optional - optional)) - initialized_names(cls) - declared
         # An object may lack an optional attribute, so a new name matters only if a former name has gone.
         gained_optional = optional - stored_optional - stored if lost - optional else set()
         if gained or gained_optional:

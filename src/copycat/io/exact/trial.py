@@ -16,10 +16,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Siz
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from copycat.errors import SerializationError
-from copycat.io.comparison import Difference, Mismatch, differences
+from copycat.io.comparison import Difference, Mismatch, differences, outline_of_function
 from copycat.io.exact.objects import (
     MAPPINGS,
     SEQUENCES,
@@ -396,6 +397,8 @@ def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
         return False
     if any(loss_rules.is_disposable("", cls) for cls, _ in place[1:]):  # such as a value in a `threading.local`
         return True
+    if _is_same_function_defined_twice(found.original, found.copy):
+        return True
     helper = getattr(found.owner, place[-1][1], None)
     has_grown = found.change is Mismatch.ITEMS and len(found.copy) < len(found.original)
     if helper is not found.original:  # `partial(parse, {})` may memoize its results
@@ -403,6 +406,17 @@ def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
     # A function, or an entry in a table of functions, may be compiled on first use.
     is_new = has_grown or found.change is Mismatch.LOST_ATTRIBUTE
     return is_new and not _holds_data(place, machine)
+
+
+def _is_same_function_defined_twice(first: object, second: object) -> bool:
+    """Return whether two functions differ only in where they are written, as in a hook and in a setter."""
+    if not (isinstance(first, FunctionType) and isinstance(second, FunctionType)):
+        return False
+    outlines = []
+    for function in (first, second):
+        _code, module, _name, *variables = outline_of_function(function)
+        outlines.append([function.__code__.replace(co_firstlineno=1, co_linetable=b""), module, variables])
+    return outlines[0] == outlines[1]
 
 
 def _holds_data(place: _Place, machine: Any) -> bool:
