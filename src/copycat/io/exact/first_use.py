@@ -104,7 +104,7 @@ class _Uses:
                 yield node
 
     def _memoizes(self, value: ast.expr) -> bool:
-        """Return whether `table[key] = value` follows a lookup, in a function that also reads an item."""
+        """Return whether `table[key] = value` only caches a result, because the function looks in `table` first."""
         reads = []
         tests = []
         for node in self._nodes:

@@ -50,7 +50,7 @@ _PARTS_OF_CALLABLES: Final = {
 _get_definition: Final = attrgetter("__code__", "__module__", "__qualname__")
 
 _Names = frozenset[str] | None
-"""The attributes that hooks may read. None stands for all attributes."""
+"""The names of the attributes that hooks such as `__post_init__` may read, or None for all attributes."""
 
 _Omitted = list[tuple[RecordClass, dict[str, list[Any]], list[Any]]]
 """For each column of records: their class, the values of their omitted attributes by name, and their copies."""
@@ -333,7 +333,10 @@ class _HookCheck:
                 raise _UnconfirmedError
 
     def _are_same(self, values: list[Any], built: list[Any]) -> bool:
-        """Return whether hooks have built each value again. A method of a record must be a method of its copy."""
+        """Return whether each object in `built` is equivalent to the corresponding original in `values`.
+
+        If the original is a bound method of a record, the built method must be bound to the copy of that record.
+        """
         if all(map(is_, values, built)) or all(map(is_, self._copies_of(values), built)):
             return True
         # Only the pairs remain in which the built object is neither the value itself nor its copy.
@@ -350,7 +353,7 @@ class _HookCheck:
         return True
 
     def _copies_of(self, values: list[Any]) -> Iterator[Any]:
-        """Replace each value that has a copy with that copy."""
+        """Yield the copy of each value, or the value itself if it was not copied."""
         return map(self._copies.get, map(id, values), values)
 
     def _have_same_parts(self, values: list[Any], built: list[Any], cls: type) -> bool:

@@ -200,7 +200,7 @@ def _may_expect_absence(cls: type, machine: type, name: str) -> bool:
 
 
 def _assign_defaults(objects: list[Any], name: str, factory: Callable[[], object]) -> bool:
-    """Give each object its own default, and return whether that was possible.
+    """Set the attribute `name` of each object to a new result of `factory`. Return False if that fails.
 
     With `tags = []`, the objects would otherwise share the list in the class, which no snapshot holds.
     """

@@ -315,7 +315,10 @@ class PickleFallback:
             raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error
 
     def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, Iterator[None]]:
-        """Capture the expected values of the attributes, and return the trial. Commands may run between its steps."""
+        """Record the present values of the attributes, and return steps that unpickle and compare them.
+
+        Commands may run between those steps.
+        """
         expected = {}
         for name in names:
             expected[name] = yield from self._capture_comparable(getattr(self._machine, name))
@@ -497,7 +500,7 @@ class _Pickler(pickle.Pickler):
         return _load_lock, (type(lock) is not _LOCKS[0],)
 
     def reduce_defaultdict(self, mapping: Any) -> Any:
-        """Store one result of a factory such as `lambda: deque(maxlen=5)`, which pickle itself would refuse."""
+        """Pickle a defaultdict whose factory is a lambda, by storing one result of the lambda in its place."""
         factory = mapping.default_factory
         is_sampled = isinstance(factory, CopyFactory) or (_is_nameless(factory) and is_constant_factory(factory))
         if id(factory) in self._names or not is_sampled:
@@ -521,7 +524,7 @@ class _Pickler(pickle.Pickler):
         return _load_record, (kind.cls,), (fields, others or None), None, None, _load_fields
 
     def reduce_subclass(self, value: Any) -> Any:
-        """Leave an object to its base class, and note the attributes of the subclass for `dump_attribute`."""
+        """Let the base class pickle an object, and queue the attributes of the subclass for `dump_attribute`."""
         names = _added_names(value.__class__)
         self._additions.append((value, {name: each for name, each in attributes_of(value).items() if name in names}))
         return NotImplemented

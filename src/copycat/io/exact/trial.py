@@ -342,7 +342,7 @@ class _SliceWriter(ExactWriter):
         return defaultdict(container.default_factory, entries) if cls is defaultdict else cls(entries)
 
     def _cut(self, value: object) -> bool:
-        """Mark a value as cut. Return True the first time, in which case the caller must queue its contents."""
+        """Record that this slice omits contents of `value`. Return True if the caller must still queue them."""
         self.hides_objects_from_hooks |= self._is_in_hooked_record
         is_new = id(value) not in self.progress.cut and id(value) not in self._earlier.cut
         self.progress.cut[id(value)] = value
@@ -373,7 +373,7 @@ def _loses_data(found: Difference, machine: Any) -> bool:
 
 
 def _may_be_rebuilt_on_use(found: Difference, place: _Place, machine: Any) -> bool:
-    """Return whether a value that a restore leaves unset may be a result that the program computes on first use."""
+    """Return whether an attribute that is None or missing after a restore may be a lazily computed cache."""
     cls, name = place[-1]
     value = found.original
     is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
@@ -392,7 +392,7 @@ def _may_be_rebuilt_on_use(found: Difference, place: _Place, machine: Any) -> bo
 
 
 def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
-    """Return whether mere use may have caused a difference in a record's functions or `threading` objects."""
+    """Return whether a record's function or `threading` object may differ after a restore without a loss of data."""
     if not (place := _place_of(found)):
         return False
     if any(loss_rules.is_disposable("", cls) for cls, _ in place[1:]):  # such as a value in a `threading.local`
@@ -409,7 +409,10 @@ def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
 
 
 def _is_same_function_defined_twice(first: object, second: object) -> bool:
-    """Return whether two functions differ only in where they are written, as in a hook and in a setter."""
+    """Return whether two functions have the same code, and capture the same immutable values.
+
+    For example, `__post_init__` and a setter may each contain a copy of one lambda.
+    """
     if not (isinstance(first, FunctionType) and isinstance(second, FunctionType)):
         return False
     outlines = []

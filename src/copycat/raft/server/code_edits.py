@@ -32,7 +32,10 @@ class CodeEdits:
         self._note_edits()
 
     def edited_types(self) -> list[str]:
-        """Return the types for which the log or a peer has had other code than this member since `verified_index`."""
+        """Return the resource types whose code here differs from that in the log or on a peer.
+
+        Only differences since `verified_index` count.
+        """
         self._note_edits()
         return [name for name, index in self._edit_indices.items() if index >= self.verified_index]
 

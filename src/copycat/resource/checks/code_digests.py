@@ -226,7 +226,7 @@ class _Search:
         return len(self._found) + len(self.other_classes)
 
     def digest(self, functions: list[Any]) -> int:
-        """Search from `functions` and from the members that were added, and return the digest of all code found."""
+        """Return a digest of `functions`, of the code that is already queued, and of all code that they refer to."""
         self._pending += functions
         # Code names attributes, classes and modules. Looking up each attribute in each class and module finds more
         # code, so the two steps alternate until nothing is new. Each value and variable is added only once.
@@ -247,7 +247,7 @@ class _Search:
         return compiler << _CHECKSUM_BITS | crc32(ascii(sorted({each.text for each in self._found})).encode())
 
     def _add_value(self, value: Any) -> None:
-        """Add a class, module, function or operation. For any other object, queue the functions that it wraps."""
+        """Include a class, module, function or operation in the digest, or the functions inside any other object."""
         if id(value) in self._seen_values:
             return
         self._seen_values[id(value)] = value

@@ -52,7 +52,10 @@ _ADVICE_BY_FUNCTION: Final = {
     r"sys\.exit": "raise an error instead",
 }
 _CLOCK_CALLS: Final = {("strftime", 1), ("localtime", 0), ("gmtime", 0), ("ctime", 0), ("asctime", 0)}
-"""The functions of the module `time` that read the clock, each with the number of arguments for which it does."""
+"""The calls of the module `time` that read the clock, as pairs of a function name and an argument count.
+
+For example, `time.localtime()` reads the clock, but `time.localtime(seconds)` does not.
+"""
 
 _HOOKS: Final = ("configure", "register", "expire", "close", "upgrade", "restored_from_backup")
 _MUTATOR: Final = re.compile(

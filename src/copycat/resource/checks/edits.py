@@ -150,7 +150,10 @@ class EditCheck(Derived):
         return found + self.pickled_misreadings(with_suspected=not is_thorough)
 
     def pickled_misreadings(self, *, with_suspected: bool = True) -> list[str]:
-        """Describe the first resource whose restored pickles are misread, or with `with_suspected`, may be misread."""
+        """Describe the first resource whose edited classes misread its pickled data.
+
+        With `with_suspected`, edits that may be harmless count too.
+        """
         for host in self._context.user_defined_hosts.values():
             state = host.user_state
             if state is not None and (state.pickled_edits or (with_suspected and state.suspected_edits)):
