@@ -368,6 +368,16 @@ def test_new_private_attribute_of_a_pickled_model_gets_its_default(shop, default
     assert value in (0, None) or first._new is not second._new
 
 
+def test_private_attribute_that_is_absent_in_release_0_13_stays_absent(shop, monkeypatch):
+    """A default would make an upgraded member differ from the members that still run that release."""
+    describe = PickleFallback._describe
+    monkeypatch.setattr(PickleFallback, "_describe", lambda *given: replace(describe(*given), optional={}, private={}))
+    cluster = restarted(shop(PRIVATE.format("_kept: int = 1", "pass"), PAY))
+
+    cluster.check()
+    assert not hasattr(cluster.machines[0].item.content[1], "_paid")
+
+
 def test_new_private_attribute_that_only_the_hook_assigns_refuses_only_a_start(shop):
     cluster = restarted(shop(PRIVATE.format("", "pass"), PAY))
     edited = shop(PRIVATE.format("_new: int", "self._new = 1"), PAY)

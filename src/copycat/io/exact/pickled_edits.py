@@ -21,7 +21,7 @@ from typing import Any
 
 from copycat.io.comparison import attributes_of
 from copycat.io.exact.edit_finder import describe_loss
-from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, has_identity, record_class
+from copycat.io.exact.objects import ABSENT, _assigned_names, has_default_value, has_fields, has_identity, record_class
 from copycat.util.class_edits import Effect, Finding
 from copycat.util.renames import declared_renames
 from copycat.util.users_code import is_in_site_packages, is_users_module
@@ -58,7 +58,7 @@ def private_defaults(cls: type) -> dict[str, Callable[[], object]]:
     for name, each in _private_attributes(cls).items():
         if each.default_factory is not None:
             factories[name] = each.default_factory
-        elif type(each.default).__name__ != "PydanticUndefinedType":
+        elif has_default_value(each):
             factories[name] = partial(deepcopy, each.default)
     return factories
 

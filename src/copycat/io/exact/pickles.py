@@ -559,6 +559,10 @@ class _Unpickler(pickle.Unpickler):
     def _find_attribute_edits(self, key: str, cls: Any) -> Iterator[Finding]:
         """Compare the attributes that a class gives its objects with the names that the snapshot lists for it."""
         stored = {*self.part.classes[key], *self.part.fields.get(key, ()), *self.part.private.get(key, ())}
+        is_from_release_0_13 = not self.part.optional
+        if is_from_release_0_13:
+            # Members of that release leave a missing private attribute unset, so a default would make members differ.
+            stored.update(private_defaults(cls))
         was_plain = self._has_become_record(key, cls)
         # The `__setstate__` of such a dataclass would take the stored names for the values of its fields.
         expects_list = was_plain and getattr(cls, "__setstate__", object).__name__ == "_dataclass_setstate"
