@@ -63,6 +63,7 @@ windows: $(STAMP)  ## Run the tests on Windows Python, under Wine
 	@$(BIN)/python -m tools.windows $(ARGS)
 
 # Tracing is slow, and some tests measure time or memory or set their own tracer, so a failed test stops nothing here.
+# An exception from a signal handler can also deadlock the tracer.
 coverage: $(STAMP)  ## Report the branch coverage of the quick and long tests, with their subprocesses
 	@rm -rf build/coverage
 	-@$(BIN)/coverage run -m pytest -q --numprocesses $(WORKERS) --dist worksteal -m 'not nightly' $(ARGS)

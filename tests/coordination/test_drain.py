@@ -9,7 +9,9 @@ import pytest
 
 from copycat import Copycat
 from copycat.coordination import DistributedLock, DistributedQueue, HeldItem
+from copycat.coordination.drain import Drain
 from copycat.testing import SimulatedCluster, simulate
+from copycat.util.tasks import HolderTracker
 
 STOPS = ["close the Copycat", "close the handle", "cancel"]
 
@@ -227,3 +229,25 @@ def test_queue_without_a_timeout_takes_no_item_while_another_queue_drains() -> N
         assert (slow.finished, quick.finished) == ([4], [1])
 
     simulate(scenario, 1)
+
+
+@pytest.mark.parametrize(
+    ("steps", "result"),
+    [
+        ([Drain.start], "finished"),
+        ([Drain.abandon_job], "finished"),
+        ([Drain.start, Drain.abandon_job], None),
+        ([Drain.abandon_job, Drain.start], None),
+    ],
+)
+async def test_drain_cancels_a_worker_that_has_abandoned_its_job(steps, result):
+    drain = Drain("jobs", 600)
+
+    async def worker():
+        drain.begin_job(object())
+        for step in steps:
+            step(drain)
+        await asyncio.sleep(0)
+        return "finished"
+
+    assert await drain.run(HolderTracker(), [worker]) == [result]

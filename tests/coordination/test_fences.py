@@ -402,3 +402,14 @@ async def test_client_for_users_tests_is_fenced():
             local_client(cc).expire()
             assert_refused(stock.put, "a", 2)
     assert await stock.get("a") == 1
+
+
+def test_epoch_guards_a_write_only_while_its_leadership_lasts(cc, stock):
+    election = cc.create("election", blocking.DistributedLeaderElection)
+    with election.lead():
+        guard = election.guard(election.epoch())
+        stock.put("a", 1, guard=guard)
+    with election.lead(), pytest.raises(LeadershipLostError):
+        stock.put("a", 2, guard=guard)
+
+    assert stock.get("a") == 1

@@ -121,6 +121,26 @@ def test_map_reports_only_the_keys_that_were_written() -> None:
     assert log.changes_of(map_machine.CLEAR) is None
 
 
+def test_read_that_saw_an_entry_expire_ahead_of_the_log_invalidates_its_resource() -> None:
+    log = TrackedLog(DistributedMap)
+    log.changes_of(map_machine.PUT, b"sa", b"\x01", 1000, 0)
+    with log.executor.reading_at(log.executor.context.time + 2000):
+        pass
+
+    assert log.changes_of(map_machine.REMOVE, b"sb") is None
+    assert log.changes_of(map_machine.REMOVE, b"sb") == set()
+
+
+def test_machine_that_cannot_vouch_for_its_keys_is_reported_as_a_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = TrackedLog(DistributedCounter)
+    machine = log.executor.machines.hosts[log.target].machine
+    monkeypatch.setattr(type(machine), "_start_recording_keys", lambda _: set())
+    log.tracker.before_change(log.target, is_whole=False)
+    log.tracker.report()
+
+    assert log.reports[-1] == {log.target: None}
+
+
 def test_cache_reports_evicted_keys() -> None:
     log = TrackedLog(DistributedCache)
     log.changes_of(cache.SET_LIMIT, 300)

@@ -347,3 +347,24 @@ def test_inspection_does_not_modify_files_on_a_real_disk(tmp_path: Path) -> None
 
     assert found.last_index == 1
     assert before == {path.name: path.read_bytes() for path in tmp_path.iterdir()}
+
+
+@pytest.mark.parametrize("has_damaged_record", [False, True])
+def test_gap_before_a_corrupt_header_does_not_prove_that_a_segment_is_damaged(has_damaged_record: bool) -> None:
+    disk = make_disk()
+    log = open_log(disk, segment=SMALL, cluster_id=CLUSTER)
+    store_metadata(disk, members=3)
+    for _ in range(9):
+        append(log, b"x" * 4000)
+        flush(log)
+    disk.end_process()
+    first, second, third, *_ = [each.path for each in inspect_directory(disk, DIRECTORY).segments]
+    disk.remove(second)
+    disk.flip_bit(third, 20, 0)
+    if has_damaged_record:
+        disk.flip_bit(first, disk.contents(first).rindex(b"xxxx"), 0)
+
+    found = inspect_directory(disk, DIRECTORY)
+
+    assert found.segments[0].state == ("damaged" if has_damaged_record else "in force")
+    assert found.damages

@@ -310,3 +310,20 @@ def test_internal_commands_do_not_block_reads_and_removals_on_a_full_disk(
             await check()
 
     simulate(scenario, 1, storage={"free_space_min": FREE_SPACE_MIN})
+
+
+@pytest.mark.slow
+def test_client_names_the_obstacle_until_a_command_is_executed() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client("new", timeout=60, session_timeout=60)
+        users = await client.create("users", DistributedMap[str, int])
+        await fill_disks(cluster, client)
+        written = users.put("ann", 1)
+        await asyncio.sleep(1)
+        assert "free" in client._session.obstacle
+
+        cluster.heal()
+        await written
+        assert client._session.obstacle == ""
+
+    simulate(scenario, storage={"free_space_min": FREE_SPACE_MIN})

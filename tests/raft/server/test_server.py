@@ -14,6 +14,7 @@ import pytest
 
 from copycat.errors import ClosedError, ForeignDirectoryError, NoLeaderError
 from copycat.raft.protocol.members import Member
+from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.protocol.wire import HEADER_STATUS, Tag
 from copycat.util.address import Address
 from tests.io.transport.support import wait_until
@@ -263,3 +264,33 @@ async def test_changed_member_address_is_used_after_restart(tmp_path: Path, capl
         await cluster.level()
         assert cluster.status("a").members["c"] == "127.0.0.1:6003"
         await wait_until(lambda: cluster.status("a").unreachable == {})
+
+
+@pytest.mark.slow
+async def test_client_that_is_not_open_gets_the_status_of_a_member() -> None:
+    async with Cluster(1) as cluster:
+        status = await cluster.new_client().status_of(cluster.members["a"])
+
+        assert status["leader"] == "a"
+
+
+@pytest.mark.slow
+async def test_only_the_leader_reports_the_member_to_which_a_session_is_connected() -> None:
+    async with Cluster() as cluster:
+        leader = await cluster.elected()
+        client = await cluster.client(to=[leader])
+        await put(client, "a", 1)
+        asked = StatusDetailsRequest(sessions=(client.session_id, 1 << 40))
+
+        assert [each[:2] for each in cluster.servers[leader].details(asked)["sessions"]] == [
+            (client.session_id, leader)
+        ]
+        assert cluster.servers[cluster.others(leader)[0]].details(asked) == {"sessions": []}
+
+
+@pytest.mark.slow
+async def test_server_has_a_transport_only_once_it_is_open() -> None:
+    async with Cluster(1) as cluster:
+        assert cluster.servers["a"].transport is cluster.transports["a"]
+    with pytest.raises(ClosedError, match="not open"):
+        _ = Cluster(1).new_server("a").transport
