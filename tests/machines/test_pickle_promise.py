@@ -696,10 +696,11 @@ class Item:
         %s
 """
 NEW_TABLE = "if self._held is None: self._held = collections.defaultdict(lambda: len(self.lines))|"
+ACCESSORS = "\n    def find(self, n): return self._held.get(n, 0)\n    def keep(self, n, v): self._held[n] = v"
 
 
-def used_once(shop, body):
-    models = FIRST_USE % body.replace("|", "\n        ")
+def used_once(shop, body, template=FIRST_USE):
+    models = template % body.replace("|", "\n        ")
     return shop(models, "self.item = Item(); self.item.use(3)")
 
 
@@ -713,6 +714,10 @@ def used_once(shop, body):
         "if self._held is None: self._held = Ranked()|self._held.clear(); self._held.extend(self.lines)|return 1",
         NEW_TABLE + "if n not in self._held: self._held[n] = n * n|return self._held[n]",
         NEW_TABLE + "if (v := self._held.get(n)) is None: v = self._held[n] = n * n|return v",
+        NEW_TABLE + "v = self._held.get(n) or n * n|self._held[n] = v|return v",
+        NEW_TABLE + "if n not in self._held: self._held[n] = n and n + self.use(n - 1)|return self._held[n]",
+        NEW_TABLE + "v = self.find(n)|if not v:|    v = n * n|    self.keep(n, v)|return v" + ACCESSORS,
+        NEW_TABLE + "if not self.find(n): self.keep(n, n * n)|return self.find(n)" + ACCESSORS,
         "try: return self.rules[n]()|except KeyError: self.rules[n] = lambda: n|return n",
         "return self.rules.setdefault(n, lambda: n)()",
         "if not hasattr(self, 'rule'): self.rule = lambda: 5|return self.rule()",
@@ -735,6 +740,10 @@ def test_unpicklable_value_that_is_computed_on_first_use_is_only_reported(shop, 
         "if self._held is None: self._held = (each for each in range(9))|return next(self._held)",
         NEW_TABLE + "self._held[n] += 1",
         NEW_TABLE + "self._held[n] = self._held.get(n, 0) + 1|return self._held[n]",
+        NEW_TABLE + "votes = self._held.get(n, 0)|self._held[n] = votes + 1",
+        NEW_TABLE + "self.keep(n, 5)|return self.find(n)" + ACCESSORS,
+        NEW_TABLE + "self.keep(n, v=self.find(n) + 1)" + ACCESSORS,
+        NEW_TABLE + "votes = self.find(n)|votes += 1|self.keep(n, votes)" + ACCESSORS,
         "self.rules[n] = lambda: n",
         "self.rule = lambda: n",
     ],
@@ -742,6 +751,53 @@ def test_unpicklable_value_that_is_computed_on_first_use_is_only_reported(shop, 
 def test_unpicklable_collection_that_commands_fill_fails_the_snapshot(shop, body):
     with pytest.raises(SnapshotError, match="The log is kept"):
         restarted(used_once(shop, body))
+
+
+CHOSEN = """
+@dataclass
+class Item:
+    def __post_init__(self): self.choose(0)
+    def choose(self, n):
+        if n: self.rule = lambda: n
+        else: self.rule = lambda: -1
+    def choose_if_large(self, n):
+        if n < 3: return
+        self.rule = lambda: n
+    def use(self, n):
+        %s
+"""
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "self.choose(n)|return self.rule()",
+        "self.rule = lambda: n|return [self.rule() for _ in 'ab']",
+        "if n < 0: return 0|for each in [self]: each.choose(n); n += each.rule()|return n",
+    ],
+)
+def test_lambda_that_is_chosen_before_each_use_is_only_reported(shop, body):
+    cluster = restarted(used_once(shop, body, CHOSEN))
+    restored, live = cluster.machines
+
+    assert "cannot be pickled" in problems_of(cluster)
+    assert restored.item.use(2) == live.item.use(2)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "if n: self.choose(n)|return self.rule()",
+        "self.choose_if_large(n)|return self.rule()",
+        "former = self.rule()|self.choose(n)|return former + self.rule()",
+        "self.choose(n)|return self.rule()\n    def latest(self): return self.rule()",
+        "self.choose(n)|return self.rule()\n    def latest(self): return getattr(self, 'rule')()",
+        "self.choose(n)\n    def compare(self, other): other.choose(1); return self.rule()",
+    ],
+)
+def test_chosen_lambda_that_a_later_call_may_use_fails_the_snapshot(shop, body):
+    with pytest.raises(SnapshotError, match="The log is kept"):
+        restarted(used_once(shop, body, CHOSEN))
 
 
 def test_table_of_callable_objects_that_has_grown_fails_the_snapshot_as_in_release_0_13(shop):

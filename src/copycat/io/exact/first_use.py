@@ -9,13 +9,15 @@ A restore leaves such a collection None or empty, and its value does not show wh
 The left program loses its jobs, so its snapshots must fail. The right program must keep its snapshots, as in release
 0.13. A collection counts as data only if some code adds to it after its first use, and no code builds it from the other
 attributes of its record. In all other cases, and without source, the member only reports the collection.
+
+Likewise, a restore resets a lambda that a command has replaced. That loses nothing if each use assigns it first.
 """
 
 import ast
 import inspect
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain
@@ -30,19 +32,15 @@ _ADDING_CALL: Final = re.compile(r"(add|append|extend|insert|insort|put|push|hea
 @lru_cache(maxsize=1024)
 def holds_data(record: type, name: str, machine: type) -> bool:
     """Return whether the modules of a record class and a state machine show that the attribute `name` holds data."""
-    functions: list[ast.FunctionDef] = []
-    for module in {each.__module__ for each in (*record.__mro__, *machine.__mro__)}:
-        if is_users_module(module, machine):
-            with suppress(KeyError, OSError, TypeError, SyntaxError):  # it has no source, or the file was replaced
-                tree = ast.parse(inspect.getsource(sys.modules[module]))
-                functions += [each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef)]
+    functions = _functions_in(_parse_modules(record, machine))
     # A restore repeats the hooks, so their writes are never lost. A command may also call a helper with parameters.
     hooks = {each.__name__ for each in record_class(record)._hook_methods if each.__code__.co_argcount == 1}
     functions = [each for each in functions if each.name not in (*hooks, "model_post_init")]
-    names = {name, re.sub(r"^_[A-Z]\w*?(?=__)", "", name)}  # `self.__queue` is stored as `_Room__queue`
+    names = _spellings_of(name)
     names |= {each.name for each in functions if _Uses(each, names).returns_collection()}  # such as a property
-    uses = [_Uses(each, names) for each in functions]
-    writes = {node for each in uses for node in each.find_writes()}
+    lookups = {each.name for each in functions if _Uses(each, names).returns_entry()}
+    uses = [_Uses(each, names, lookups) for each in functions]
+    writes = {node for each in uses for node in each.find_writes(uses)}
 
     creations: list[list[ast.stmt]] = [[node] for each in uses for node in each.find_assignments()]
     repeated = set[ast.AST]()  # the code that runs again after a restore
@@ -55,14 +53,65 @@ def holds_data(record: type, name: str, machine: type) -> bool:
     return bool(writes - repeated) and not is_built_from_record
 
 
+@lru_cache(maxsize=1024)
+def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
+    """Return whether the same modules read the attribute `name`, but only in functions that have just assigned it."""
+    modules = _parse_modules(record, machine)
+    functions = _functions_in(modules)
+    names = _spellings_of(name)
+    reads = {}  # each node that reads the attribute, with the source of its owner
+    for node in _nodes_in(modules):
+        match node:
+            case ast.Attribute(owner, attribute, ast.Load()) if attribute in names:
+                reads[node] = ast.unparse(owner)
+            case ast.Call(_, arguments) if any(getattr(each, "value", None) == name for each in arguments):
+                return False  # such as `getattr(self, "rule")`
+
+    # Methods of several classes may have one name, which counts only if all of them assign the attribute.
+    setters = {each.name for each in functions}
+    setters -= {each.name for each in functions if not _always_assigns(each.body, "self", names, ())}
+    fresh_reads = set()
+    for node in _nodes_in(functions):
+        body = getattr(node, "body", None)
+        statements = body if isinstance(body, list) else []
+        for place, statement in enumerate(statements):
+            for read in reads.keys() & ast.walk(statement):
+                # An earlier `return` does not matter here, because it also skips the read.
+                if any(_always_assigns([each], reads[read], names, setters) for each in statements[:place]):
+                    fresh_reads.add(read)
+    return bool(reads) and fresh_reads == reads.keys()
+
+
+def _always_assigns(block: list[ast.stmt], owner: str, names: set[str], setters: Container[str]) -> bool:
+    """Return whether each path through `block` assigns the attribute of `owner`, or calls one of its `setters`."""
+    for statement in block:
+        match statement:
+            case ast.Assign([ast.Attribute(target, name)]) | ast.AnnAssign(ast.Attribute(target, name)):
+                assigns = name in names and ast.unparse(target) == owner
+            case ast.Expr(ast.Call(ast.Attribute(target, name))):
+                assigns = name in setters and ast.unparse(target) == owner
+            case ast.If(_, first, second):
+                assigns = all(_always_assigns(each, owner, names, setters) for each in (first, second))
+            case _:
+                assigns = isinstance(statement, ast.Raise)
+        if assigns:
+            return True
+        if any(isinstance(each, ast.Return) for each in ast.walk(statement)):
+            break
+    return False
+
+
 class _Uses:
     """The uses of the collection in one function.
 
     Args:
         names: The name of the attribute, and the names of the methods that return it.
+        lookups: The names of the methods that return one of its entries.
     """
 
-    def __init__(self, function: ast.FunctionDef, names: set[str]) -> None:
+    def __init__(self, function: ast.FunctionDef, names: set[str], lookups: Container[str] = ()) -> None:
+        self._function_name = function.name
+        self._lookups = lookups
         self._nodes = [*ast.walk(function)]
         self._names = names
         self._variables = set[str]()  # as in `queue = self._queue`
@@ -72,6 +121,10 @@ class _Uses:
 
     def returns_collection(self) -> bool:
         return any(isinstance(each, ast.Return) and self._is_collection(each.value) for each in self._nodes)
+
+    def returns_entry(self) -> bool:
+        results = [each for each in self._nodes if isinstance(each, ast.Return)]
+        return any(map(self._is_lookup, _nodes_in(results)))
 
     def find_assignments(self) -> Iterator[ast.stmt]:
         """Yield the statements that replace or fill the collection, except for resets such as `self._queue = None`."""
@@ -84,7 +137,7 @@ class _Uses:
                 case ast.Expr(ast.Call(ast.Attribute(target, "update" | "extend"))) if self._is_collection(target):
                     yield node
 
-    def find_writes(self) -> Iterator[ast.AST]:
+    def find_writes(self, all_functions: list["_Uses"]) -> Iterator[ast.AST]:
         """Yield the nodes that replace the collection or add to it, unless they only memoize a result."""
         yield from self.find_assignments()
         for node in self._nodes:
@@ -93,28 +146,77 @@ class _Uses:
                 case ast.AugAssign(target) | ast.Call(ast.Name("next"), [target, *_]):
                     changed = [target]
                 case ast.Expr(ast.Call(ast.Attribute(table, "put" | "setdefault"), [_, value])):
-                    changed = [] if self._memoizes(value) else [table]
+                    changed = [] if self._memoizes(table, value, all_functions) else [table]
                 case ast.Expr(ast.Call(ast.Attribute(_, name) | ast.Name(name) as function, arguments)):
                     is_function = name.startswith(("heap", "insort"))  # `heappush(self._queue, job)`
                     if _ADDING_CALL.fullmatch(name):
                         changed = arguments[:1] if is_function else [function]
-                case ast.Assign(targets, value) if not self._memoizes(value):
-                    changed = [each for each in targets if isinstance(each, ast.Subscript)]
+                case ast.Assign(targets, value):
+                    entries = [each for each in targets if isinstance(each, ast.Subscript)]
+                    changed = [each for each in entries if not self._memoizes(each, value, all_functions)]
             if any(map(self._is_collection, _nodes_in(changed))):
                 yield node
 
-    def _memoizes(self, value: ast.expr) -> bool:
-        """Return whether `table[key] = value` only caches a result, because the function looks in `table` first."""
+    def _memoizes(self, target: ast.expr, value: ast.expr, all_functions: list["_Uses"]) -> bool:
+        """Return whether a store only caches a result, because the function or all its callers look it up first."""
+        if not any(map(self._is_collection, ast.walk(target))) or self._depends_on_entry(value):
+            return False
+        if self._follows_lookup(value):
+            return True
+        calls = [(caller, call) for caller in all_functions for call in caller._find_calls(self._function_name)]
+        for caller, call in calls:
+            arguments = call.args + [each.value for each in call.keywords]
+            if not caller._follows_lookup(call) or any(map(caller._depends_on_entry, arguments)):
+                return False
+        return bool(calls)
+
+    def _find_calls(self, method: str) -> Iterator[ast.Call]:
+        for node in self._nodes:
+            match node:
+                case ast.Call(ast.Attribute(_, name)) if name == method:
+                    yield node
+
+    def _follows_lookup(self, store: ast.expr) -> bool:
         reads = []
         tests = []
         for node in self._nodes:
             match node:
-                case ast.Subscript(table, _, ast.Load()) | ast.Attribute(table, "get") if self._is_collection(table):
+                case ast.expr() if self._is_lookup(node):
                     reads.append(node.lineno)
                 case ast.Compare(_, [ast.In() | ast.NotIn()], [table]) if self._is_collection(table):
                     tests.append(node.lineno)
-        is_update = any(map(self._is_collection, ast.walk(value)))  # `votes[key] = votes.get(key, 0) + 1`
-        return bool(reads) and min(reads + tests) <= value.lineno and not is_update
+        return bool(reads) and min(reads + tests) <= store.lineno
+
+    def _is_lookup(self, node: ast.AST) -> bool:
+        match node:
+            case ast.Subscript(table, _, ast.Load()) | ast.Attribute(table, "get") if self._is_collection(table):
+                return True
+            case ast.Call(ast.Attribute(_, name)):
+                return name in self._lookups
+        return False
+
+    def _depends_on_entry(self, value: ast.expr) -> bool:
+        """Return whether a value is an update, as in `count = votes.get(key, 0); votes[key] = count + 1`."""
+        variables = set[str]()  # those whose latest assignment has used an entry
+
+        def uses_entry(node: ast.AST) -> bool:
+            match node:
+                case ast.Name(name) if name in variables:
+                    return True
+                case ast.Call(ast.Attribute(_, name)) if name == self._function_name:
+                    return False  # a recursive function computes one result from others
+            is_entry = self._is_collection(node) or self._is_lookup(node)
+            return is_entry or any(map(uses_entry, ast.iter_child_nodes(node)))
+
+        assignments = [each for each in self._nodes if isinstance(each, ast.Assign) and each.lineno < value.lineno]
+        for assignment in sorted(assignments, key=lambda each: each.lineno):
+            assigned = {each.id for each in assignment.targets if isinstance(each, ast.Name)}
+            may_compute = isinstance(assignment.value, ast.BoolOp | ast.IfExp)  # `memo.get(key) or compute(key)`
+            if uses_entry(assignment.value) and not may_compute:
+                variables |= assigned
+            else:
+                variables -= assigned
+        return uses_entry(value)
 
     def find_first_uses(self) -> Iterator[list[ast.stmt]]:
         """Yield the blocks that run if the collection is absent, None or empty."""
@@ -151,6 +253,23 @@ class _Uses:
             case ast.NamedExpr(_, value):
                 return self._is_collection(value)
         return isinstance(node, ast.Name) and node.id in self._variables
+
+
+def _parse_modules(record: type, machine: type) -> list[ast.Module]:
+    trees = []
+    for module in {each.__module__ for each in (*record.__mro__, *machine.__mro__)}:
+        if is_users_module(module, machine):
+            with suppress(KeyError, OSError, TypeError, SyntaxError):  # it has no source, or the file was replaced
+                trees.append(ast.parse(inspect.getsource(sys.modules[module])))
+    return trees
+
+
+def _functions_in(modules: list[ast.Module]) -> list[ast.FunctionDef]:
+    return [each for each in _nodes_in(modules) if isinstance(each, ast.FunctionDef)]
+
+
+def _spellings_of(name: str) -> set[str]:
+    return {name, re.sub(r"^_[A-Z]\w*?(?=__)", "", name)}  # `self.__queue` is stored as `_Room__queue`
 
 
 def _called_by(block: list[ast.stmt], functions: list[ast.FunctionDef]) -> list[ast.FunctionDef]:

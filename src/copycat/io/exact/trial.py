@@ -397,7 +397,7 @@ def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
         return False
     if any(loss_rules.is_disposable("", cls) for cls, _ in place[1:]):  # such as a value in a `threading.local`
         return True
-    if _is_same_function_defined_twice(found.original, found.copy):
+    if _is_same_function_defined_twice(found.original, found.copy) or _is_assigned_before_each_use(place, machine):
         return True
     helper = getattr(found.owner, place[-1][1], None)
     has_grown = found.change is Mismatch.ITEMS and len(found.copy) < len(found.original)
@@ -427,6 +427,12 @@ def _holds_data(place: _Place, machine: Any) -> bool:
 
     cls, name = place[0]
     return len(place) == 1 and has_fields(cls) and holds_data(cls, name, machine)
+
+
+def _is_assigned_before_each_use(place: _Place, machine: Any) -> bool:
+    from copycat.io.exact.first_use import is_assigned_before_each_use
+
+    return is_assigned_before_each_use(*place[0], machine)
 
 
 def _place_of(found: Difference) -> _Place:
