@@ -12,6 +12,7 @@ from types import ModuleType
 import pytest
 from msgspec.structs import replace
 
+import copycat
 from copycat.errors import CopycatError, SnapshotError
 from copycat.io.comparison import attributes_of
 from copycat.io.exact.guesses import StrictTrial
@@ -772,6 +773,7 @@ class Item:
     "body",
     [
         "self.choose(n)|return self.rule()",
+        "self.choose(n)|return self.latest()\n    def latest(self): return self.rule()",
         "self.rule = lambda: n|return [self.rule() for _ in 'ab']",
         "if n < 0: return 0|for each in [self]: each.choose(n); n += each.rule()|return n",
     ],
@@ -788,6 +790,8 @@ def test_lambda_that_is_chosen_before_each_use_is_only_reported(shop, body):
     "body",
     [
         "if n: self.choose(n)|return self.rule()",
+        "self.latest()|self.choose(n)|return self.latest()\n    def latest(self): return self.rule()",
+        "self.choose(n)\n    def latest(self): return self.rule() or self.latest()",
         "self.choose_if_large(n)|return self.rule()",
         "former = self.rule()|self.choose(n)|return former + self.rule()",
         "self.choose(n)|return self.rule()\n    def latest(self): return self.rule()",
@@ -798,6 +802,20 @@ def test_lambda_that_is_chosen_before_each_use_is_only_reported(shop, body):
 def test_chosen_lambda_that_a_later_call_may_use_fails_the_snapshot(shop, body):
     with pytest.raises(SnapshotError, match="The log is kept"):
         restarted(used_once(shop, body, CHOSEN))
+
+
+def test_failed_snapshot_names_the_data_as_well_as_the_lambda_that_prevents_pickling(shop):
+    models = HOOKED.format("self.label = lambda: 1; self.box = Plain(0)")
+    with pytest.raises(SnapshotError, match=r"<lambda> has no name.*`Item.box.content`.*without that data"):
+        restarted(shop(models, "self.item = Item(); self.item.box.content = 5"))
+
+
+async def test_short_program_is_told_what_its_last_snapshot_omits(shop, tmp_path, caplog):
+    cls = shop(HOOKED.format("self.rule = None"), "self.item = Item(); self.item.rule = lambda: 1")
+    async with copycat.open(tmp_path / "data", resources=[cls]) as cc:
+        await (await cc.create("shop", cls)).fill()
+
+    assert len(re.findall("unsafe state: .*<lambda>.* a restart resets that value", caplog.text)) == 1
 
 
 def test_table_of_callable_objects_that_has_grown_fails_the_snapshot_as_in_release_0_13(shop):

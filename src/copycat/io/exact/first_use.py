@@ -20,7 +20,7 @@ import sys
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Final
 
 from copycat.io.exact.objects import record_class
@@ -55,31 +55,45 @@ def holds_data(record: type, name: str, machine: type) -> bool:
 
 @lru_cache(maxsize=1024)
 def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
-    """Return whether the same modules read the attribute `name`, but only in functions that have just assigned it."""
+    """Return whether the same modules read the attribute `name`, but only just after they have assigned it."""
     modules = _parse_modules(record, machine)
     functions = _functions_in(modules)
     names = _spellings_of(name)
-    reads = {}  # each node that reads the attribute, with the source of its owner
-    for node in _nodes_in(modules):
-        match node:
-            case ast.Attribute(owner, attribute, ast.Load()) if attribute in names:
-                reads[node] = ast.unparse(owner)
-            case ast.Call(_, arguments) if any(getattr(each, "value", None) == name for each in arguments):
-                return False  # such as `getattr(self, "rule")`
-
     # Methods of several classes may have one name, which counts only if all of them assign the attribute.
     setters = {each.name for each in functions}
     setters -= {each.name for each in functions if not _always_assigns(each.body, "self", names, ())}
-    fresh_reads = set()
-    for node in _nodes_in(functions):
-        body = getattr(node, "body", None)
-        statements = body if isinstance(body, list) else []
-        for place, statement in enumerate(statements):
-            for read in reads.keys() & ast.walk(statement):
-                # An earlier `return` does not matter here, because it also skips the read.
-                if any(_always_assigns([each], reads[read], names, setters) for each in statements[:place]):
-                    fresh_reads.add(read)
-    return bool(reads) and fresh_reads == reads.keys()
+
+    def follows_assignment(read: ast.Attribute, visited: set[str]) -> bool:
+        function = next((each for each in functions if read in ast.walk(each)), None)
+        if function is None:
+            return False
+        owner = ast.unparse(read.value)
+        # An earlier `return` does not matter here, because it also skips the read.
+        if any(_always_assigns([each], owner, names, setters) for each in _statements_before(read, function)):
+            return True
+        # Otherwise, each caller of this method must have assigned the attribute.
+        may_ask_callers = owner == "self" and function.name not in visited
+        return may_ask_callers and are_all_prepared({function.name}, visited | {function.name})
+
+    def are_all_prepared(attributes: set[str], visited: set[str]) -> bool:
+        reads = []
+        for node in _nodes_in(modules):
+            match node:
+                case ast.Attribute(_, attribute, ast.Load()) if attribute in attributes:
+                    reads.append(node)
+                case ast.Call(_, arguments) if any(getattr(each, "value", None) in attributes for each in arguments):
+                    return False  # such as `getattr(self, "rule")`
+        return bool(reads) and all(follows_assignment(each, visited) for each in reads)
+
+    return are_all_prepared(names, set())
+
+
+def _statements_before(read: ast.AST, function: ast.FunctionDef) -> Iterator[ast.stmt]:
+    """Yield the statements that precede `read` in the blocks that enclose it."""
+    for node in ast.walk(function):
+        for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
+            if isinstance(block, list) and read in _nodes_in(block):
+                yield from takewhile(lambda each: read not in ast.walk(each), block)
 
 
 def _always_assigns(block: list[ast.stmt], owner: str, names: set[str], setters: Container[str]) -> bool:

@@ -53,6 +53,7 @@ _Place = tuple[tuple[type, str], ...]
 class _Loss(NamedTuple):
     place: _Place
     text: str
+    evidence: str = ""  # the sentence of `text` that names what differs
 
 
 class _Column(NamedTuple):
@@ -166,7 +167,7 @@ class TrialRestore:
                 return
             loss = proven
             self._proven_places.add(loss.place)
-        raise self._failure(attribute, loss.text)
+        raise self._failure(attribute, loss.text, loss.evidence)
 
     def _find_loss(
         self, attributes: list[Attribute], name: str, writer: ExactWriter, second_writer: ExactWriter
@@ -221,10 +222,13 @@ class TrialRestore:
         reader.finish()
         return values
 
-    def _failure(self, attribute: Attribute, loss: str) -> loss_rules.LossySnapshotError:
+    def _failure(self, attribute: Attribute, loss: str, evidence: str = "") -> loss_rules.LossySnapshotError:
         self._lossy_attribute = attribute.name
         where = describe_attribute(self._machine.__name__, attribute.name, attribute.hint)
-        return loss_rules.proven_loss(self._with_advice(f"{where} is not restored exactly: {loss}"))
+        problem = self._with_advice(f"{where} is not restored exactly: {loss}")
+        if evidence not in problem:  # pickling may have failed for another object than the one that would be lost
+            problem += f". {evidence}"
+        return loss_rules.proven_loss(problem)
 
 
 class _SkippedHookError(Exception):
@@ -452,4 +456,5 @@ def _describe_loss(found: Difference, writer: ExactWriter, doubt: str) -> _Loss:
     if place:
         part = f"`{'.'.join([place[0][0].__name__, *(name for _, name in place)])}`"
     outcome = found.change.value.format(type(found.copy).__qualname__)
-    return _Loss(place, f"{reason}. A trial restore has shown that {part} {outcome}")
+    evidence = f"A trial restore has shown that {part} {outcome}"
+    return _Loss(place, f"{reason}. {evidence}", evidence)

@@ -58,7 +58,9 @@ class PickledState(UserState):
                 self._pickle_failure = str(error)
             else:
                 if is_stored:  # any other capture has not verified the guesses, and must not clear their report
-                    self.problems = [*filter(None, [self._pickle_failure]), *codec.problems]
+                    self.problems = [*codec.problems]
+                    if self._pickle_failure:
+                        self.problems.insert(0, f"{self._pickle_failure}. Until then, a restart resets that value")
                 return captured
         try:
             return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
