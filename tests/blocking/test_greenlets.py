@@ -28,7 +28,7 @@ def holds(patched: str, place: str, *parts: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False)
 
     assert (done.returncode, done.stdout.split()) == (0, list(parts)), done.stderr
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in done.stderr, done.stderr
 
 
 @pytest.mark.nightly_after(1)
