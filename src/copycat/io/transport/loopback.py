@@ -72,6 +72,7 @@ class LoopbackServer(SocketFileServer):
                 self.stop_listening()  # first, because a deleted port file may keep its name until it is closed
                 self._socket_inode = _write_port_file(self._path, PORT_FILE.pack(port, secret), cleanup)
                 self._listening = cleanup.pop_all()
+                self._listener = listener
         except OSError as error:
             raise ConfigurationError(f"cannot listen on {self._path}: {describe_error(error)}") from error
 

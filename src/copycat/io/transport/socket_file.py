@@ -7,8 +7,8 @@ from functools import partial
 
 from copycat.errors import CopycatError
 from copycat.io.transport.connection import FramedConnection, describe_error
-from copycat.io.transport.group import ConnectionGroup, GroupedServer, GroupedTransport, Limits
-from copycat.io.transport.tcp import create_incoming_connection_group
+from copycat.io.transport.group import ConnectionGroup, GroupedTransport, Limits
+from copycat.io.transport.tcp import SocketServer, create_incoming_connection_group
 from copycat.io.transport.transport import Accept, DialError, FrameHandler
 from copycat.util import system
 from copycat.util.address import Address
@@ -65,7 +65,7 @@ class SocketFileTransport(GroupedTransport):
         return server
 
 
-class SocketFileServer(GroupedServer):
+class SocketFileServer(SocketServer):
     """The `Server` of a `SocketFileTransport`. Its file remains after it closes, and connections are then refused."""
 
     def __init__(
