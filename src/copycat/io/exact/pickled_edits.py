@@ -73,7 +73,8 @@ def _members_of(cls: type, machine: type) -> list[tuple[str, Any]]:
 
 
 def _methods_of(cls: type, machine: type) -> list[FunctionType]:
-    members = [each for _, each in _members_of(cls, machine)]
+    # Python 3.14 adds a function that computes the annotations, and so mentions each annotated name.
+    members = [each for name, each in _members_of(cls, machine) if not name.startswith("__annotate")]
     members += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
     members += [inspect.getattr_static(each, "function", None) for each in members]  # of commands and queries
     members += [inspect.unwrap(each) for each in members if type(each) is FunctionType]
