@@ -82,17 +82,33 @@ HOSTILE = [
 ]
 
 
-def _packed(members: st.SearchStrategy[bytes]) -> st.SearchStrategy[bytes]:
-    """Lists and short maps of what is packed already."""
-    lists = st.lists(members, max_size=12).map(lambda each: bytes((0x90 | len(each),)) + b"".join(each))
-    pairs = st.lists(st.tuples(members, members), max_size=4)
-    return lists | pairs.map(lambda each: bytes((0x80 | len(each),)) + b"".join(key + value for key, value in each))
-
-
 _scalars = st.one_of(
     st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.integers(0, 9), st.text(max_size=9), st.binary()
 )
-DOCUMENTS = st.recursive(_scalars.map(msgspec.msgpack.encode) | st.sampled_from(HOSTILE), _packed, max_leaves=12)
+_LEAVES = _scalars.map(msgspec.msgpack.encode) | st.sampled_from(HOSTILE)
+_LIST, _MAP = 0x90, 0x80
+_HEADS = st.sampled_from([None] * 12 + [*range(_LIST, _LIST + 13), *range(_MAP, _MAP + 5)])
+ITEMS_MAX = 16
+
+
+@st.composite
+def _documents(draw: st.DrawFn) -> bytes:
+    """Draw nested lists and maps. `st.recursive` would spend most of its time on documents that it then discards."""
+    room = ITEMS_MAX
+
+    def item() -> bytes:
+        nonlocal room
+        if room and (head := draw(_HEADS)) is not None:
+            count = head - _LIST if head >= _LIST else 2 * (head - _MAP)
+            if count <= room:
+                room -= count
+                return bytes([head]) + b"".join(item() for _ in range(count))
+        return draw(_LEAVES)
+
+    return item()
+
+
+DOCUMENTS = _documents()
 """MessagePack of any shape, with something hostile in it now and then."""
 
 

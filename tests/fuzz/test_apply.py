@@ -3,9 +3,13 @@
 No member may halt, all replicas must return the same results, and the next client must still be served.
 """
 
+import logging
+import re
+
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
+from msgspec.msgpack import Ext
 
 from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.io.serializer import Serializer
@@ -28,6 +32,26 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT)]
 MACHINES = state_machine_classes(BUILTIN_RESOURCES)
 OPERATIONS = range(24)  # more than any machine has
 FIRST_RESOURCE = 3  # what comes before: the types, and the session that creates
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _omit_addresses_from_failures():
+    """Replicas may show an argument with different memory addresses, which state checks ignore too."""
+
+    def failure(name, message, outcome):
+        return OperationFailure(name, re.sub(r" at 0x[0-9a-fA-F]+", "", message), outcome)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("copycat.raft.machine.failures.OperationFailure", failure)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _drop_warnings():
+    """pytest keeps each logged traceback, and with it the replicas of that example: gigabytes in a long run."""
+    logging.disable(logging.WARNING)
+    yield
+    logging.disable(logging.NOTSET)
 
 
 def replica() -> Replica:
@@ -75,6 +99,7 @@ STRANGE_BATCHES = BATCHES | st.tuples(damaged(BATCHES.map(lambda each: each[0]))
 
 @fuzz
 @given(batches=st.lists(STRANGE_BATCHES, min_size=1, max_size=5), seconds=st.sampled_from([0, 1, 1e9]))
+@example(batches=[(encode_msgpack([[CATALOG, 0, CREATE, {None: Ext(1, b"")}, 0, 0, 0]]), 1)], seconds=0)
 def test_arbitrary_client_commands_cannot_halt_a_member(batches: list[tuple[bytes, int]], seconds: float) -> None:
     stage = Stage()
     for blob, count in batches:
