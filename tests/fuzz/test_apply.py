@@ -3,7 +3,6 @@
 No member may halt, all replicas must return the same results, and the next client must still be served.
 """
 
-import logging
 import re
 
 import pytest
@@ -44,14 +43,6 @@ def _omit_addresses_from_failures():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("copycat.raft.machine.failures.OperationFailure", failure)
         yield
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _drop_warnings():
-    """pytest keeps each logged traceback, and with it the replicas of that example: gigabytes in a long run."""
-    logging.disable(logging.WARNING)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 def replica() -> Replica:
