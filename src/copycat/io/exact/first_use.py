@@ -10,7 +10,8 @@ The left program loses its jobs, so its snapshots must fail. The right program m
 0.13. A collection counts as data only if some code adds to it after its first use, and no code builds it from the other
 attributes of its record. In all other cases, and without source, the member only reports the collection.
 
-Likewise, a restore resets a lambda that a command has replaced. That loses nothing if each use assigns it first.
+A restore also resets a lambda that a command has assigned to a record. That loses nothing if the program assigns the
+attribute again before each read.
 """
 
 import ast
@@ -55,7 +56,10 @@ def holds_data(record: type, name: str, machine: type) -> bool:
 
 @lru_cache(maxsize=1024)
 def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
-    """Return whether the same modules read the attribute `name`, but only just after they have assigned it."""
+    """Return whether the user's code always assigns a record's attribute `name` before it reads that attribute.
+
+    Only the modules of `record` and `machine` are searched. If they never read the attribute, the result is False.
+    """
     modules = _parse_modules(record, machine)
     functions = _functions_in(modules)
     names = _spellings_of(name)
@@ -89,7 +93,7 @@ def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
 
 
 def _statements_before(read: ast.AST, function: ast.FunctionDef) -> Iterator[ast.stmt]:
-    """Yield the statements that precede `read` in the blocks that enclose it."""
+    """Yield the statements of `function` that always run before the expression `read` is evaluated."""
     for node in ast.walk(function):
         for block in (getattr(node, "body", None), getattr(node, "orelse", None)):
             if isinstance(block, list) and read in _nodes_in(block):
@@ -97,7 +101,13 @@ def _statements_before(read: ast.AST, function: ast.FunctionDef) -> Iterator[ast
 
 
 def _always_assigns(block: list[ast.stmt], owner: str, names: set[str], setters: Container[str]) -> bool:
-    """Return whether each path through `block` assigns the attribute of `owner`, or calls one of its `setters`."""
+    """Return whether a list of statements assigns an attribute, whichever branches it takes.
+
+    Args:
+        owner: The source text of the object that has the attribute, such as "self".
+        names: The name of the attribute, with and without Python's mangling of private names.
+        setters: The names of the methods that always assign the attribute. A call of one counts as an assignment.
+    """
     for statement in block:
         match statement:
             case ast.Assign([ast.Attribute(target, name)]) | ast.AnnAssign(ast.Attribute(target, name)):
@@ -172,7 +182,11 @@ class _Uses:
                 yield node
 
     def _memoizes(self, target: ast.expr, value: ast.expr, all_functions: list["_Uses"]) -> bool:
-        """Return whether a store only caches a result, because the function or all its callers look it up first."""
+        """Return whether writing `value` to the collection in `target` only caches a result that can be computed again.
+
+        That is assumed if this function, or each of its callers, first looks up an entry of the collection, and the
+        new value is not computed from that entry.
+        """
         if not any(map(self._is_collection, ast.walk(target))) or self._depends_on_entry(value):
             return False
         if self._follows_lookup(value):
@@ -210,7 +224,10 @@ class _Uses:
         return False
 
     def _depends_on_entry(self, value: ast.expr) -> bool:
-        """Return whether a value is an update, as in `count = votes.get(key, 0); votes[key] = count + 1`."""
+        """Return whether the expression `value` uses an entry of the collection, directly or through a variable.
+
+        For example, `count + 1` does so after `count = votes.get(key, 0)`.
+        """
         variables = set[str]()  # those whose latest assignment has used an entry
 
         def uses_entry(node: ast.AST) -> bool:
