@@ -1,5 +1,7 @@
 """Tests of how a session resends lost batches unchanged and in order, and retries rejected batches."""
 
+import pytest
+
 from copycat.raft.client.in_flight import CommandsRefused
 from copycat.raft.protocol.wire import HEADER_BATCH, Reason, decode_operations
 from tests.raft.client.frames import (
@@ -283,6 +285,59 @@ def test_command_refused_for_memory_fails_immediately_and_the_next_command_is_se
     assert client.sent_batches() == [(1, ["remove"])]
     assert client.hear(results(1, "REMOVE")) == [resolved("remove")]
     assert client.sent_batches() == [(2, ["put again"])]
+
+
+def serve_with_refusals(client: Client, commands: list[str], reason: Reason) -> tuple[int, int]:
+    """Act as a leader that refuses every batch with a put. Return the numbers of round trips and of commands sent."""
+    client.session.should_stop_waiting_for_space = lambda _: True
+    client.call(*commands)
+    start = client.session.ack + 1
+    executed, completed = [], []
+    round_trips = sent = 0
+    while batches := client.sent_batches():
+        round_trips += 1
+        for first, said in batches:
+            sent += len(said)
+            if first == start + len(executed) and not any(each.startswith("put") for each in said):
+                executed += said
+                reports = client.hear(results(first, *said))
+            else:
+                reports = client.hear(rejected(first, reason, "full"))
+            completed += [token for report in reports for token in report.tokens]
+    assert executed == [each for each in commands if not each.startswith("put")]
+    assert completed == commands
+    return round_trips, sent
+
+
+@pytest.mark.parametrize("reason", [Reason.NO_MEMORY, Reason.NO_SPACE])
+@pytest.mark.parametrize("position", [0, 1, 63, 500, 999])
+def test_one_refused_command_costs_a_long_backlog_few_round_trips(
+    client: Client, position: int, reason: Reason
+) -> None:
+    commands = [f"remove {number}" for number in range(1000)]
+    serve_with_refusals(client, commands, reason)  # a new session starts with small batches
+    commands[position] = "put"
+
+    round_trips, _ = serve_with_refusals(client, commands, reason)
+
+    assert round_trips < 70
+
+
+@pytest.mark.parametrize("interval", [1, 2, 10])
+def test_many_refused_commands_do_not_each_resend_the_backlog(client: Client, interval: int) -> None:
+    commands = [f"remove {number}" if number % interval else f"put {number}" for number in range(1000)]
+
+    _, sent = serve_with_refusals(client, commands, Reason.NO_MEMORY)
+
+    assert sent < 4 * len(commands)
+
+
+def test_refusal_does_not_limit_the_commands_after_its_backlog(client: Client) -> None:
+    serve_with_refusals(client, ["put", "remove"], Reason.NO_MEMORY)
+
+    client.call(*"abcdefgh")
+
+    assert client.sent_batches() == [(2, [*"abcdefgh"])]
 
 
 def test_batch_refused_for_memory_is_retried_one_command_at_a_time(client: Client) -> None:

@@ -10,7 +10,7 @@ replicated state, but each leader measures the usage for itself. No replicated r
 Commands that only remove or release something are always admitted.
 
 A client sends its commands in batches, and each batch is admitted or refused as a whole. After a refusal, the client
-resends the commands one by one, to find out how many fit.
+resends the commands in smaller batches, to find out how many fit.
 
 Source: protocol §5.13.
 """
