@@ -11,6 +11,7 @@ from random import Random
 
 from copycat.raft.core.follower import Follower
 from copycat.raft.machine.snapshot import Section
+from copycat.raft.protocol.members import Change
 from copycat.raft.server import state_checks
 from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import SimulatedCluster
@@ -115,6 +116,13 @@ def _drivers(cluster: SimulatedCluster) -> dict[str, Driver]:
     return {name: each.driver for name, each in servers.items() if each is not None and each.driver is not None}
 
 
+def _remove_lost_voters(cluster: SimulatedCluster) -> None:
+    """Remove the voters that can never start again, as the runbook advises while a repair waits for their reports."""
+    for member in cluster.membership.voters:
+        if not cluster.nodes[member.id].may_start:
+            cluster.membership.request_change_if_safe(Change.REMOVE, member.id)
+
+
 async def wait_for_agreement(cluster: SimulatedCluster, workload: DriftWorkload) -> None:
     """End the drift in a healed cluster, and wait until a check has found all members equal.
 
@@ -131,6 +139,8 @@ async def wait_for_agreement(cluster: SimulatedCluster, workload: DriftWorkload)
 
     def agree() -> bool:
         members = [each.requests.state_checks for each in _drivers(cluster).values()]
+        if any(each.undecided_index > last_index for each in members):
+            _remove_lost_voters(cluster)
         index = min(each.checked_index for each in members)
         # A check skips the sessions while they hold results or events from a snapshot.
         has_sessions = all(each._own_hashes(index).get(Section.SESSIONS) for each in members)
