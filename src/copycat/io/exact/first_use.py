@@ -11,7 +11,7 @@ The left program loses its jobs, so its snapshots must fail. The right program m
 attributes of its record. In all other cases, and without source, the member only reports the collection.
 
 A restore also resets a lambda that a command has assigned to a record. That loses nothing if the program assigns the
-attribute again before each read.
+attribute again before each read. The same holds for a collection that the program clears or replaces before each use.
 """
 
 import ast
@@ -51,14 +51,17 @@ def holds_data(record: type, name: str, machine: type) -> bool:
             repeated |= nodes
             creations.append(block)
     is_built_from_record = any(_reads_owner(each, _called_by(each, functions), names) for each in creations)
-    return bool(writes - repeated) and not is_built_from_record
+    return (
+        bool(writes - repeated) and not is_built_from_record and not is_assigned_before_each_use(record, name, machine)
+    )
 
 
 @lru_cache(maxsize=1024)
 def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
     """Return whether the user's code always assigns a record's attribute `name` before it reads that attribute.
 
-    Only the modules of `record` and `machine` are searched. If they never read the attribute, the result is False.
+    A call of the attribute's `clear()` counts as an assignment. Only the modules of `record` and `machine` are
+    searched. If they never read the attribute, the result is False.
     """
     modules = _parse_modules(record, machine)
     functions = _functions_in(modules)
@@ -66,6 +69,7 @@ def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
     # Methods of several classes may have one name, which counts only if all of them assign the attribute.
     setters = {each.name for each in functions}
     setters -= {each.name for each in functions if not _always_assigns(each.body, "self", names, ())}
+    preparations = set(_reads_that_prepare(modules, names))
 
     def follows_assignment(read: ast.Attribute, visited: set[str]) -> bool:
         function = next((each for each in functions if read in ast.walk(each)), None)
@@ -83,13 +87,24 @@ def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
         reads = []
         for node in _nodes_in(modules):
             match node:
-                case ast.Attribute(_, attribute, ast.Load()) if attribute in attributes:
+                case ast.Attribute(_, attribute, ast.Load()) if attribute in attributes and node not in preparations:
                     reads.append(node)
                 case ast.Call(_, arguments) if any(getattr(each, "value", None) in attributes for each in arguments):
                     return False  # such as `getattr(self, "rule")`
         return bool(reads) and all(follows_assignment(each, visited) for each in reads)
 
     return are_all_prepared(names, set())
+
+
+def _reads_that_prepare(modules: list[ast.Module], names: set[str]) -> Iterator[ast.Attribute]:
+    """Yield the reads of the attribute `names` that only serve to clear it, or to create it if it is None."""
+    for node in _nodes_in(modules):
+        match node:
+            case ast.Call(ast.Attribute(ast.Attribute(_, name) as read, "clear")) if name in names:
+                yield read
+            case ast.If(ast.Compare(ast.Attribute(_, name) as read, [ast.Is()], [ast.Constant(None)]), block):
+                if name in names and _always_assigns(block, ast.unparse(read.value), names, ()):
+                    yield read
 
 
 def _statements_before(read: ast.AST, function: ast.FunctionDef) -> Iterator[ast.stmt]:
@@ -112,6 +127,8 @@ def _always_assigns(block: list[ast.stmt], owner: str, names: set[str], setters:
         match statement:
             case ast.Assign([ast.Attribute(target, name)]) | ast.AnnAssign(ast.Attribute(target, name)):
                 assigns = name in names and ast.unparse(target) == owner
+            case ast.Expr(ast.Call(ast.Attribute(ast.Attribute(target, name), "clear"), [], [])) if name in names:
+                assigns = ast.unparse(target) == owner
             case ast.Expr(ast.Call(ast.Attribute(target, name))):
                 assigns = name in setters and ast.unparse(target) == owner
             case ast.If(_, first, second):
