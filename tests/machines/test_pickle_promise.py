@@ -698,6 +698,7 @@ class Item:
 """
 NEW_TABLE = "if self._held is None: self._held = collections.defaultdict(lambda: len(self.lines))|"
 ACCESSORS = "\n    def find(self, n): return self._held.get(n, 0)\n    def keep(self, n, v): self._held[n] = v"
+GETTER = "\n    def table(self):|" + NEW_TABLE + "return self._held"
 
 
 def used_once(shop, body, template=FIRST_USE):
@@ -723,6 +724,10 @@ def used_once(shop, body, template=FIRST_USE):
         NEW_TABLE + "else: self._held.clear()|self._held[n] += 1|return self._held[n]",
         NEW_TABLE + "self._held.clear()|self.keep(n, self.find(n) + 1)|return self.find(n)" + ACCESSORS,
         "self._held = Ranked()|self._held.append(n)|return sum(self._held)",
+        NEW_TABLE + "t = self._held|t.clear()|t[n] += 1|return t[n]",
+        "t = self.table()|t.clear()|t[n] += 1|return t[n]" + GETTER,
+        "self.table()|self._held.clear()|self._held[n] += 1|return self._held[n]" + GETTER,
+        "self.table.clear()|self.table[n] += 1|return self.table[n]\n    @property" + GETTER,
         "try: return self.rules[n]()|except KeyError: self.rules[n] = lambda: n|return n",
         "return self.rules.setdefault(n, lambda: n)()",
         "if not hasattr(self, 'rule'): self.rule = lambda: 5|return self.rule()",
@@ -754,6 +759,8 @@ def test_unpicklable_value_that_is_computed_on_first_use_is_only_reported(shop, 
         NEW_TABLE + "self._held.clear()|self._held[n] += 1\n    def latest(self): return sum(self._held)",
         NEW_TABLE + "self.lines.clear()|self._held[n] += 1",
         NEW_TABLE + "self._held[n] = self._held[n - 1] + 1",  # a streak of days, although it looks like a memo
+        "t = self.table()|t[n] += 1\n    def reset(self): self.table().clear()" + GETTER,
+        "self.count(n)\n    def count(self, n):|" + NEW_TABLE + "self._held[n] += 1|return self._held",
         "self.rules[n] = lambda: n",
         "self.rule = lambda: n",
     ],
@@ -801,6 +808,7 @@ def test_lambda_that_is_chosen_before_each_use_is_only_reported(shop, body):
         "if n: self.choose(n)|return self.rule()",
         "self.latest()|self.choose(n)|return self.latest()\n    def latest(self): return self.rule()",
         "self.choose(n)\n    def latest(self): return self.rule() or self.latest()",
+        "self.rule()|self.choose(n)",
         "self.choose_if_large(n)|return self.rule()",
         "former = self.rule()|self.choose(n)|return former + self.rule()",
         "self.choose(n)|return self.rule()\n    def latest(self): return self.rule()",

@@ -21,7 +21,7 @@ import sys
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, takewhile
+from itertools import chain, pairwise, takewhile
 from typing import Final
 
 from copycat.io.exact.objects import record_class
@@ -69,42 +69,52 @@ def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
     # Methods of several classes may have one name, which counts only if all of them assign the attribute.
     setters = {each.name for each in functions}
     setters -= {each.name for each in functions if not _always_assigns(each.body, "self", names, ())}
-    preparations = set(_reads_that_prepare(modules, names))
+    harmless_reads = set(_expressions_that_ignore_contents(modules, names))
+    harmless_calls = {each.func for each in harmless_reads if isinstance(each, ast.Call)}
 
     def follows_assignment(read: ast.Attribute, visited: set[str]) -> bool:
         function = next((each for each in functions if read in ast.walk(each)), None)
         if function is None:
             return False
         owner = ast.unparse(read.value)
+        aliases = names | {read.attr}  # `read` may be a property that returns the attribute
         # An earlier `return` does not matter here, because it also skips the read.
-        if any(_always_assigns([each], owner, names, setters) for each in _statements_before(read, function)):
+        if any(_always_assigns([each], owner, aliases, setters) for each in _statements_before(read, function)):
             return True
         # Otherwise, each caller of this method must have assigned the attribute.
         may_ask_callers = owner == "self" and function.name not in visited
-        return may_ask_callers and are_all_prepared({function.name}, visited | {function.name})
+        # If the method only returns the attribute, a caller may instead clear or discard the result.
+        results = [each.value for each in ast.walk(function) if isinstance(each, ast.Return)]
+        exempt = harmless_reads | harmless_calls if read.attr in names and read in results else ()
+        return may_ask_callers and are_all_prepared({function.name}, visited | {function.name}, exempt)
 
-    def are_all_prepared(attributes: set[str], visited: set[str]) -> bool:
+    def are_all_prepared(attributes: set[str], visited: set[str], exempt: Container[ast.expr]) -> bool:
         reads = []
         for node in _nodes_in(modules):
             match node:
-                case ast.Attribute(_, attribute, ast.Load()) if attribute in attributes and node not in preparations:
+                case ast.Attribute(_, attribute, ast.Load()) if attribute in attributes:
                     reads.append(node)
                 case ast.Call(_, arguments) if any(getattr(each, "value", None) in attributes for each in arguments):
                     return False  # such as `getattr(self, "rule")`
-        return bool(reads) and all(follows_assignment(each, visited) for each in reads)
+        return bool(reads) and all(each in exempt or follows_assignment(each, visited) for each in reads)
 
-    return are_all_prepared(names, set())
+    return are_all_prepared(names, set(), harmless_reads)
 
 
-def _reads_that_prepare(modules: list[ast.Module], names: set[str]) -> Iterator[ast.Attribute]:
-    """Yield the reads of the attribute `names` that only serve to clear it, or to create it if it is None."""
+def _expressions_that_ignore_contents(modules: list[ast.Module], names: set[str]) -> Iterator[ast.expr]:
+    """Yield each expression whose value is only cleared, discarded, or tested to create the attribute `names`."""
     for node in _nodes_in(modules):
         match node:
-            case ast.Call(ast.Attribute(ast.Attribute(_, name) as read, "clear")) if name in names:
-                yield read
-            case ast.If(ast.Compare(ast.Attribute(_, name) as read, [ast.Is()], [ast.Constant(None)]), block):
-                if name in names and _always_assigns(block, ast.unparse(read.value), names, ()):
-                    yield read
+            case ast.Call(ast.Attribute(value, "clear")) | ast.Expr(value):
+                yield value
+            case ast.If(ast.Compare(ast.Attribute(owner) as value, [ast.Is()], [ast.Constant(None)]), block):
+                if _always_assigns(block, ast.unparse(owner), names, ()):
+                    yield value
+        body = getattr(node, "body", None)
+        for statement, following in pairwise(body if isinstance(body, list) else []):
+            match statement:
+                case ast.Assign([ast.Name(variable)], value) if ast.unparse(following) == f"{variable}.clear()":
+                    yield value
 
 
 def _statements_before(read: ast.AST, function: ast.FunctionDef) -> Iterator[ast.stmt]:
