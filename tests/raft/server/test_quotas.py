@@ -325,3 +325,23 @@ def test_quota_refusal_does_not_fail_other_pipelined_commands(later: str, refusa
         assert others == [None, 0]
 
     simulate(scenario, quiet_ms=0)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [1, 2, 3, 4])
+def test_closing_client_waits_for_the_delayed_refusal_of_its_last_batch(count: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client()
+        carts, other = [await client.create(path, DistributedMap[int, int]) for path in ("carts", "other")]
+        await client.access.set_quota(path="carts", entries=3)
+        for key in range(120):  # the leader delays further refusals
+            with suppress(OverloadedError):
+                await carts.put(key, 1)
+
+        calls = [each.put(key, 1) for key in range(count) for each in (carts, other)]
+        await client.close()
+
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert [*map(type, outcomes)] == [OverloadedError, type(None)] * count
+
+    simulate(scenario, members=1)
