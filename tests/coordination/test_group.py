@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from copycat.collections import DistributedMap
+from copycat.collections import DistributedMap, MapMirror
 from copycat.coordination import DistributedGroup, Team
 from copycat.errors import (
     ClosedError,
     DecodeError,
     MembershipLostError,
     NotYetSupportedError,
+    QueryUnansweredError,
     SerializationError,
     UnknownResourceError,
     UsageError,
@@ -111,6 +112,21 @@ async def test_member_leaves_group_when_its_mirror_is_closed(groups: list[Distri
     await turns(60)
 
     assert await groups[1].members() == {}
+
+
+async def test_join_that_times_out_after_its_write_is_undone_and_can_be_repeated(groups, monkeypatch) -> None:
+    async def time_out(*_, **__):
+        assert await groups[1].members() == {"a": 1}
+        raise QueryUnansweredError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MapMirror, "reached", time_out)
+        with pytest.raises(QueryUnansweredError):
+            await groups[0].join("a", 1).__aenter__()
+
+    assert await groups[0].members() == {}
+    async with groups[0].join("a", 2) as team:
+        assert dict(team) == {"a": 2}
 
 
 async def test_cancelled_join_leaves_no_member_behind(groups: list[DistributedGroup[Any]]) -> None:

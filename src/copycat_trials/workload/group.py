@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 
 from copycat.coordination import DistributedGroup, Team
-from copycat.errors import MembershipLostError
+from copycat.errors import CopycatError, MembershipLostError, Outcome
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.testing.models import GroupModel
@@ -50,7 +50,7 @@ class GroupWorkload(ResourceWorkload):
             said = f"{name}-{number}"
             try:
                 async with AsyncExitStack() as scopes:
-                    join = partial(scopes.enter_async_context, group.join(member, said))
+                    join = partial(self._join, scopes, group.join(member, said))
                     team: Team[str] = await caller.record("join", join, value=said, result=lambda _: None)
                     await self._observe_members(group, team, rng, caller)
                     scope = scopes.pop_all()
@@ -59,6 +59,14 @@ class GroupWorkload(ResourceWorkload):
                 pass  # another client has joined under this name
 
         await self.repeat(rng, lambda _: self.call_and_count_outcome(run_step))
+
+    async def _join(self, scopes: AsyncExitStack, team: Team[str]) -> Team[str]:
+        try:
+            return await scopes.enter_async_context(team)
+        except CopycatError as error:
+            # A join can fail after it has written its entry. It removes that entry, but others may have seen it.
+            error.outcome = Outcome.UNKNOWN
+            raise
 
     async def _observe_members(
         self, group: DistributedGroup[str], team: Team[str], rng: Random, caller: Caller
