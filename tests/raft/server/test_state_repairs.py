@@ -14,6 +14,7 @@ from copycat.coordination import DistributedLock
 from copycat.errors import SnapshotError
 from copycat.io.storage.snapshots import REPLACED_STATE_AGE_MS_MIN
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.members import Change
 from copycat.resource import EventStream, StateMachine, command, query
 from copycat.testing.simulator.cluster import SimulationError, simulate
 from copycat.testing.simulator.invariants import Invariants
@@ -480,6 +481,27 @@ def test_member_without_memory_for_a_repair_reports_that_and_keeps_serving(monke
             assert faces(cluster) == {0, 6}
         await checked(cluster)
         assert faces(cluster) == {0}
+
+    simulate(scenario, resources=[Dice], options=OPTIONS)
+
+
+@pytest.mark.parametrize("winner", [0, 1])
+def test_operator_chooses_the_winner_by_a_transfer_before_removing_a_lost_voter(winner):
+    async def scenario(cluster):
+        _, box = await opened(cluster)
+        *names, lost = by_role(cluster)
+        cluster.crash(lost)
+        await box.roll(**{names[1]: 1})
+        await cluster.until(lambda: "must report" in (status(cluster, names[0]).check_problem or ""), 9, "a report")
+
+        if names[winner] != cluster.leader():
+            await hand_over(cluster, names[winner])
+        cluster.membership.request_change_if_safe(Change.REMOVE, lost)
+        await cluster.until(lambda: driver(cluster, names[1 - winner]).requests.state_checks.repairs.count, 9, "repair")
+
+        for name in names:
+            (host,) = driver(cluster, name).executor.context.user_defined_hosts.values()
+            assert host.machine.shown == [winner]
 
     simulate(scenario, resources=[Dice], options=OPTIONS)
 
