@@ -28,13 +28,20 @@ def test_cluster_passes_its_checks_with_a_permanently_failed_minority(hindrance:
 
 
 @pytest.mark.long
-def test_leader_that_keeps_its_log_for_a_dead_member_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "settings",
+    [START + "seconds 4\nsnapshot-log-size 4096", START.replace("map", "map bulk") + "seconds 12\nsnapshot-interval 1"],
+    ids=["snapshots by size", "snapshots by time"],
+)
+def test_leader_that_keeps_its_log_for_a_dead_member_is_reported(
+    monkeypatch: pytest.MonkeyPatch, settings: str
+) -> None:
     compact = snapshot_transfer.on_snapshot_taken
     monkeypatch.setattr(
         snapshot_transfer, "on_snapshot_taken", lambda raft, role, event: role or compact(raft, role, event)
     )
 
-    report = run_script(f"{START}seconds 4\nsnapshot-log-size 4096\n\n2 dead-for-good members=b")
+    report = run_script(f"{settings}\n\n2 dead-for-good members=b")
 
     assert "bytes of its log" in "".join(report.problems)
 
