@@ -117,7 +117,11 @@ def _drivers(cluster: SimulatedCluster) -> dict[str, Driver]:
 
 
 def _remove_lost_voters(cluster: SimulatedCluster) -> None:
-    """Remove the voters that can never start again, as the runbook advises while a repair waits for their reports."""
+    """Remove permanently failed voters from the cluster's configuration, as an operator would.
+
+    If the running members have different states, the leader waits for the state hashes of the absent voters, which
+    could give one state a quorum. Only their removal ends that wait.
+    """
     for member in cluster.membership.voters:
         if not cluster.nodes[member.id].may_start:
             cluster.membership.request_change_if_safe(Change.REMOVE, member.id)

@@ -102,7 +102,19 @@ def is_assigned_before_each_use(record: type, name: str, machine: type) -> bool:
 
 
 def _expressions_that_ignore_contents(modules: list[ast.Module], names: set[str]) -> Iterator[ast.expr]:
-    """Yield each expression whose value is only cleared, discarded, or tested to create the attribute `names`."""
+    """Yield the expressions that may refer to a collection, but do not read its items.
+
+    For example, this yields `self.table` for each of these lines:
+
+        self.table.clear()
+        table = self.table; table.clear()
+        if self.table is None: self.table = {}
+
+    It also yields each expression whose result is unused, such as the statement `self.get_table()`.
+
+    Args:
+        names: The name of the collection's attribute, with and without Python's mangling of private names.
+    """
     for node in _nodes_in(modules):
         match node:
             case ast.Call(ast.Attribute(value, "clear")) | ast.Expr(value):
