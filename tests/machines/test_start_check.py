@@ -348,3 +348,24 @@ def test_rollback_of_a_new_field_names_the_newer_release_before_the_removal(capl
 
     assert "if a newer release has added it, start that release" in caplog.text
     assert "for a rename" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [{}, EDITS["field added"].changes], ids=["same", "edited"])
+async def test_close_warns_if_the_serving_process_has_another_release(tmp_path, caplog, changes):
+    async with copycat.open(tmp_path, resources=[program().Shop], shared=True):
+        await run(tmp_path, program(changes), shared=True)
+
+    assert ("with another release of" in caplog.text) == bool(changes)
+
+
+@pytest.mark.slow
+async def test_no_warning_of_an_earlier_release_that_stops_soon(tmp_path, caplog):
+    async with (
+        copycat.open(tmp_path, resources=[program().Shop], shared=True) as earlier,
+        copycat.open(tmp_path, resources=[program(EDITS["field added"].changes).Shop], shared=True) as later,
+    ):
+        await earlier.close()
+        await later.exists("shop")
+
+    assert "with another release of" not in caplog.text

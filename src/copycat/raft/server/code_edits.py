@@ -9,6 +9,7 @@ Source: protocol §8.10.
 
 from collections.abc import Mapping
 
+from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.entries import Capability, schema_digest_capability
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
@@ -65,6 +66,12 @@ class CodeEdits:
         if member == self._driver.raft.member_id:
             return self._recorded_schemas() == executor.machines.schemas
         return self._announces(member, executor.context.schemas)
+
+    def awaits_update(self, member: str) -> bool:
+        """Return whether `member` still runs the recorded code, while a quorum runs this member's edited code."""
+        voters = self._driver.raft.voters
+        has_quorum = sum(map(self.runs_same_code, voters)) >= quorum_size(len(voters))
+        return has_quorum and self.runs_recorded_code(member) and not self.runs_same_code(member)
 
     def _announces(self, member: str, schemas: Mapping[Capability, str]) -> bool:
         """Return whether `member` has announced the digests of all `schemas`, or has announced nothing yet."""

@@ -4,12 +4,14 @@ Source: protocol §8.10; docs/decisions/0014-states-are-compared-while-the-clust
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from hashlib import blake2b
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.machine.snapshot import Section
-from copycat.raft.protocol.status import NOT_HASHED, SectionHashes, StateReport
+from copycat.raft.protocol.status import DIGEST_BYTES, NOT_HASHED, SectionHashes, StateReport
 
 SECTIONS_WITH_USERS_VALUES = frozenset(
     {Section.SESSIONS, Section.TIMERS, Section.REMAINING_MACHINES, Section.RECENT_EVENTS}
@@ -65,6 +67,36 @@ def choose_winners(
     if _count_voters(unedited, voters) >= quorum_size(len(voters)):
         candidates = [each for each in candidates if each in unedited]
     return [leader] if leader in candidates else candidates
+
+
+def with_lineages(reports: Mapping[str, StateReport], leader: str, exempt: Collection[str]) -> dict[str, StateReport]:
+    """Return `reports` with different hashes for each resource whose skipped data may differ because of an edit.
+
+    A member cannot add the lineage to its own hash, because a query may have cached an object only there.
+
+    Args:
+        exempt: The members that count as having the lineages of `leader`.
+    """
+    sources = {name: reports.get(leader, each) if name in exempt else each for name, each in reports.items()}
+    types = {name: ids for report in reports.values() for name, ids in report.sections_by_type.items()}
+    edited = [name for name in types if len({each.lineages.get(name) for each in sources.values()}) > 1]
+    # With different compilers, equal code has different digests, so the repairs would never end.
+    if not edited or len({each.compiler for each in sources.values()}) > 1:
+        return dict(reports)
+    # A repair would lose the unsafe state, which a replay rebuilds. A mere suspicion does not justify that.
+    if any(each.has_unsafe_state for each in reports.values()):
+        return dict(reports)
+    hashes = {member: dict(report.hashes) for member, report in reports.items()}
+    partial = {name: unhashed_sections({name: e.hashes}).union(e.partial_sections) for name, e in reports.items()}
+    for name in edited:
+        lineages = {member: each.lineages.get(name, b"") for member, each in sources.items()}
+        for section in types[name]:
+            # A complete hash decides by itself, for all members that share its lineage.
+            complete = {lineages[member] for member in reports if section not in partial[member]}
+            for member, lineage in lineages.items():
+                if lineage not in complete and (digest := hashes[member].get(section)) is not None:
+                    hashes[member][section] = blake2b(digest + lineage, digest_size=DIGEST_BYTES).digest()
+    return {member: replace(report, hashes=[*hashes[member].items()]) for member, report in reports.items()}
 
 
 def comparable_hashes(reports: Mapping[str, StateReport]) -> dict[str, SectionHashes]:

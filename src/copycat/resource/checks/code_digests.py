@@ -115,9 +115,14 @@ def _validation_digests(model: Any, scope: "_Scope", attributes: Collection[str]
         yield f"{model.__name__}.{name}", search.digest([])
 
 
+def compiler_of(digest: int) -> int:
+    """Return a number for the Python whose bytecode a digest covers, or 0 if it covers only source."""
+    return digest >> _CHECKSUM_BITS
+
+
 def is_edited(old: int, new: int) -> bool:
     """Return whether two digests prove an edit. Digests of bytecode from different Pythons prove nothing."""
-    compilers = {old >> _CHECKSUM_BITS, new >> _CHECKSUM_BITS} - {0}
+    compilers = {compiler_of(old), compiler_of(new)} - {0}
     return old != new and len(compilers) < 2
 
 

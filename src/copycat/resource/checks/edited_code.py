@@ -9,12 +9,14 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, Final
+from zlib import crc32
 
 import msgspec
 
 from copycat.errors import CopycatError
 from copycat.io.storage.record import Block
 from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.lineages import CREATION, EditedCalls
 from copycat.raft.protocol.entries import BlockKind, Capability, ItemKind, iterate_items, recorded_schemas, unpack_types
 from copycat.raft.protocol.operations import Command, operation_methods
 from copycat.raft.protocol.wire import decode_operations
@@ -83,6 +85,21 @@ class CodeCheck:
             if self._targets(key):
                 names.update(each.commands.values(), each.hooks, each.configure)
         return sorted(names)
+
+    def edited_calls(self, recorded: Mapping[Capability, str]) -> dict[Capability, EditedCalls]:
+        """Return the calls that this process may apply differently from the recorded code, by type."""
+        found = {}
+        for key, each in self._compare(recorded).items():
+            methods: list[int | str] = [*each.commands, *each.methods]
+            methods += _HOOKS if each.hooks else ()
+            methods += ["configure"] if each.configure else ()
+            if methods:
+                found[key] = EditedCalls(crc32(self.schemas[_code_key(key)].encode()), frozenset([*methods, CREATION]))
+        return found
+
+    def compiler(self) -> int:
+        """Return the compiler of the digests that come from bytecode, or 0 if all come from source."""
+        return max(map(_compiler, self._own.values()), default=0)
 
     def note_replay(self, blocks: Iterable[Block]) -> None:
         """Set `replayed_edits` and `replays_unrecorded_code` for the blocks that this replica is about to replay.
@@ -169,6 +186,13 @@ class CodeCheck:
             if old != new and old.version == new.version:  # a new version promises to repeat old calls as before
                 found[key] = _find_edits(self._declared[key].cls, old, new)
         return found
+
+
+def _compiler(own: _Digests) -> int:
+    from copycat.resource.checks.code_digests import compiler_of  # as in `_digests`
+
+    digests = [own.hooks, own.configure, *own.commands.values(), *own.methods.values(), *own.implicit.values()]
+    return max(map(compiler_of, digests))
 
 
 def _find_edits(cls: Any, old: _Digests, new: _Digests) -> _Edits:
