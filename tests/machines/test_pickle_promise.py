@@ -964,9 +964,9 @@ def test_advice_for_a_rename_destroys_no_value_after_the_report_was_ignored(shop
 
 @pytest.fixture(params=[True, False], ids=["0.14", "0.13"])
 def lists_optional_names(request, monkeypatch):
-    if not request.param:
-        describe = PickleFallback._describe
-        monkeypatch.setattr(PickleFallback, "_describe", lambda *given: replace(describe(*given), optional={}))
+    describe = PickleFallback._describe
+    omitted = {"defaulted": None} if request.param else {"defaulted": None, "optional": {}}
+    monkeypatch.setattr(PickleFallback, "_describe", lambda *given: replace(describe(*given), **omitted))
     return request.param
 
 
@@ -1008,11 +1008,90 @@ def test_advice_for_new_records_and_for_slots_keeps_the_data(shop, old, new, exp
 def test_plain_class_may_become_a_dataclass_unless_that_is_frozen_with_slots(shop):
     cluster = restarted(shop(PLAIN_ITEM, "self.item = Item(7)"))
     record = "@dataclass(frozen=True, slots={})\nclass Item:\n    cents: int\n    tax: int = 0"
-    with pytest.raises(EditedClassError, match="remove slots=True"):
+    with pytest.raises(SnapshotError, match="@dataclass without options"):
         cluster.restart(0, shop(record.format(True)))
     cluster.restart(0, shop(record.format(False)))
 
     assert attributes_of(cluster.machines[0].item) == {"cents": 7, "tax": 0}
+
+
+MODEL_ITEM = "class Item(pydantic.BaseModel):\n    cents: int = 0\n"
+DATACLASS_ITEM = "@dataclass\nclass Item:\n    cents: int\n"
+ATTRS_ITEM = "@attrs.define\nclass Item:\n    cents: int\n"
+DICT_ITEM = "class Item(typing.TypedDict):\n    cents: int\n"
+SETSTATE = "    def __setstate__(self, state): vars(self).update(state)\n"
+
+
+@pytest.mark.usefixtures("lists_optional_names")
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (PLAIN_ITEM, MODEL_ITEM),
+        (PLAIN_ITEM + SETSTATE, MODEL_ITEM + SETSTATE),
+        (DATACLASS_ITEM + SETSTATE, MODEL_ITEM),
+        (SLOTS_ITEM, ATTRS_ITEM),
+        (PLAIN_ITEM, "import msgspec\nclass Item(msgspec.Struct):\n    cents: int"),
+    ],
+)
+def test_kind_that_would_damage_objects_is_reached_only_through_a_dataclass(shop, old, new):
+    cluster = restarted(shop(old, "self.item = Plain(Item(7))"))
+    with pytest.raises(SnapshotError, match="first make it a @dataclass"):
+        cluster.members[0].start(shop(new))  # as when it installs the leader's snapshot
+
+    cluster.restart(0, shop(DATACLASS_ITEM))
+    cluster.members[0].snapshot()
+    cluster.restart(0, shop(new.removesuffix(SETSTATE)))
+    cluster.machines[0].item.content.cents += 1
+    cluster.restart(0, snapshots=True)
+
+    assert cluster.machines[0].item.content.cents == 8
+
+
+@pytest.mark.parametrize(
+    ("old", "new"), [(PLAIN_ITEM + "        self._cache = {}", ATTRS_ITEM), (MODEL_ITEM, DATACLASS_ITEM)]
+)
+def test_other_kind_keeps_exactly_the_fields(shop, old, new):
+    cluster = restarted(shop(old, "self.item = Plain(Item(cents=7))"))
+    cluster.restart(0, shop(new))
+
+    assert attributes_of(cluster.machines[0].item.content) == {"cents": 7}
+
+
+@pytest.mark.parametrize(("old", "new"), [(PLAIN_ITEM, DICT_ITEM), (DATACLASS_ITEM, PLAIN_ITEM)])
+def test_kind_that_needs_a_conversion_is_refused_only_if_objects_are_stored(shop, old, new):
+    restarted(shop(old, "self.item = Plain([Item, {'other': 7}])")).restart(0, shop(new))
+    cluster = restarted(shop(old, "self.item = Plain(Item(cents=7))"))
+
+    assert "in the upgrade to a new version" in refusal_of_start(cluster, shop(new))
+
+
+@pytest.mark.parametrize("is_from_release_0_14", [False, True])
+def test_missing_field_is_refused_before_a_snapshot_stores_its_absence(shop, monkeypatch, is_from_release_0_14):
+    describe = PickleFallback._describe
+    if is_from_release_0_14:
+        monkeypatch.setattr(PickleFallback, "_describe", lambda *given: replace(describe(*given), defaulted=None))
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = Item(1)"))
+    edited = shop(DATACLASS_ITEM + "    tags: list = field(default_factory=list)")
+    start = report_of_start if is_from_release_0_14 else refusal_of_start
+
+    assert "lack the attribute 'tags'" in start(cluster, edited)
+
+
+def test_removal_of_a_default_is_refused_only_while_objects_depend_on_it(shop):
+    noted = PLAIN_ITEM + "        self.note = ''\n"
+    restarted(shop(noted + "    note = ''", "self.item = Item(7)")).restart(0, shop(noted))
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = Item(7)"))
+    cluster.restart(0, shop(noted + "    note = ''"))
+    cluster.members[0].snapshot()
+
+    assert "lack the attribute 'note'" in refusal_of_start(cluster, shop(noted))
+
+
+@pytest.mark.parametrize("counter", ["count(5)", "count(-1, -2)", "count(0.5, 1.0)"])
+def test_counter_keeps_its_position(shop, counter):
+    cluster = restarted(shop("from itertools import count", f"self.item = {counter}"))
+
+    assert repr(cluster.machines[0].item) == counter
 
 
 def test_record_that_becomes_a_plain_class_is_named(shop, caplog):

@@ -39,6 +39,12 @@ class Plain:
     pass
 
 
+@dataclass
+class Trade:
+    label: Label
+    side: Side | None = None
+
+
 class Matrix:
     def tolist(self):
         return []
@@ -100,6 +106,48 @@ def test_result_of_a_command_changes_only_with_the_feature_level(pickle):
     assert cluster.call(cls.tell()) == [1]
 
 
+@pytest.mark.parametrize(
+    ("value", "hint"),
+    [
+        ({"side": Side.BUY}, dict[str, Any]),
+        ({Label("a"): 1}, dict),
+        (Side.BUY, Any),
+    ],
+)
+def test_result_may_hold_classes_that_its_annotation_only_allows(value, hint):
+    cls = returning(value, hint)
+    cluster = Members(cls, cls, level=Level.RESULT_CLASSES - 1)
+    with pytest.raises(SerializationError):
+        cluster.call(cls.tell())
+
+    cluster.raise_level(Level.RESULT_CLASSES)
+
+    assert cluster.call(cls.tell()) == StateMachineHarness(cls).query(cls.ask()) == value
+    cluster.check()
+
+
+@pytest.mark.parametrize("beside", [None, Side.BUY])
+@pytest.mark.parametrize("inside", [None, Side.BUY])
+def test_record_under_dict_is_a_dict_whatever_else_the_result_holds(caplog, inside, beside):
+    trade = Trade(Label("a"), inside)
+    cls = returning((trade, {"trade": trade, "side": beside, "summary": Summary(names=[])}), tuple[Any, dict])
+    form = {"label": {"text": "a"}, "side": inside}
+
+    assert Members(cls).call(cls.tell()) == (form, {"trade": form, "side": beside, "summary": {"names": []}})
+    assert "objects of Trade are stored without their class" in caplog.text
+
+
+@pytest.mark.slow
+def test_timestamp_becomes_a_datetime_unless_it_has_nanoseconds():
+    pandas = pytest.importorskip("pandas")
+    cls = returning([pandas.Timestamp("2026-01-02")])
+    precise = returning([pandas.Timestamp(1)])
+
+    assert repr(Members(cls).call(cls.tell())) == "[datetime.datetime(2026, 1, 2, 0, 0)]"
+    with pytest.raises(SerializationError, match="is a Timestamp"):
+        Members(precise).call(precise.tell())
+
+
 def cycle():
     found = []
     found += [found, 1]
@@ -115,6 +163,8 @@ def cycle():
         ([{object(), Plain(), 1}], Any, "`$[0]` is a Plain"),
         ((Article(), True), tuple[Article, bool], "`$[0].price` is None: add `| None`"),
         ([Enum("Mood", "CALM").CALM], list, "`$[0]` is a Mood: write Mood in its annotation"),
+        ([Side.BUY, Plain()], list, "`$[1]` is a Plain"),
+        ([Side.BUY, bytes(2 << 20)], list, "the result is too large"),
         (cycle(), Any, "contains itself"),
         ([bytes(2 << 20)], Any, "the result is too large"),
     ],

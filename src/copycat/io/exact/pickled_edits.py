@@ -17,7 +17,7 @@ from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MemberDescriptorType
-from typing import Any
+from typing import Any, Final
 
 from copycat.io.comparison import attributes_of
 from copycat.io.exact.edit_finder import describe_loss
@@ -25,6 +25,10 @@ from copycat.io.exact.objects import ABSENT, _assigned_names, has_default_value,
 from copycat.util.class_edits import Effect, Finding
 from copycat.util.renames import declared_renames
 from copycat.util.users_code import is_in_site_packages, is_users_module
+
+CONVERSION_ADVICE: Final = (
+    "keep the former class, and convert its objects to another class in the upgrade to a new version"
+)
 
 
 @lru_cache(maxsize=1024)
@@ -50,6 +54,12 @@ def optional_names(cls: type, machine: type) -> set[str]:
     values = {name for name, each in _members_of(cls, machine) if not hasattr(type(each), "__get__")}
     defaults = {name for name in values if not (name.isupper() or name.startswith("__"))}
     return defaults | _assigned_names(_methods_of(cls, machine))
+
+
+def defaulted_names(cls: type) -> set[str]:
+    """Return the attributes that the constructor of a plain class assigns, and that also have a default in its body."""
+    defaults = {name: inspect.getattr_static(cls, name, ABSENT) for name in initialized_names(cls)}
+    return {name for name, each in defaults.items() if each is not ABSENT and not hasattr(type(each), "__get__")}
 
 
 def private_defaults(cls: type) -> dict[str, Callable[[], object]]:
@@ -129,6 +139,7 @@ def check_new_attributes(
     machine: type,
     sets_state: bool,
     was_record: bool,
+    requires_fields: bool,
 ) -> Iterator[Finding]:
     """Yield a finding for each new attribute that the loaded objects lack, and give each a copy of a mutable default.
 
@@ -141,6 +152,7 @@ def check_new_attributes(
         machine: The class of the state machine.
         sets_state: Whether the class has a `__setstate__` of its own.
         was_record: Whether the stored class had fields.
+        requires_fields: Whether a missing field refuses the start. A snapshot that release 0.14 opens must still open.
     """
     renames = declared_renames(cls)
     fields = record_class(cls).stored_names if has_fields(cls) else {}
@@ -169,7 +181,8 @@ def check_new_attributes(
         lacks_value = lacks_default and not sets_state
         breaks_rule_for_fields = was_record and name in fields and (former_names or lacks_value)
         hides_renamed_values = former_names and name in renames.values()
-        will_raise = lacks_value and name not in fields and not _may_expect_absence(cls, machine, name)
+        is_required = requires_fields or name not in fields
+        will_raise = lacks_value and is_required and not _may_expect_absence(cls, machine, name)
         advice = _advise(cls, name, former_names, is_copied=is_copied)
         if lacks_value and name not in fields and not is_private and not is_in_site_packages(cls.__module__):
             effect = Effect.UNREADABLE  # this also halts a follower, so it applies only where it did in release 0.13
@@ -186,6 +199,8 @@ def check_new_attributes(
             effect = Effect.SUSPECTED
         else:
             continue
+        if name in fields and not (was_record or sets_state) and effect is Effect.SUSPECTED:
+            advice += ". If a snapshot of this release already holds them, assign the field in a command instead"
         text = f"the stored objects of {cls.__qualname__} lack the attribute {name!r}: {advice}"
         yield Finding(effect=effect, text=text)
 
@@ -231,7 +246,7 @@ def _advise(cls: type, name: str, former_names: list[str], *, is_copied: bool) -
     return f"if it was called {' or '.join(map(repr, former_names))}, {rename}. If it is new, {advice}"
 
 
-def advise_on_failed_load(error: Exception, classes: Iterable[type]) -> str:
+def advise_on_failed_load(error: Exception, classes: Iterable[type], former_plain_classes: Iterable[type]) -> str:
     """Say what to do about an error of the unpickler, which has found `classes` so far."""
     for cls in filter(_has_slots, classes):
         if match := re.search(rf"\b{re.escape(cls.__name__)}' object has no attribute '(\w+)'", str(error)):
@@ -239,7 +254,20 @@ def advise_on_failed_load(error: Exception, classes: Iterable[type]) -> str:
                 return f"{cls.__name__} was stored without slots: remove them, or {_advise_setstate(cls, 'state')}"
             rename = _advise_rename(cls, repr(match[1]), "its new name")
             return f"put {match[1]!r} back into the slots of {cls.__name__}. To rename it, {rename}"
-    return "use the versions of its classes that have stored it, or correct their __reduce__"
+    advice = "use the versions of its classes that have stored it, or correct their __reduce__"
+    for cls in former_plain_classes:
+        advice += f". {cls.__name__} was stored as a plain class: {advise_on_other_kind(cls)}"
+    return advice
+
+
+def advise_on_other_kind(cls: type) -> str:
+    """Say how a plain class can become `cls`. A dataclass reads its objects, and then stores them as records."""
+    if not has_fields(cls) or record_class(cls).is_tuple:
+        return CONVERSION_ADVICE
+    return (
+        "first make it a @dataclass without options or __setstate__, and change it again once all members have taken "
+        "a snapshot"
+    )
 
 
 def _advise_rename(cls: type, former: str, name: str, *, is_copied: bool = False) -> str:
@@ -262,7 +290,7 @@ def _advise_setstate(cls: Any, attributes: str) -> str:
     if not _has_slots(cls):
         return f"write `def __setstate__(self, state): vars(self).update({attributes})`"
     if cls.__getstate__ is not object.__getstate__:  # the form of its state is unknown
-        return "keep the former class, and convert its objects to another class in the upgrade to a new version"
+        return CONVERSION_ADVICE
     # Pickle stores an object with slots as a pair: its `__dict__` or None, and its slots.
     merge = "state = (state[0] or {}) | state[1] if isinstance(state, tuple) else state"
     assign = f"[object.__setattr__(self, *item) for item in ({attributes}).items()]"

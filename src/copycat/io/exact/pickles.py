@@ -17,6 +17,7 @@ import logging
 import pickle
 import sys
 import threading
+from ast import literal_eval
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -24,7 +25,7 @@ from copy import deepcopy
 from functools import lru_cache, partial
 from hashlib import blake2b
 from io import BytesIO
-from itertools import chain, islice
+from itertools import chain, count, islice
 from operator import attrgetter
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -36,10 +37,14 @@ from copycat.io.comparison import attributes_of, has_native_base
 from copycat.io.exact.constants import ITEM_SUFFIX, find_constants, is_compared
 from copycat.io.exact.edit_finder import find_class_edits
 from copycat.io.exact.guesses import StrictTrial
-from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, record_class
+from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, is_named_tuple, record_class
 from copycat.io.exact.pickled_edits import (
+    CONVERSION_ADVICE,
+    _methods_of,
     advise_on_failed_load,
+    advise_on_other_kind,
     check_new_attributes,
+    defaulted_names,
     find_unused_attributes,
     initialized_names,
     optional_names,
@@ -47,7 +52,7 @@ from copycat.io.exact.pickled_edits import (
 )
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
-from copycat.io.exact.shapes import SHARED_PART
+from copycat.io.exact.shapes import SHARED_PART, _is_typed_dict
 from copycat.io.exact.stored_names import warn_of_dropped_fields
 from copycat.io.exact.writer import (
     PIECE_BYTES,
@@ -78,7 +83,8 @@ _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sam
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _PICKLING_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _RECORD_LIBRARIES: Final = ("builtins", "dataclasses", "attr", "msgspec", "pydantic")
-_MODEL_ATTRIBUTES: Final = ("__pydantic_fields_set__", "__pydantic_extra__")
+_FIELDS_SET: Final = "__pydantic_fields_set__"
+_MODEL_ATTRIBUTES: Final = (_FIELDS_SET, "__pydantic_extra__")
 
 _Attributes = Sequence[tuple[str, Any, TypeHint]]
 _Pieces = dict[str, Iterator[bytes]]
@@ -173,7 +179,7 @@ class PickleFallback:
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
-                part = msgspec.structs.replace(part, fields={}, optional={}, private={}, schema="")
+                part = msgspec.structs.replace(part, fields={}, optional={}, private={}, defaulted=None, schema="")
             if must_finish_trial:
                 yield from trial
             # References are positions in SHARED_PART, so the parts of two writers fit together only without that part.
@@ -190,6 +196,7 @@ class PickleFallback:
         fields = {}
         optional = {"self": sorted(optional_names(machine, machine))}
         private = {}
+        defaulted = {}
         lacking_schema = []
         cls: Any
         for cls in pickler.classes:
@@ -206,6 +213,8 @@ class PickleFallback:
                 fields[key] = [*record_class(cls).stored_names]
             else:
                 optional[key] = sorted(optional_names(cls, machine))
+                if with_default := defaulted_names(cls):
+                    defaulted[key] = sorted(with_default)
         return _Part(
             module=machine.__module__,
             attributes=attributes,
@@ -213,6 +222,7 @@ class PickleFallback:
             fields=fields,
             optional=optional,
             private=private,
+            defaulted=defaulted,
             schema=describe_classes(tuple(lacking_schema)),
             data=output.getvalue(),
         )
@@ -361,7 +371,7 @@ class PickleFallback:
             except Exception as error:  # users' `__setstate__` may raise anything
                 if isinstance(error, MemoryError) or is_interruption(error):
                     raise
-                advice = advise_on_failed_load(error, unpickler.classes.values())
+                advice = advise_on_failed_load(error, unpickler.classes.values(), unpickler.former_plain_classes())
                 reason = error if isinstance(error, CopycatError) else f"{error!r}: {advice}"
                 raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be unpickled: {reason}") from error
             yield name, is_declared, value
@@ -377,6 +387,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         fields: The fields of each record class that has pickling methods of its own. Release 0.13 ignores them.
         optional: The `optional_names` of each plain class, and under "self" those of the state machine. Since 0.14.
         private: The `private_defaults` of each pydantic model that has any. Since 0.14.
+        defaulted: The `defaulted_names` of each plain class that has any. It is None before 0.15.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
         exact: The parts that an import reads instead of `data`. They exist only for a state that release 0.13 does not
             pickle, and can therefore import.
@@ -388,6 +399,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     fields: dict[str, list[str]] = {}
     optional: dict[str, list[str]] = {}
     private: dict[str, list[str]] = {}
+    defaulted: dict[str, list[str]] | None = None
     schema: str = ""
     exact: dict[str, bytes] = {}
     data: bytes
@@ -499,6 +511,12 @@ class _Pickler(pickle.Pickler):
             raise SerializationError("a lock in it is held between commands: use a bool for that")
         return _load_lock, (type(lock) is not _LOCKS[0],)
 
+    def reduce_count(self, counter: object) -> Any:
+        """Pickle an `itertools.count`, which Python 3.14 refuses. Only its `repr` shows its position."""
+        with suppress(ValueError, SyntaxError):  # a Decimal or a Fraction is no literal
+            return count, tuple(map(literal_eval, repr(counter).removeprefix("count(")[:-1].split(", ")))
+        return NotImplemented
+
     def reduce_defaultdict(self, mapping: Any) -> Any:
         """Pickle a defaultdict whose factory is a lambda, by storing one result of the lambda in its place."""
         factory = mapping.default_factory
@@ -556,6 +574,10 @@ class _Unpickler(pickle.Unpickler):
                 classes = tuple(self.classes[each] for each in decode_schema(schema).attributes)
                 yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default)
 
+    def former_plain_classes(self) -> list[type]:
+        """Return the record classes that were found so far, and were plain classes when their objects were stored."""
+        return [cls for key, cls in self.classes.items() if self._has_become_record(key, cls)]
+
     def _find_attribute_edits(self, key: str, cls: Any) -> Iterator[Finding]:
         """Compare the attributes that a class gives its objects with the names that the snapshot lists for it."""
         stored = {*self.part.classes[key], *self.part.fields.get(key, ()), *self.part.private.get(key, ())}
@@ -564,12 +586,16 @@ class _Unpickler(pickle.Unpickler):
             # Members of that release leave a missing private attribute unset, so a default would make members differ.
             stored.update(private_defaults(cls))
         was_plain = self._has_become_record(key, cls)
-        # The `__setstate__` of such a dataclass would take the stored names for the values of its fields.
-        expects_list = was_plain and getattr(cls, "__setstate__", object).__name__ == "_dataclass_setstate"
-        if expects_list and [*self._loaded_objects([cls])]:
-            text = f"{cls.__qualname__} was stored as a plain class, and cannot be frozen with slots: remove slots=True"
-            yield Finding(effect=Effect.MISREAD, text=text)
+        has_lost_methods = key in self.part.fields and _choose_reducer(cls) is _Pickler.reduce_record
+        if (was_plain or has_lost_methods or _is_typed_dict(cls)) and self._has_damaged_objects(cls):
+            text = (
+                f"{cls.__qualname__} was stored as another kind of class: {advise_on_other_kind(cls)}. As they are, "
+                "its objects lack their data, and the next snapshot would make that loss permanent"
+            )
+            yield Finding(effect=Effect.UNREADABLE, text=text)
             return
+        # Objects that are older than an attribute depend on its default, so without that default it is new again.
+        stored -= {name for name in (self.part.defaulted or {}).get(key, ()) if not hasattr(cls, name)}
         # `reduce_record` and the schema handle the fields of all other records.
         checks_fields = was_plain or (has_fields(cls) and key in self.part.fields)
         declared = {*private_defaults(cls), *(record_class(cls).stored_names if checks_fields else ())}
@@ -592,7 +618,32 @@ class _Unpickler(pickle.Unpickler):
                 machine=self._machine,
                 sets_state=sets_state,
                 was_record=was_record,
+                requires_fields=self.part.defaulted is not None,
             )
+
+    def _has_damaged_objects(self, cls: Any) -> bool:
+        """Return whether a record class or a TypedDict has misread objects that were pickled as their attributes.
+
+        The `__setstate__` that a library generates expects its own format, and ignores or misplaces any other state.
+        """
+        memo: dict[int, Any] = self.memo.copy()
+        objects = {place: each for place, each in memo.items() if type(each) is cls}
+        if not has_fields(cls):  # each object is an empty dict with attributes
+            return any(map(vars, objects.values()))
+        if record_class(cls).is_model:
+            return any(type(getattr(each, _FIELDS_SET, None)) is not set for each in objects.values())
+        if _has_own(cls, "__setstate__") or _has_own(cls, "__reduce__") or not hasattr(cls, "__setstate__"):
+            return False
+        fields = record_class(cls).stored_names
+        used = {*fields, *_assigned_names(_methods_of(cls, self._machine))}
+        for place, each in objects.items():
+            state = memo.get(place + 1)  # a pickle has the dict of an object's attributes or slots right after it
+            if type(state) is dict:
+                lost = {name for name in state if getattr(each, str(name), ABSENT) is not state[name]}
+                # An attribute that the class no longer uses may go, unless an empty field may be its new name.
+                if lost & used or (lost and not all(hasattr(each, name) for name in fields)):
+                    return True
+        return False
 
     def _has_become_record(self, key: str, cls: type) -> bool:
         """Return whether a user's record class was a plain class when its objects were stored."""
@@ -637,7 +688,8 @@ class _Unpickler(pickle.Unpickler):
         except (ImportError, AttributeError) as error:
             raise DecodeError(
                 f"{module}.{name} is stored, but not found ({error}): install the version of the library that has it. "
-                f"If you have moved or renamed it, write `from ... import ... as {name}` in {module}"
+                f"If you have moved or renamed it, write `from ... import ... as {name}` in {module}. If you have "
+                "removed it, keep it until all members have a snapshot without its objects"
             ) from error
 
 
@@ -718,6 +770,8 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
         return _Pickler.reduce_definition
     if cls in _LOCKS:
         return _Pickler.reduce_lock
+    if cls is count:
+        return _Pickler.reduce_count
     if cls is defaultdict:
         return _Pickler.reduce_defaultdict
     if str(cls.__module__).startswith("copycat.raft.machine"):  # a copy of a session or timer would be useless
@@ -783,12 +837,16 @@ def _load_defaultdict(sample: Any) -> object:
 
 
 def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
+    if not is_named_tuple(cls):
+        raise DecodeError(f"{cls.__qualname__} was stored as a named tuple: {CONVERSION_ADVICE}")
     kind = record_class(cls)
     values = [fields[key] if key in fields else _default(kind, name, None) for name, key in kind.stored_names.items()]
     return tuple.__new__(cls, values)
 
 
 def _load_record(loaded: set[type], cls: type) -> object:
+    if cls not in loaded and (not has_fields(cls) or is_named_tuple(cls)):
+        raise DecodeError(f"{cls.__qualname__} was stored as a record, such as a dataclass: {CONVERSION_ADVICE}")
     loaded.add(cls)
     return record_class(cls).allocate()
 
@@ -802,5 +860,12 @@ def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], 
     for name in kind.stored_names:
         if (key := kind.key_in(fields, name)) in fields:
             attributes[name] = fields[key]
+    # The class may have been another kind of record.
+    if not kind.is_model:
+        attributes.pop(_FIELDS_SET, None)
+    elif _FIELDS_SET not in attributes:
+        attributes[_FIELDS_SET] = attributes.keys() & kind.stored_names
+        if kind.cls.model_config.get("extra") == "allow":
+            attributes["__pydantic_extra__"] = {}
     reader.complete_record(record, attributes)
     fields.clear()  # the unpickler's memo keeps this dict until the end

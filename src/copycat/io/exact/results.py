@@ -10,14 +10,21 @@ of a module, and changes only with a new feature level.
 import enum
 from collections import ChainMap, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence, Set
+from contextlib import suppress
 from copy import copy
+from datetime import datetime
 from decimal import Decimal
 from itertools import cycle
 from typing import Any, Final
 
+import msgspec
+
+from copycat.errors import SerializationError
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
 from copycat.io.exact.shapes import ANY, Shape
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
+from copycat.io.records import is_record
+from copycat.io.values import ValueEncoding
 
 _DEPTH_MAX: Final = 64  # both encodings refuse a deeper value
 
@@ -57,6 +64,49 @@ def to_plain_result(value: Any, shape: Shape, copies: dict[int, Any], depth: int
         contents = [to_plain_result(each, inner, copies, depth + 1) for _, each, inner in _contents(value, shape)]
         copies[id(value)] = value, _with_contents(value, contents)
     return copies[id(value)][1]
+
+
+def to_ordinary_result(value: Any, shape: Shape, encoding: ValueEncoding | None, copies: dict[object, Any]) -> Any:
+    """Return a copy of a result with a datetime for each Timestamp of pandas, and a dict for each record under `Any`.
+
+    The ordinary encoding delivers such a record as a dict, and its form must not depend on the rest of the result.
+
+    Args:
+        encoding: The ordinary encoding, or None to keep all records.
+        copies: The containers and records that were visited, with their copies, by id and shape.
+    """
+    cls = type(value)
+    if _is_timestamp(value) and not value.nanosecond and shape.allows(datetime):
+        return value.to_pydatetime()
+    if cls in SCALAR_OR_NONE_TYPES:
+        return value
+    if (key := (id(value), shape, encoding)) not in copies:
+        copies[key] = value, value  # a cycle stays as it is, and is refused again
+        is_unnamed = is_record(cls) and shape.allows(dict) and not any(map(has_fields, shape.members))
+        form = _to_ordinary_record(value, encoding) if encoding and is_unnamed else value
+        contents = []
+        for step, each, inner in _contents(form, shape):
+            is_hashed = step == ".keys()" or cls in (set, frozenset)
+            contents.append(to_ordinary_result(each, inner, None if is_hashed else encoding, copies))
+        copies[key] = value, _with_contents(form, contents)
+    return copies[key][1]
+
+
+def _to_ordinary_record(record: Any, encoding: ValueEncoding) -> Any:
+    """Return a record as the ordinary encoding delivers it, even if that encoding refuses one of its fields."""
+    if encoding._registry.find_for_encoding(type(record)) is not None:
+        return record
+    layout = encoding._record_layout(type(record))
+    if layout.is_model:  # it may have serializers and extra fields
+        with suppress(SerializationError):
+            return encoding.decode(encoding.encode(record))
+    fields = (*layout.tag, *((key, getattr(record, name)) for name, key in layout.fields))
+    form = {key: each for key, each in fields if each is not msgspec.UNSET}
+    return [*form.values()] if layout.is_array else form
+
+
+def _is_timestamp(value: object) -> bool:
+    return isinstance(value, datetime) and hasattr(value, "to_pydatetime")
 
 
 def find_obstacle(value: Any, shape: Shape, is_encodable: Callable[[Any, Shape], bool], wording: Wording) -> str:
@@ -106,6 +156,8 @@ def _describe_obstacle(value: Any, shape: Shape, path: str, wording: Wording) ->
         remedy = "its `.tolist()`"
     elif is_argument and cls.__module__ == "numpy" and hasattr(cls, "item"):
         remedy = "its `.item()`"
+    elif is_argument and _is_timestamp(value):
+        remedy = "its `.to_pydatetime()`"
     elif isinstance(value, Mapping) and not isinstance(value, Set):  # the edges of a graph are both
         remedy = "`dict(...)` of it"
     elif is_listable and not isinstance(value, str | bytes):

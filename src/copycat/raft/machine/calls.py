@@ -112,6 +112,15 @@ def encode_refused_result(
     except TooLargeError as error:
         raise TooLargeError(f"{where}the result is too large: {error}. {effect}") from error
     except SerializationError as error:
+        # This attempt comes last, so that each result that release 0.14 delivers keeps its form.
+        if method is not None and (context.level >= Level.RESULT_CLASSES or context.is_trial):
+            try:
+                return method._encode_unnamed_result(codec, result, error)
+            except TooLargeError as excess:
+                return encode_refused_result(host, method, result, excess)
+            except SerializationError:  # the explanation must not blame an Enum member or a Timestamp
+                exact = method._exact_of_unnamed_result(codec)
+                result = exact.to_ordinary_result(result, hint)
         reason = exact.explain_refused_result(result, hint, error, is_level_30=is_level_30)
         raise SerializationError(f"{where}the result cannot be encoded: {reason}. {effect}") from None
 

@@ -233,6 +233,8 @@ class StateRepairs:
         if repair.role is self._driver.raft.role:
             self._tell_leader(RepairStep.INSTALLED)
         cause = "The members have run different code" if repair.is_explained else "No edit of the class explains that"
+        if not repair.is_explained:
+            cause += ". A common cause is a dict or a list that is filled from a set: iterate over sorted(the_set)"
         text = (
             f"{self._driver.raft.member_id} has replaced its state with that of {repair.leader} at index "
             f"{self._driver.executor.applied_index}, because they differed in {repair.difference}. {cause}"
