@@ -342,18 +342,21 @@ def test_first_refusal_of_each_block_is_logged(cc, lock, stock, caplog):
             lose(cc)
             assert_refused(stock.put, "a", 1)
             assert_refused(stock.start.clear().get)
+        cc._bridge.wait(wait_until, lambda count=count: caplog.text.count("are refused") >= count)
         lines = [each for each in caplog.messages if "are refused" in each]
         assert len(lines) == count
         assert all(words in lines[-1] for words in ("'lock'", "'stock'", "leave the block", "acquire()"))
 
 
-def test_logging_handler_may_store_the_line_about_the_refusal(cc, lock, stock, monkeypatch):
+def test_logging_handler_may_store_the_line_about_the_refusal(cc, lock, stock, monkeypatch, caplog):
     handler = logging.Handler()
-    handler.emit = lambda record: stock._awaited.put(record.path, 1)
+    handler.emit = lambda record: stock.put(record.path, 1)
     monkeypatch.setattr(logging.getLogger("copycat.coordination.block_fence"), "handlers", [handler])
     with reported_at_exit(), lock:
         lose(cc)
-        assert_refused(stock.start.put("a", 1).get)
+        with handler.lock:  # as if the handler itself were writing
+            assert_refused(stock.start.put("a", 1).get, 20)
+    cc._bridge.wait(wait_until, lambda: "are refused" in caplog.text)
     assert stock.as_dict() == {"lock": 1}
 
 

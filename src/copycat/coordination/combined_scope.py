@@ -12,6 +12,7 @@ from math import inf
 from types import TracebackType
 from typing import Any, Generic, TypeVar, overload
 
+from copycat.coordination.block_fence import merge_fences
 from copycat.coordination.claims import Grant, LockRequester, LockRequestFuture
 from copycat.coordination.scope import AsyncScope, HeldScope, normalize_exit_error
 from copycat.coordination.wait_queue import AcquireResult
@@ -174,6 +175,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: Duration | None = None) -> HeldTo
                 if not claimant._is_request_confirmed_queued(claim):
                     raise NoAnswerError(f"{claim.what}: no answer in time; nothing is held") from error
             raise LockTimeoutError(f"not all of {len(scopes)} locks were granted within {seconds:g} s") from error
+        merge_fences(held.values())
         return tuple(held[scope] for scope in scopes)
 
     return HeldTogether(acquire_in_order)

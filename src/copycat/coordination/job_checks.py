@@ -65,6 +65,9 @@ def check_takes_one_argument(function: Any, parameter: str) -> None:
         try:
             signature_of(function, follow_wrapped=False).bind(None)
         except (TypeError, ValueError) as error:
+            # Python 3.11 takes an object with `__get__`, such as the result of `async_to_sync`, for a builtin.
+            if str(error).startswith("no signature found"):
+                return
             raise TypeError(f"Copycat calls {function!r} with one argument, `{parameter}`: {error}") from None
 
 

@@ -9,10 +9,12 @@ queued in the lock's session before the release, and never moves to a later sess
 whenever it assigns a write to a session.
 """
 
-from asyncio import Future
+from asyncio import AbstractEventLoop, Future
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from weakref import WeakSet
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -20,20 +22,33 @@ R = TypeVar("R")
 ALL_OPERATIONS: Final = range(2**32)
 """The value of `Resource._unfenced_operations` for a handle whose commands are never fenced."""
 
+_loops_awaiting_cleanup: WeakSet[AbstractEventLoop] = WeakSet()
+
 
 class Fence(Protocol):
     """Makes the writes inside `with lock:` fail once the lock is lost. It is thread-safe.
 
     Attributes:
-        grant: The held lock.
+        grants: The held lock, or several locks of one block that are lost together.
         client: The client whose session holds the lock. The fence does not apply to the writes of other clients.
+        is_lifted: Whether the fence only warns of writes, instead of refusing them.
     """
 
-    grant: Any
+    grants: list[Any]
     client: Any
+    is_lifted: bool
 
-    def covers_caller(self) -> bool:
-        """Return whether this fence applies to a write that the calling code submits now."""
+    def for_caller(self) -> "Fence | None":
+        """Return the fence that applies to a write that the calling code submits now: this one, or a lifted copy."""
+
+    def lift_if_lost(self) -> "Fence":
+        """Return the fence for code that knows of a loss."""
+
+    def leave(self) -> None:
+        """Record that the calling code leaves the block."""
+
+    def warn(self, what: str) -> None:
+        """Report that the write `what` passes this lifted fence."""
 
     def is_lock_gone(self) -> bool:
         """Return whether the lock would be released or lost before a write that is queued now is applied."""
@@ -45,11 +60,14 @@ class Fence(Protocol):
 enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", default=())
 
 
-def submit_fenced(client: object, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
+def submit_fenced(client: Any, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
     """Submit a command, and attach the caller's fences to it. Raise LockLostError if a lock is already lost."""
-    fences = [each for each in enclosing_fences.get() if each.client is client and each.covers_caller()]
+    found = [fence for each in enclosing_fences.get() if each.client is client and (fence := each.for_caller())]
+    fences = [each for each in found if not each.is_lifted]
     if refusal := find_refusal(fences, what):
         raise refusal
+    if len(fences) < len(found) and submit == client.command:  # any other function adds a guard
+        next(each for each in reversed(found) if each.is_lifted).warn(what)
     call = submit(*command, what=what, **options)
     call._fences = fences
     return call  # type: ignore[no-any-return]  # or, in direct mode, a `PreparedCall` that resources only pass on
@@ -74,12 +92,33 @@ def context_for_loop() -> Context | None:
     The context has only the fences that cover the caller, because the event loop cannot determine those itself.
     """
     fences = enclosing_fences.get()
-    return _context_with(tuple(each for each in fences if each.covers_caller())) if fences else None
+    return _context_with(tuple(fence for each in fences if (fence := each.for_caller()))) if fences else None
 
 
 def drop_fences(is_dropped: Callable[[Any], bool]) -> None:
-    """Remove the fences of the matching grants from the current context."""
-    enclosing_fences.set(tuple(each for each in enclosing_fences.get() if not is_dropped(each.grant)))
+    """Remove the matching fences from the current context."""
+    enclosing_fences.set(tuple(each for each in enclosing_fences.get() if not is_dropped(each)))
+
+
+def drop_lost_fences_from_sockets(loop: AbstractEventLoop) -> None:
+    """Keep the later requests on a server's connections from inheriting the fence of a lost block.
+
+    asyncio reads a socket in the context of whichever task has last resumed reading (CPython issue 140947), and has no
+    public way to reach that context. uvloop has neither this leak nor these attributes.
+    """
+
+    def clean_up() -> None:
+        _loops_awaiting_cleanup.discard(loop)
+        with suppress(AttributeError, RuntimeError):
+            for key in loop._selector.get_map().values():  # type: ignore[attr-defined]  # see above
+                for handle in filter(None, key.data):
+                    if handle._context.get(enclosing_fences):
+                        handle._context.run(drop_fences, lambda fence: fence.has_outlived_block)
+
+    # A lost session may end one block for each connection, so these blocks share one pass over the sockets.
+    if hasattr(loop, "_selector") and loop not in _loops_awaiting_cleanup:
+        _loops_awaiting_cleanup.add(loop)
+        loop.call_soon(clean_up)
 
 
 def _context_with(fences: tuple[Fence, ...]) -> Context:

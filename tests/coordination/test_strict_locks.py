@@ -1,0 +1,169 @@
+"""With `strict_locks`, nothing that a lost block runs or has started can write. Without it, such a write warns."""
+
+import asyncio
+import logging
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import copy_context
+from unittest.mock import Mock
+
+import pytest
+
+import copycat
+from copycat import blocking
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock
+from copycat.coordination.job_checks import check_takes_one_argument
+from copycat.errors import ConfigurationError, LockLostError
+from copycat.testing.local import Replicas, connect, local_client
+from copycat.util.fences import drop_lost_fences_from_sockets, enclosing_fences
+from tests.coordination.test_fences import assert_refused, doubt, lose, replace_session, reported_at_exit
+from tests.coordination.test_fences import lock as lock
+from tests.coordination.test_fences import stock as stock
+from tests.io.transport.support import wait_until
+
+
+@pytest.fixture
+def cc(request):
+    with blocking.open(strict_locks=getattr(request, "param", True)) as opened:
+        yield opened
+
+
+def test_handlers_checks_and_threads_of_a_lost_block_cannot_write(cc, lock, stock):
+    with reported_at_exit(), lock as held:
+        lose(cc)
+        try:
+            held.check()
+        except LockLostError:
+            assert_refused(stock.put, "a", 1)
+        assert_refused(asyncio.run, asyncio.to_thread(stock.put, "a", 1))
+    assert stock.put("a", 2) is None
+
+
+@pytest.mark.parametrize("end", [lose, doubt])
+@pytest.mark.parametrize("wrap", [lambda scope: scope, blocking.hold_all])
+def test_fence_outlives_only_a_lost_block(cc, lock, stock, end, wrap):
+    def write_in_new_block(new):
+        with new:
+            stock.put("a", 1)
+
+    with wrap(lock.hold()):
+        released = copy_context()
+    with reported_at_exit(), wrap(lock.hold()):
+        lost = copy_context()
+        end(cc)
+    assert_refused(lost.run, write_in_new_block, cc.create("other", blocking.DistributedLock))
+    assert released.run(stock.put, "a", 2) is None
+    lost.run(write_in_new_block, wrap(lock.hold()))
+    assert lost.run(stock.put, "a", 3) == 1
+
+
+@pytest.mark.parametrize(("cc", "key", "count"), [(True, 1, 1), (True, 2, 2), (None, 2, 1)], indirect=["cc"])
+def test_new_block_keeps_only_the_strict_fences_of_other_keys(cc, key, count):
+    def count_fences():
+        with orders.hold(key):
+            return len(enclosing_fences.get())
+
+    orders = cc.create("orders", blocking.DistributedLocks[int])
+    with reported_at_exit(), orders.hold(1):
+        lost = copy_context()
+        lose(cc)
+    assert lost.run(count_fences) == count
+
+
+def test_thread_may_write_after_another_thread_has_left_its_lost_block(cc, lock, stock):
+    with ThreadPoolExecutor(1) as pool:
+        with reported_at_exit(), ExitStack() as stack:
+            pool.submit(stack.enter_context, lock).result()
+            lose(cc)
+        cc._bridge.wait(asyncio.sleep, 0)
+        pool.submit(stock.put, "a", 1).result()
+
+
+async def test_connection_that_a_lost_block_has_resumed_is_not_fenced():
+    class Server(asyncio.Protocol):
+        def data_received(self, data):
+            inherited.set_result(enclosing_fences.get())
+
+    loop = asyncio.get_running_loop()
+    inherited = loop.create_future()
+    near, far = socket.socketpair()
+    transport, _ = await loop.connect_accepted_socket(Server, near)
+    async with copycat.open(strict_locks=True) as cc:
+        with reported_at_exit():
+            async with await cc.create("lock", DistributedLock):
+                transport.pause_reading()
+                transport.resume_reading()
+                await replace_session(cc._client)
+        with far:
+            far.send(b"request")
+            assert await inherited == ()
+        transport.close()
+
+
+def test_blocks_that_exit_together_share_one_pass_over_the_sockets():
+    loop = Mock(_selector=Mock(get_map=dict))
+    for count in (1, 2):
+        drop_lost_fences_from_sockets(loop)
+        drop_lost_fences_from_sockets(loop)
+        assert loop.call_soon.call_count == count
+        loop.call_soon.call_args.args[0]()
+
+
+@pytest.mark.parametrize(("strict_locks", "size", "warnings"), [(True, 0, 0), (None, 2, 1), (False, 2, 0)])
+async def test_tasks_of_a_lost_block_are_refused_or_warn_once(caplog, strict_locks, size, warnings):
+    async def write(key):
+        await left.wait()
+        await stock.put(key, 1)
+
+    left = asyncio.Event()
+    cc = await connect(Replicas(DistributedLock, DistributedMap), strict_locks=strict_locks)
+    stock = await cc.create("stock", DistributedMap[str, int])
+    with reported_at_exit():
+        async with await cc.create("lock", DistributedLock):
+            tasks = [asyncio.create_task(write(key)) for key in "ab"]
+            local_client(cc).expire()
+            await asyncio.wait(tasks)
+    left.set()
+    await asyncio.gather(*tasks, return_exceptions=True)
+    assert await stock.size() == size
+    assert sum("strict_locks=True" in each for each in caplog.messages) == warnings
+
+
+@pytest.mark.parametrize("cc", [None], indirect=True)
+def test_warning_skips_guarded_writes_and_may_be_caused_by_a_logging_handler(cc, lock, stock, caplog, monkeypatch):
+    handler = logging.Handler()
+    handler.emit = lambda record: stock.start.put(record.levelname, 1).get(20)
+    logger = logging.getLogger("copycat.coordination.block_fence")
+    monkeypatch.setattr(logger, "handlers", [handler])
+    with reported_at_exit(), lock as held:
+        lose(cc)
+        assert held.lost
+        with cc.create("other", blocking.DistributedLock) as other:
+            stock.clear(guard=other)
+        logger.error("failed")
+    cc._bridge.wait(wait_until, lambda: "'lock' was lost, but its block still sends put on 'stock'" in caplog.text)
+    assert set(stock.as_dict()) == {"ERROR", "WARNING"}
+
+
+def test_locks_that_are_lost_together_share_a_fence(cc, stock):
+    orders = cc.create("orders", blocking.DistributedLocks[int])
+    with reported_at_exit(), blocking.hold_all(*map(orders.hold, range(5)), orders.hold(9, lease=60)):
+        assert [len(fence.grants) for fence in enclosing_fences.get()] == [5, 1]
+        lose(cc)
+        assert_refused(stock.put, "a", 1)
+    assert not enclosing_fences.get()
+
+
+def test_keyword_must_be_a_bool():
+    with pytest.raises(ConfigurationError, match="strict_locks"):
+        copycat.open(strict_locks="no")
+
+
+def test_job_without_a_signature_is_accepted():
+    class Adapter:
+        def __call__(self, *arguments): ...
+        def __get__(self, instance, owner): ...
+
+    check_takes_one_argument(Adapter(), "run")
