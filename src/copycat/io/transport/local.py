@@ -100,17 +100,9 @@ class LocalTransport(GroupedTransport):
         if server is None:
             raise DialError(address, self._get_refusal_reason(), refused=True)
         connection = FramedConnection(group, handler, hello=hello, remote=str(address))
-        near = Pipe(group.loop, connection, peer=str(address))
-        far = Pipe(server.loop, None, peer=f"local:{next(self.registry.dials)}")
-        near.other, far.other, far.principal = far, near, self.principal
         try:
-            server.loop.call_soon_threadsafe(server.accept_connection, far)
-        except RuntimeError as error:  # the listener's loop ended without closing its server
-            raise DialError(address, self._get_refusal_reason(), refused=True) from error
-        try:
-            connection.connection_made(near)
             async with asyncio.timeout(timeout):
-                await connection.wait_open()
+                await self._open(connection, server, f"local:{next(self.registry.dials)}")
             self.check_open()
         except BaseException as error:
             connection.abandon()
@@ -118,6 +110,21 @@ class LocalTransport(GroupedTransport):
                 raise DialError(address, f"no answer within {timeout:g} s") from error
             raise
         return connection
+
+    async def _open(self, connection: FramedConnection, server: "LocalServer", client_name: str) -> None:
+        """Join `connection` to a new connection of `server`, and wait for the handshake."""
+        near = Pipe(asyncio.get_running_loop(), connection, peer=connection.remote)
+        far = Pipe(server.loop, None, peer=client_name)
+        near.other, far.other, far.principal = far, near, self.principal
+        self._call_on_server_loop(server, lambda: server.accept_connection(far))
+        connection.connection_made(near)
+        await connection.wait_open()
+
+    def _call_on_server_loop(self, server: "LocalServer", callback: Callable[[], object]) -> None:
+        try:
+            server.loop.call_soon_threadsafe(callback)
+        except RuntimeError as error:  # the listener's loop ended without closing its server
+            raise DialError(server.address, self._get_refusal_reason(), refused=True) from error
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> "LocalServer":
         """Listen on `address`; see `Transport.listen`."""
@@ -152,9 +159,13 @@ class LocalServer(GroupedServer):
 
     def accept_connection(self, pipe: "Pipe") -> None:
         """Accept a new connection over `pipe`. This runs on the server's event loop."""
-        connection = FramedConnection(self._group, self._handler, accept=self._accept)
-        connection.principal = pipe.principal
-        pipe.attach_protocol(connection)
+        pipe.attach_protocol(self.make_connection(pipe.principal))
+
+    def make_connection(self, principal: Principal | None, remote: str = "") -> FramedConnection:
+        """Create the server's side of a connection. This runs on the server's event loop."""
+        connection = FramedConnection(self._group, self._handler, accept=self._accept, remote=remote)
+        connection.principal = principal
+        return connection
 
     def stop_listening(self) -> None:
         """Stop accepting new connections. It is safe to call this twice."""
