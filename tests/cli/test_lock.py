@@ -149,6 +149,35 @@ async def test_program_is_terminated_before_another_host_acquires_the_lock(tmp_p
     assert "first" not in names[names.index("second") :]
 
 
+@pytest.mark.long
+@pytest.mark.slow
+async def test_run_without_waiting_gets_the_lock_of_a_killed_run_on_a_directory(tmp_path: Path) -> None:
+    times = ("--session-timeout", "3", "--kill-after", "1")
+    process = start("lock", "invoices", "--members", str(tmp_path), *times, "--", "sh", "-c", "echo begun; sleep 100")
+    try:
+        assert await asyncio.to_thread(first_line, process) == "begun\n"
+    finally:
+        finish(process)
+
+    assert await run(tmp_path, "invoices", "--timeout", "0", "--", "echo", "next") == (0, "next\n", "")
+
+
+@pytest.mark.long
+@pytest.mark.slow
+async def test_timeout_holds_if_a_program_keeps_the_directory_open(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("COPYCAT_KEEPER", "0")
+    async with open_copycat(tmp_path, shared=True):
+        process = start("lock", "invoices", "--members", str(tmp_path), "--", "sh", "-c", "echo begun; sleep 100")
+        try:
+            assert await asyncio.to_thread(first_line, process) == "begun\n"
+        finally:
+            finish(process)
+        await asyncio.sleep(3)
+
+        times = ("--timeout", "0", "--session-timeout", "3", "--kill-after", "1")
+        assert (await run(tmp_path, "invoices", *times, "--", "true"))[0] == 124
+
+
 async def written(path: Path, word: str, count: int = 1) -> None:
     """Wait until so many lines have the word."""
     while not path.exists() or path.read_text().count(word) < count:  # noqa: ASYNC110  # of other processes

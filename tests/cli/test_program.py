@@ -100,6 +100,86 @@ async def test_program_is_terminated_even_if_the_terminating_task_is_cancelled(t
         assert not is_there(pid)
 
 
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog adopt descendants")
+
+
+@linux_only
+@pytest.mark.parametrize("form", ["timeout 100 {}; true", "trap 'exit 0' TERM HUP; (setsid {} &); sleep 100 & wait"])
+@pytest.mark.parametrize("way", ["SIGTERM", "SIGHUP", "terminate"])
+async def test_descendants_in_other_groups_end_with_the_program(tmp_path: Path, form: str, way: str) -> None:
+    noted = tmp_path / "pids"
+    step = f"""sh -c 'trap "" TERM; echo $$ > {noted}; exec sleep 100'"""
+    with Popen(["cat"], stdin=PIPE) as bystander, running(form.format(step), patience=0.5) as program:
+        (pid,) = await pids_in(noted, 1)
+        if way == "terminate":
+            await program.terminate()
+        else:
+            program.send_signal(signal.Signals[way])
+            await program.wait()
+        assert not is_there(pid)
+        assert bystander.poll() is None
+
+
+async def test_child_that_is_cleaning_up_is_awaited_and_gets_no_second_sigterm(tmp_path: Path) -> None:
+    noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
+    handler = f"trap - TERM; sleep 0.3; touch {cleaned}; exit"
+    with running(
+        f"""sh -c 'trap "{handler}" TERM; echo $$ > {noted}; while :; do sleep 0.05; done'; true"""
+    ) as program:
+        await pids_in(noted, 1)
+        program.send_signal(signal.SIGTERM)
+        assert await program.wait() == 143
+        assert cleaned.exists()
+
+
+@pytest.mark.parametrize(("end", "status"), [("exit 0", 0), ("exit 255", 255), ("kill -PIPE $$", 141)])
+async def test_daemon_survives_a_normal_exit(tmp_path: Path, end: str, status: int) -> None:
+    noted = tmp_path / "pids"
+    with running(f"sleep 100 & echo $! > {noted}; {end}") as program:
+        assert await program.wait() == status
+    (pid,) = await pids_in(noted, 1)
+    assert is_there(pid)
+    os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.slow
+@linux_only
+@pytest.mark.parametrize("is_lock_lost", [False, True])
+async def test_stop_of_all_processes_has_no_time_limit_while_the_lock_lasts(tmp_path: Path, is_lock_lost: bool) -> None:
+    noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
+    handler = f"trap - TERM; until [ -e {tmp_path}/go ]; do sleep 0.05; done; touch {cleaned}; exit"
+    step = f"""setsid sh -c 'trap "{handler}" TERM; echo $$ >> {noted}; while :; do sleep 0.05; done'"""
+    with running(f"echo $PPID > {noted}; {step}; true", patience=0.1) as program:
+        pids = await pids_in(noted, 2)
+        program.send_signal(signal.SIGTERM)  # systemd signals the main process first
+        await asyncio.sleep(0.02)
+        for pid in pids:
+            os.kill(pid, signal.SIGTERM)
+        assert await program.wait(1) is None
+        if is_lock_lost:
+            await program.terminate()
+        (tmp_path / "go").touch()
+        assert await program.wait() == 143
+        assert cleaned.exists() != is_lock_lost
+
+
+async def test_program_starts_after_the_installation_was_removed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(sys, "executable", f"{tmp_path}/python")
+    monkeypatch.setattr("copycat.util.system.watchdog.__file__", f"{tmp_path}/watchdog.py")
+    monkeypatch.chdir(tmp_path)
+    tmp_path.rmdir()
+    with running("exit 3") as program:
+        assert await program.wait() == 3
+
+
+async def test_python_variables_reach_only_the_program(monkeypatch, capfd) -> None:
+    monkeypatch.setenv("PYTHONVERBOSE", "1")
+    monkeypatch.setenv("PYTHONHOME", "/nowhere")
+    with running("echo $PYTHONVERBOSE $PYTHONHOME $LOCK_WATCHDOG") as program:
+        assert await program.wait() == 0
+    assert capfd.readouterr() == ("1 /nowhere\n", "")
+
+
 HOLDER = """
 import asyncio, os, sys
 from copycat.cli.lock import ChildProgram
@@ -125,6 +205,31 @@ async def test_program_and_its_children_exit_when_the_parent_process_is_killed(t
         finally:
             process.kill()
     wait_until(lambda: not any(map(is_there, pids)))
+
+
+@pytest.mark.long
+async def test_program_exits_when_all_python_processes_are_killed(tmp_path: Path) -> None:
+    noted = tmp_path / "pids"
+    script = f"trap '' TERM; echo $PPID $$ > {noted}; sleep 100"
+    with Popen([sys.executable, "-c", HOLDER, script], stdout=PIPE) as process:
+        try:
+            watchdog, shell = await pids_in(noted, 2)
+            assert process.stdout.readline() == b"guarded\n"
+            process.send_signal(signal.SIGSTOP)  # so that neither process can react to the other's death
+            os.waitpid(process.pid, os.WUNTRACED)
+            os.kill(watchdog, signal.SIGKILL)
+        finally:
+            process.kill()
+    wait_until(lambda: not is_there(shell))
+
+
+@pytest.mark.long
+def test_program_runs_while_many_files_are_open() -> None:
+    prepare = (
+        "import os, resource; resource.setrlimit(resource.RLIMIT_NOFILE, (2000, 2000))\nfor _ in range(1100): os.dup(1)"
+    )
+    with Popen([sys.executable, "-c", prepare + HOLDER, "sleep 0.5; echo done"], stdout=PIPE) as process:
+        assert b"done" in process.communicate()[0]
 
 
 SUSPENDED = """

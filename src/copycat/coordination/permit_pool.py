@@ -128,6 +128,9 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
     def _holders(self) -> Mapping[int, PoolRequest]:
         return self._grants_by_token
 
+    def _has_grant_of_session(self, session_id: int) -> bool:
+        return session_id in self._grants_by_session
+
     # -- granting and releasing ----------------------------------------------------------------------------------------
 
     @found_sessions

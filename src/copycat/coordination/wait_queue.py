@@ -303,6 +303,9 @@ class ExclusiveLockMachine(WaitQueueMachine[AcquireRequest]):
     def _holders(self) -> Mapping[int, AcquireRequest]:
         return {} if self._holder is None else {self._fencing_token: self._holder}
 
+    def _has_grant_of_session(self, session_id: int) -> bool:
+        return (holder := self._holder) is not None and holder.session.id == session_id
+
     def _holder_token(self, commit: Commit) -> int:
         return self._fencing_token if self._holder is not None else 0
 

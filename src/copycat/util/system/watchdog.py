@@ -1,0 +1,187 @@
+"""The parent process of the program of `copycat lock`. It ends the job even if `copycat lock` is killed.
+
+The *job* is the program with all its descendants. On Linux, the watchdog adopts orphaned descendants, so the job has
+ended exactly when the watchdog has no children. On other systems, the job is the program's process group.
+
+The watchdog reads three lines of hexadecimal words from one pipe: the grace period and the arguments, the names of the
+environment variables, and their values. Each further byte is a signal to forward. To another pipe, the watchdog writes
+lines: the program's process id or a negated errno, each wait status of a stop, and the final wait status.
+It runs as a script with all signals blocked, and imports only the standard library.
+
+Source: prctl(2), proc(5).
+"""
+
+import os
+import select
+import signal
+import sys
+import time
+from contextlib import suppress
+
+END_JOB = 0
+"""The byte that tells the watchdog to terminate the job. The end of the pipe has the same effect."""
+
+SERVICE_STOP_SECONDS = 0.5
+"""How much later than `copycat lock` the watchdog may get the SIGTERM of a service manager."""
+
+POLL_SECONDS = 0.02
+PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
+
+
+def become_subreaper() -> bool:
+    """Adopt orphaned descendants from now on, and return whether that and `find_descendants` work here."""
+    with suppress(ImportError, OSError):
+        # The /proc of another PID namespace has the ids of unrelated processes.
+        if sys.platform == "linux" and os.readlink("/proc/self") == str(os.getpid()):
+            import ctypes
+
+            prctl = ctypes.CDLL(None).prctl
+            prctl(PR_SET_NAME, b"lock-watchdog")  # so that `killall -9 python` leaves it to end the job
+            return not prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
+    return False
+
+
+def is_service_stopping() -> bool:
+    """Return whether the watchdog has itself got SIGTERM, which a service manager sends to all processes at once.
+
+    The manager has its own time limit, so the watchdog only waits for the job, as long as the lock is held.
+    """
+    return signal.SIGTERM in signal.sigpending()
+
+
+def find_descendants() -> dict[int, int]:
+    """Return the process group of each descendant of this process, by process id."""
+    children: dict[int, list[tuple[int, int]]] = {}
+    for name in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
+            _, parent, group, *_ = file.read().rpartition(b")")[2].split()
+            children.setdefault(int(parent), []).append((int(name), int(group)))
+    found = children.pop(os.getpid(), [])
+    for pid, _group in found:  # the loop also visits what it appends
+        found += children.pop(pid, [])
+    return dict(found)
+
+
+class Job:
+    """A program and its descendants. The constructor starts the program in a new process group, or raises OSError."""
+
+    def __init__(self, reports: int, arguments: list[bytes], environment: dict[bytes, bytes], grace: float) -> None:
+        self._reports = reports
+        self._grace_seconds = grace
+        self._is_subreaper = become_subreaper()
+        self._status: int | None = None
+        self._forwarded_at: dict[int, float] = {}
+        ignored = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)  # by Python, or by `copycat lock`
+        self._pid = os.posix_spawnp(arguments[0], arguments, environment, setpgroup=0, setsigdef=ignored, setsigmask=())
+        report(reports, self._pid)
+
+    def run(self, commands: int, child_events: int) -> None:
+        """Forward signals until the program exits. Unless it ends normally, terminate the rest of the job."""
+        poller = select.poll()
+        for descriptor in (commands, child_events):
+            poller.register(descriptor, select.POLLIN)
+        while self._reap() and (self._status is None or self._may_service_be_stopping()):
+            if not (ready := dict(poller.poll(None if self._status is None else POLL_SECONDS * 1000))):
+                continue
+            if commands not in ready:
+                os.read(child_events, 4096)
+            elif (number := int.from_bytes(os.read(commands, 1))) == END_JOB:
+                break
+            elif self._status is None:
+                self._forwarded_at[number] = time.monotonic()
+                # SIGUSR1 and SIGUSR2 would kill any subprocess that has no handler for them.
+                send(self._pid if number in (signal.SIGUSR1, signal.SIGUSR2) else -self._pid, number)
+        if not self._has_ended_normally():
+            self._terminate()
+        report(self._reports, self._status or 0)
+
+    def _may_service_be_stopping(self) -> bool:
+        at = self._forwarded_at.get(signal.SIGTERM)
+        return is_service_stopping() or (at is not None and time.monotonic() < at + SERVICE_STOP_SECONDS)
+
+    def _has_ended_normally(self) -> bool:
+        if self._status is None or signal.SIGTERM in self._forwarded_at or is_service_stopping():
+            return False
+        if os.WIFSIGNALED(self._status) and os.WTERMSIG(self._status) != signal.SIGPIPE:  # as after `| head`
+            return False
+        # A program may survive these signals, for example to reload its settings, and succeed much later.
+        survivable = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+        if times := [at for number, at in self._forwarded_at.items() if number in survivable]:
+            return self._status == 0 and time.monotonic() > max(times) + self._grace_seconds
+        return os.WEXITSTATUS(self._status) != 128 + signal.SIGINT  # Ctrl-C goes directly to the terminal's owner
+
+    def _terminate(self) -> None:
+        deadline = time.monotonic() + self._grace_seconds
+        # Many programs skip their clean-up at a second SIGTERM.
+        is_group_stopping = self._status is not None and signal.SIGTERM in self._forwarded_at
+        for target in self._targets():
+            if target > 0 or not is_group_stopping:
+                send(target, signal.SIGTERM)
+            send(target, signal.SIGCONT)  # it may be stopped
+        is_killed = False
+        while self._reap() or (not self._is_subreaper and not is_killed and send(-self._pid, 0)):
+            if is_killed := time.monotonic() >= deadline:
+                for target in self._targets():
+                    send(target, signal.SIGKILL)
+            # What survives SIGKILL, such as another user's process, may run for hours.
+            time.sleep(POLL_SECONDS if time.monotonic() < deadline + 1 else 1)
+
+    def _targets(self) -> list[int]:
+        """Return the negated id of the program's group, and the ids of the descendants outside that group."""
+        if not self._is_subreaper:
+            return [-self._pid]
+        groups = find_descendants()
+        others = [pid for pid, group in groups.items() if group != self._pid]
+        is_group_id_in_use = self._status is None or self._pid in groups.values()  # otherwise anyone may reuse it
+        return [-self._pid, *others] if is_group_id_in_use else others
+
+    def _reap(self) -> bool:
+        """Collect the children that have exited, report stops of the program, and return whether children remain."""
+        with suppress(ChildProcessError):
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+                if pid == 0:
+                    return True
+                if pid == self._pid and os.WIFSTOPPED(status):
+                    report(self._reports, status)
+                elif pid == self._pid:
+                    self._status = status
+        return False
+
+
+def send(target: int, number: int) -> bool:
+    """Signal a process, or a group if `target` is negative. Return False if there is none."""
+    with suppress(ProcessLookupError):
+        with suppress(PermissionError):  # another user's process can only be awaited
+            os.kill(target, number)
+        return True
+    return False
+
+
+def report(descriptor: int, number: int) -> None:
+    """Send a number to `copycat lock`, unless it was killed."""
+    with suppress(BrokenPipeError):
+        os.write(descriptor, b"%d\n" % number)
+
+
+def main(commands: int, reports: int, fallback: int) -> None:
+    """Start and supervise one job. The arguments are the descriptors of pipes. `fallback` is only kept open."""
+    for descriptor in (commands, reports, fallback):
+        os.set_inheritable(descriptor, False)
+    child_events, wakeup = os.pipe()
+    os.set_blocking(wakeup, False)
+    signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+    with open(commands, encoding="ascii") as pipe:
+        (grace, *arguments), names, values = ([*map(bytes.fromhex, next(pipe).split(",")[:-1])] for _ in range(3))
+        try:
+            job = Job(reports, arguments, dict(zip(names, values, strict=True)), float(grace))
+        except OSError as error:
+            report(reports, -(error.errno or 0))
+        else:
+            job.run(commands, child_events)
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
