@@ -294,7 +294,7 @@ async def test_values_are_decoded_as_the_handles_type_argument(
     assert caught.value.outcome is Outcome.APPLIED
     assert await typed.get() == User(43)
     await turns()
-    assert heard == [User(41), User(42)]
+    assert heard == [User(41), User(42), User(43)]
     assert "the value is no User" in caplog.text
 
 

@@ -1,0 +1,155 @@
+"""An older release's edit of a list is compared with the same edit of the newer release's objects in plain Python."""
+
+import copy
+import dataclasses
+import itertools
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from copycat.collections import DistributedMap
+from copycat.io.unknown_fields import _warn_of_guess
+from copycat.testing import Replicas, connect
+
+KINDS = {
+    "dataclass": lambda fields: dataclasses.make_dataclass("Member", fields),
+    "Struct": lambda fields: msgspec.defstruct("Member", fields),
+    "array": lambda fields: msgspec.defstruct("Member", fields, array_like=True, tag=True),
+    "attrs": lambda fields: attrs.make_class("Member", {n: attrs.field(type=t, default=d) for n, t, d in fields}),
+    "pydantic": lambda fields: pydantic.create_model("Member", **{n: (t, d) for n, t, d in fields}),
+}
+SHAPES = {  # the last row is for newcomers
+    "name": {"name": ["ann", "bob", "cyd", "eve"], "points": [3, 4, 5, 5]},
+    "name last": {"points": [1000, 1001, 1002, 1002], "team": ["red"] * 4, "name": ["ann", "bob", "cyd", "eve"]},
+    "id": {"id": [1, 2, 3, 4], "points": [3, 4, 5, 5]},
+    "equal names": {"name": ["ann", "ann", "ann", "eve"], "points": [3, 30, 300, 3]},
+    "small labels": {"user_id": [1, 2, 3, 4], "points": [3, 4, 5, 5]},
+    "equal letters": {"grade": ["a", "a", "a", "b"], "points": [3, 4, 5, 5]},
+    "numbers": {"points": [3, 4, 5, 50]},
+}
+
+
+def changed(item, **fields):
+    if isinstance(item, pydantic.BaseModel):
+        return item.model_copy(update=fields)
+    if isinstance(item, msgspec.Struct):
+        return msgspec.structs.replace(item, **fields)
+    return (attrs.evolve if attrs.has(type(item)) else dataclasses.replace)(item, **fields)
+
+
+def score_in_place(team, _):
+    for number, each in enumerate(team):
+        each.points += number + 1
+    return team
+
+
+IN_PLACE = {
+    "score": score_in_place,
+    "sort": lambda team, _: team.sort(key=lambda each: -each.points) or team,
+    "remove first": lambda team, _: team[1:],
+    "replace last": lambda team, new: [*team[:-1], new()],
+    "insert": lambda team, new: [new(), *team],
+}
+EDITS = IN_PLACE | {
+    "copy all": lambda team, _: [changed(each, points=each.points + 1) for each in team],
+    "copy last": lambda team, _: [*team[:-1], changed(team[-1], points=77)],
+    "deepcopy": lambda team, _: copy.deepcopy(team),
+}
+
+
+async def releases(kind="dataclass", shape="name", holder=lambda cls: list[cls]):
+    fields = [(name, type(column[0]), column[-1]) for name, column in SHAPES[shape].items()]
+    classes = KINDS[kind](fields), KINDS[kind]([*fields, ("role", str, "")])
+    cc = await connect(Replicas(DistributedMap))
+    team = [classes[1](**{n: each[i] for n, each in SHAPES[shape].items()}, role=f"role {i}") for i in range(3)]
+    return cc, team, *classes, *[await cc.create("teams", DistributedMap[int, holder(cls)]) for cls in classes]
+
+
+async def outcomes(kind, shape, length):
+    """Yield the names of some edits, and the roles after the update and in plain Python."""
+    _, team, old_class, new_class, old, new = await releases(kind, shape)
+    for names in itertools.permutations(EDITS, length):
+
+        def edit(found, cls=old_class, names=names):
+            for name in names:
+                found = EDITS[name](found, cls)
+            return found
+
+        await new.put(1, team)
+        await old.update(1, edit)
+        yield names, [each.role for each in await new.get(1)], [x.role for x in edit(copy.deepcopy(team), new_class)]
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize("kind", KINDS)
+async def test_unknown_field_stays_with_its_item_unless_there_is_a_warning(kind, shape, caplog):
+    _warn_of_guess.cache_clear()
+    async for names, found, wanted in outcomes(kind, shape, 2):
+        if set(names) <= IN_PLACE.keys() - {"replace last", "insert"} or set(names) == {"copy last", "deepcopy"}:
+            assert found == wanted, names
+        assert found == wanted or "must guess" in caplog.text, names
+        caplog.clear()
+        _warn_of_guess.cache_clear()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("shape", "edit"),
+    [
+        ("name", lambda team, new: [*team[1:], new(points=0)]),
+        ("name", lambda team, new: [new(), *team]),
+        ("name", lambda team, _: [changed(team[0], name="anne", points=0), *team[1:]]),
+        ("name", lambda team, _: [changed(each, name=each.name.title()) for each in team]),
+        ("name last", lambda team, _: [changed(team[0], name="anne", points=0), *team[1:]]),
+        ("numbers", lambda team, _: [changed(each, points=each.points + 10) for each in team]),
+    ],
+)
+async def test_copy_in_place_keeps_its_field_and_newcomer_elsewhere_gets_none(kind, shape, edit):
+    _, team, old_class, new_class, old, new = await releases(kind, shape)
+    await new.put(1, team)
+
+    await old.update(1, lambda found: edit(found, old_class))
+
+    assert await new.get(1) == edit(team, new_class)
+
+
+async def test_item_keeps_its_field_in_another_list_and_a_removal_does_not_warn(caplog):
+    _, (ann, bob, cyd), _, _, old, new = await releases(holder=lambda cls: dict[str, list[cls]])
+    await new.put(1, {"red": [ann], "blue": [bob, cyd]})
+
+    await old.update(1, lambda teams: {"red": teams["blue"][:1], "blue": teams["red"]})
+
+    assert await new.get(1) == {"red": [bob], "blue": [ann]}
+    assert not caplog.text
+
+
+async def test_second_write_of_a_transaction_is_compared_with_the_first():
+    cc, team, _, _, old, new = await releases()
+    await new.put(1, team)
+
+    async def run(t):
+        _, bob, cyd = await t.use(old).get(1)
+        t.use(old).put(1, [bob, cyd])
+        t.use(old).put(1, [changed(bob, name="robert"), cyd])
+
+    await cc.transaction(run)
+
+    assert await new.get(1) == [changed(team[1], name="robert"), team[2]]
+
+
+@pytest.mark.parametrize("used_read", [0, 1, 2])
+async def test_transaction_follows_items_through_several_reads_and_writes(used_read):
+    cc, team, _, _, old, new = await releases()
+    await new.put(1, team)
+
+    async def run(t):
+        reads = [await t.use(old).get(1)]
+        t.use(old).put(1, reads[0])
+        reads += [await t.use(old).get(1), await t.use(old).get(1)]
+        t.use(old).put(1, score_in_place(reads[used_read], None)[::-1])
+
+    await cc.transaction(run)
+
+    assert await new.get(1) == score_in_place(team, None)[::-1]
