@@ -151,7 +151,7 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="Whoever leaves a group stays in it for as long as its session lives",
         module="copycat.group",
-        before="removed = self._members._original_handle.remove(self.name, self._own_entry, timeout=None)",
+        before="removed = self._members._original_handle.remove(self.name, self._written_entry, timeout=None)",
         after="return None",
         danger="what falls to a process that has left is done by nobody",
         judges=("20",),
