@@ -16,7 +16,7 @@ import limits
 
 from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, ConflictError, CopycatError, OverloadedError
-from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, stored_key, stored_ttl
+from copycat.plugins import PATIENCE_SECONDS, FrameworkLocation, check_framework, stored_key, stored_ttl
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -65,7 +65,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         **options: Any,
     ) -> None:
         super().__init__(uri, wrap_exceptions, **options)
-        self._location = Location(uri or "", open, setting="storage_uri", patience=socket_timeout)
+        self._location = FrameworkLocation(uri or "", open, setting="storage_uri", patience=socket_timeout)
         if not isinstance(durable, bool):
             raise ConfigurationError(f"storage_options: durable is True or False, not {durable!r}", option="durable")
         self._is_durable = durable

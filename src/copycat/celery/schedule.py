@@ -16,7 +16,7 @@ from celery import Celery, beat
 
 from copycat.blocking import DistributedLock, DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, LockTimeoutError, NoAnswerError
-from copycat.plugins import Location, key_text, stored_key
+from copycat.plugins import FrameworkLocation, key_text, stored_key
 from copycat.util.interruptions import is_interruption
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Scheduler(beat.Scheduler):
         if where is None:
             where = app.conf.broker_write_url
             setting = "broker_url"
-        self._location = Location(where, app.conf.broker_transport_options.get("open"), setting=setting)
+        self._location = FrameworkLocation(where, app.conf.broker_transport_options.get("open"), setting=setting)
         self._path_suffix = _path_suffix_for(app.conf.get("beat_schedule_name"))
         # Use both values, because many applications have the same name or the same default queue.
         self._application_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"

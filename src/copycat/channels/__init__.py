@@ -19,7 +19,7 @@ from channels.layers import BaseChannelLayer
 from copycat.channels.inboxes import Message
 from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
 from copycat.errors import ClosedError, ConnectError, CopycatError, OverloadedError, QueueFullError, TooLargeError
-from copycat.plugins import PATIENCE_SECONDS, Location, check_framework, is_switching, key_text
+from copycat.plugins import PATIENCE_SECONDS, FrameworkLocation, Location, check_framework, is_switching, key_text
 from copycat.util.threads import to_thread
 from copycat.util.waiting import Backoff
 
@@ -62,7 +62,9 @@ class Layer(BaseChannelLayer):
         self.channel_capacity = self.compile_capacities(channel_capacity or {})
         self.group_expiry = inf if group_expiry is None else group_expiry
         self.socket_timeout = socket_timeout
-        self._location = Location(location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout)
+        self._location = FrameworkLocation(
+            location, open, setting='"location" in CHANNEL_LAYERS', patience=socket_timeout
+        )
         self._router: Router | None = None
 
     async def _get_router(self) -> Router:

@@ -18,6 +18,7 @@ from weakref import WeakSet
 
 P = ParamSpec("P")
 R = TypeVar("R")
+H = TypeVar("H")
 
 ALL_OPERATIONS: Final = range(2**32)
 """The value of `Resource._unfenced_operations` for a handle whose commands are never fenced."""
@@ -84,6 +85,12 @@ def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
 def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
     """Call `function` without fences, for work such as a subscription that must succeed after a lock is lost."""
     return _context_with(()).run(function, *arguments, **options)
+
+
+def exempt_from_fences(handle: H) -> H:
+    """Stop fencing the commands of an asynchronous resource handle and of its later copies, and return the handle."""
+    vars(handle)["_unfenced_operations"] = ALL_OPERATIONS
+    return handle
 
 
 def context_for_loop() -> Context | None:
