@@ -51,8 +51,8 @@ KNOBS: Final = {
     "part-bytes": Knob("PART_BYTES", ("resource.state", "resource.entries"), 64),
     "backup-chunk-bytes": Knob("CHUNK_BYTES", ("raft.client.backup",), 500),
     # State checks and quota counts.
-    "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.state_checks",), 1000),
-    "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.state_checks",)),
+    "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.state_hasher",), 1000),
+    "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.state_hasher",)),
     "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.usage",)),
     "count-valid-bytes": Knob("BYTES_PER_VALIDITY_MS", ("raft.server.usage",)),
     "count-valid-resources": Knob("RESOURCES_PER_VALIDITY_MS", ("raft.server.usage",)),

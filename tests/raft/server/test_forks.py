@@ -18,7 +18,7 @@ from copycat.cli.main import main
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.server import forks, machines, memory
-from copycat.raft.server.state_checks import StateHasher
+from copycat.raft.server.state_hasher import StateHasher
 from copycat.resource import EventStream, StateMachine, command
 from copycat.util.system import child
 from tests.raft.server.shops import Order, Shop, ordinary_chunks, replica, stored_chunks

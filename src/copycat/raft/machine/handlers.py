@@ -1,0 +1,216 @@
+"""Builds the handlers of users' operations, which decode a call, follow the leader's verdict, and encode the result.
+
+Source: protocol §5.14.
+"""
+
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Any
+
+from copycat.errors import (
+    DecodeError,
+    Outcome,
+    SerializationError,
+    TooLargeError,
+)
+from copycat.raft.machine.calls import (
+    argument_count_failure,
+    build_operation,
+    encode_refused_result,
+    read_accepted,
+    read_accepted_call,
+    require_check_returned_none,
+)
+from copycat.raft.machine.context import EXACT_STATE_LEVEL
+from copycat.raft.machine.failures import (
+    exception_to_failure,
+    raise_if_process_specific,
+)
+from copycat.raft.protocol.operations import (
+    ACCEPTED,
+    BUILT,
+    CallArguments,
+    Method,
+    Operation,
+    OperationFailure,
+    Query,
+    UnboundHandler,
+    failure_in_verdict,
+    is_acceptance,
+    is_verdict,
+)
+from copycat.raft.protocol.state_machine import (
+    Commit,
+    StateMachine,
+)
+
+if TYPE_CHECKING:
+    from copycat.raft.machine.host import MachineHost
+
+_NO_VERDICT: Any = object()
+
+
+class RefusedArgumentsError(Exception):
+    """A transaction's check ends with the `OperationFailure` that is this exception's only argument."""
+
+
+def make_method_handler(host: "MachineHost", method: Method, read: Callable[[bytes], CallArguments]) -> UnboundHandler:
+    """Return the handler that runs a `@command` or `@query` method."""
+    machine = host.machine
+    context = host._context
+    codec = host._codec
+    validated = context.validated_arguments
+    call = method.caller(machine)
+    is_command = not issubclass(method.operation, Query)
+    result_hint = method._hints["return"]
+    returns_union = codec._exact((result_hint,)).has_union_of_records
+    # The argument counts that every member accepts. None means any count that this member accepts, because earlier
+    # releases do not announce their counts.
+    counts: Collection[int] | None = None
+    cached_from: object = None  # the context's table of argument counts from which `counts` was taken
+    calls = host.user_state.calls if host.user_state is not None and is_command else {}
+    log_name = method.log_name
+
+    def run(
+        _machine: StateMachine, commit: Commit, data: bytes, verdict: Any = _NO_VERDICT
+    ) -> bytes | OperationFailure | None:
+        nonlocal counts, cached_from
+        calls[log_name] = True
+        if context.argument_counts is not cached_from and is_command:
+            cached_from, of_type = context.argument_counts, context.argument_counts.get(host.machine.type_name)
+            counts = None if of_type is None else of_type.get(method.operation_id, ())
+        is_built = False
+        if not (is_accepted := is_command and verdict == ACCEPTED) and is_command and is_acceptance(verdict):
+            is_accepted = True
+            is_built = verdict.startswith(BUILT)
+        is_accepted = is_accepted and context.level >= EXACT_STATE_LEVEL
+        if not is_accepted and verdict is not _NO_VERDICT and (refusal := _refusal_in(host, verdict)) is not None:
+            count = method.count(codec, data)
+            if counts is not None and count > max(counts, default=-1):
+                return argument_count_failure(host, method, count, counts)
+            context.report_error(host, method.name, DecodeError(refusal.message))
+            return refusal
+        try:
+            if is_built:
+                arguments = method.read_exactly(codec, data, verdict)
+            elif is_accepted and validated:
+                reader, encoded, arguments = validated.popleft()
+                if reader is not read or encoded != data:
+                    validated.clear()
+                    arguments = read(data)
+            else:
+                arguments = read(data)
+        except Exception as error:
+            count = method.count(codec, data)
+            if counts is not None and (
+                count > len(method.parameters) or (is_accepted and (count not in counts or count < method.count_min))
+            ):
+                return argument_count_failure(host, method, count, counts)
+            failure = exception_to_failure(error, Outcome.NOT_APPLIED)
+            if not is_accepted:
+                # Clients send arguments that match their own class, so this class has changed. Report that to the
+                # operator.
+                context.report_error(host, method.name, error)
+                return failure
+            arguments = read_accepted_call(host, method, data, verdict)
+        if counts is not None and len(arguments) not in counts:
+            return argument_count_failure(host, method, len(arguments), counts)
+        machine.commit = commit
+        try:
+            result = call(*arguments)
+        finally:
+            del machine.commit
+        if result is None:
+            return None
+        tags_unions = returns_union and host.runs_plain_python
+        try:
+            return method.encode_result(codec, result, context.records_commands, tags_unions)  # keywords are slower
+        except (SerializationError, TooLargeError) as error:
+            return encode_refused_result(host, method, result, error)
+
+    return run
+
+
+def make_precheck_handler(
+    host: "MachineHost", method: Method, read: Callable[[bytes], CallArguments]
+) -> UnboundHandler:
+    """Return the handler that runs a method's check before a transaction."""
+    machine = host.machine
+    codec = host._codec
+    call = method.caller(machine, method.precheck)
+
+    def check(_machine: StateMachine, commit: Commit, data: bytes, verdict: Any = _NO_VERDICT) -> None:
+        refusal = _refusal_in(host, verdict)
+        of_type = host._context.argument_counts.get(machine.type_name)
+        if of_type is not None and codec._is_exact():
+            # A member that has a newer method or parameter must refuse the transaction, as the others do.
+            count = method.count(codec, data)
+            counts: Collection[int] = of_type.get(method.operation_id) or ()
+            if count not in counts:
+                refusal = argument_count_failure(host, method, count, counts)
+        if refusal is not None:
+            raise RefusedArgumentsError(refusal)
+        is_built = is_acceptance(verdict) and verdict.startswith(BUILT)
+        try:
+            arguments = method.read_exactly(codec, data, verdict) if is_built else read(data)
+        except DecodeError:
+            if not is_acceptance(verdict):
+                raise
+            arguments = read_accepted_call(host, method, data, verdict)
+        machine.commit = commit
+        try:
+            require_check_returned_none(str(method), call(*arguments))
+        finally:
+            del machine.commit
+
+    return check
+
+
+def make_operation_handlers(
+    host: "MachineHost",
+    operation: type[Operation[Any]],
+    callback: Callable[[Commit, Any], Any],
+    check: Callable[[Commit, Any], None] | None,
+) -> tuple[Callable[[bytes], Any], UnboundHandler, UnboundHandler | None]:
+    """Return the functions that decode, run and check the calls of an operation class."""
+    codec = host._codec
+
+    def read(data: bytes, verdict: Any = _NO_VERDICT) -> Any:
+        try:
+            return operation(*codec.decode_value(data, Any))
+        except Exception as error:
+            if not is_acceptance(verdict):
+                raise
+            raise_if_process_specific(error)
+            return read_accepted(host, operation.__name__, lambda: build_operation(operation, codec, data))
+
+    def decode_and_run(
+        _machine: StateMachine, commit: Commit, data: bytes, verdict: Any = _NO_VERDICT
+    ) -> bytes | OperationFailure | None:
+        if (refusal := _refusal_in(host, verdict)) is not None:
+            return refusal
+        try:
+            asked = read(data, verdict)
+        except Exception as error:
+            return exception_to_failure(error, Outcome.NOT_APPLIED)
+        result = callback(commit, asked)
+        try:
+            return None if result is None else codec._encode_result(result)
+        except (SerializationError, TooLargeError) as error:
+            return encode_refused_result(host, None, result, error)
+
+    def decode_and_check(_machine: StateMachine, commit: Commit, data: bytes, verdict: Any = _NO_VERDICT) -> None:
+        if (refusal := _refusal_in(host, verdict)) is not None:
+            raise RefusedArgumentsError(refusal)
+        if check is not None:
+            require_check_returned_none(operation.__name__, check(commit, read(data, verdict)))
+
+    return read, decode_and_run, None if check is None else decode_and_check
+
+
+def _refusal_in(host: "MachineHost", verdict: Any) -> OperationFailure | None:
+    """Return the result of a command if the leader has refused its arguments. See `raft.server.verdicts`."""
+    if verdict is _NO_VERDICT:
+        return None
+    if host._context.level < EXACT_STATE_LEVEL or not host._context.is_applying or not is_verdict(verdict):
+        raise TypeError("the operation has one argument too many")
+    return None if is_acceptance(verdict) else failure_in_verdict(verdict)
