@@ -295,7 +295,7 @@ PROBLEM_TITLES: Final = {
     "unsteady": "The leader keeps changing",
     "sessions_lost": "Many clients were lost at once",
     "no_snapshot": "{member} cannot take a snapshot",
-    "edited_class": "An edited class may misread stored data",
+    "edited_class": "A member runs an edited class",
     "classes_differ": "The members have different classes",
     "unsafe_state": "A state machine cannot be restored as it is",
     "over_quota": "A team has reached its quota",

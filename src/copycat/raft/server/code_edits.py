@@ -81,7 +81,7 @@ class CodeEdits:
         )
 
     def has_only_unedited_results(self) -> bool:
-        """Return whether only the recorded code has computed this state and callers' results since `verified_index`."""
+        """Return whether this member, and every leader that it has seen, ran unedited code since `verified_index`."""
         own = self._driver.raft.member_id
         start = self._identity.starts.get(own)
         # The previous process may have run any code, such as a bad release that was then rolled back.

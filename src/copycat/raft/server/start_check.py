@@ -24,17 +24,13 @@ from copycat.raft.protocol.entries import (
     recorded_schemas,
     unpack_types,
 )
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR
 from copycat.util.interruptions import is_interruption
 
 _log = logging.getLogger(__name__)
 
 _READ_BYTES: Final = 1 << 20
-
-CLUSTER_EDIT_ADVICE: Final = (
-    "members are repaired with the leader's data. Stop members only in order, with SIGTERM, until all have the same "
-    "code. Below feature level 31, a state check may halt this member instead"
-)
 
 
 class CodeCheck(Protocol):
@@ -90,12 +86,34 @@ def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_pe
         check.code.note_replay(_blocks_after(executor.applied_index, log))
         check.has_warned |= has_peers and bool(check.code.edited_methods())  # `edited_class` will warn
         if check.code.replayed_edits:
-            text = describe_edited_replay(check.code, has_peers=has_peers)
+            effect = describe_effect_on_cluster(_level_at_end(executor, log)) if has_peers else None
+            text = describe_edited_replay(check.code, effect)
             _log.warning("%s", text, extra={"event": "edited_class"})
 
 
-def describe_edited_replay(code: CodeCheck, *, has_peers: bool) -> str:
-    effect = CLUSTER_EDIT_ADVICE if has_peers else f"their data has changed. {describe_way_back()}"
+def _level_at_end(executor: LogExecutor, log: Log | MemoryLog) -> int:
+    """Return the feature level after the replay. The restored snapshot may be older than that level."""
+    level = executor.context.level
+    for block in _blocks_after(executor.applied_index, log):
+        if block.kind == BlockKind.ITEMS and CORE_LEVEL_NAME.encode() in block.body:
+            for kind, *_, blob in iterate_items(block.body):
+                if kind == ItemKind.LEVEL:
+                    level = max(level, dict(unpack_types(blob)).get(CORE_LEVEL_NAME, level))
+    return level
+
+
+def describe_effect_on_cluster(level: int) -> str:
+    """Say what happens at a feature level if a member's edited code computes other data."""
+    if level < Level.STATE_REPAIRS:
+        effect = f"a state check may halt this member, because repairs need feature level {Level.STATE_REPAIRS:d}"
+    else:
+        effect = "members are repaired with the leader's data"
+    return f"{effect}. Until all members have the same code, shut them down only gracefully, with SIGTERM"
+
+
+def describe_edited_replay(code: CodeCheck, effect_on_cluster: str | None = None) -> str:
+    """Say which edited code the start has replayed. A sole member passes no `effect_on_cluster`."""
+    effect = effect_on_cluster or f"their data has changed. {describe_way_back()}"
     return (
         f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
         f"computes something else, {effect}"

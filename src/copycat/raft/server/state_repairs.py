@@ -243,7 +243,9 @@ class StateRepairs:
             text += ". That has changed a built-in resource"
         if self.saved_path:
             text += f". Its former state is in {self.saved_path}"
-        _log.error("%s", text, extra={"index": self._driver.executor.applied_index, "path": self.saved_path})
+        is_expected = repair.is_explained and not repair.changes_builtin  # as in every rolling edit
+        facts = {"index": self._driver.executor.applied_index, "path": self.saved_path}
+        _log.log(logging.WARNING if is_expected else logging.ERROR, "%s", text, extra=facts)
         self._has_changed_builtin |= repair.changes_builtin
         if repair.changes_builtin or not (repair.is_explained or self._has_changed_builtin):
             self.lasting_problem = text
