@@ -9,6 +9,7 @@ from typing import Any
 from copycat import atomic, collections, coordination
 from copycat.backups import describe_backup_problem
 from copycat.etcd.store import EtcdStore
+from copycat.meter import Meter
 from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import Machines
 from copycat.raft.protocol.members import Member
@@ -57,6 +58,7 @@ def make_server(
     """
     server = RaftServer(member, members, machines=machine_factory(resources), **options)
     server.health.checks["no_backup"] = _check_backups
+    server._read_metrics = Meter(server).read
     return server
 
 

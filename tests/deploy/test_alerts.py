@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from copycat.io.transport.expiry import EXPIRY_WARNING_DAYS
+from copycat.meter import Meter
 from copycat.raft.server import health
 from copycat.raft.server.status import CLOCK_SKEW_MS_MAX, KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from copycat.web.metrics import Meter, format_prometheus_text
+from copycat.web.metrics import format_prometheus_text
 from tests.deploy.manifests import DEPLOY, documents
 
 needs_promtool = pytest.mark.skipif(which("promtool") is None, reason="needs promtool, which comes with Prometheus")

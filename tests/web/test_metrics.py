@@ -16,18 +16,12 @@ from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import ConfigurationError
+from copycat.meter import BUCKET_BOUNDS_SECONDS, DurationHistogram, Meter, Metric
 from copycat.raft.server.server import RaftServer
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.node import status_of
 from copycat.web import Collector
-from copycat.web.metrics import (
-    BUCKET_BOUNDS_SECONDS,
-    METRIC_PREFIX,
-    DurationHistogram,
-    Meter,
-    Metric,
-    format_prometheus_text,
-)
+from copycat.web.metrics import METRIC_PREFIX, format_prometheus_text
 
 PAGE = Path(__file__).parent.parent.parent / "docs" / "reference" / "metrics.md"
 
@@ -92,7 +86,7 @@ def test_metrics_reflect_cluster_activity_and_member_failure() -> None:
 
 @pytest.mark.slow
 def test_queues_beyond_the_series_limit_are_aggregated_into_one_series(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.web.metrics.LABELLED_QUEUES_MAX", 2)
+    monkeypatch.setattr("copycat.meter.LABELLED_QUEUES_MAX", 2)
 
     def lengths(meter: Meter, **how: bool) -> list[dict[str, float]]:
         found = [each for each in meter.read(**how) if isinstance(each, Metric) and each.name.startswith("queue_")]
