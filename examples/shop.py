@@ -8,19 +8,24 @@ import logging
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 
-from fastapi import FastAPI
+from fastapi import FastAPI, Request, Response
 from pydantic import BaseModel, PositiveInt
 
 import copycat
+from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem, PeriodicRun
+from copycat.errors import ClosedError
+from copycat.plugins import TROUBLE, Location
 
 logging.basicConfig(format="%(created).3f %(process)d %(message)s")
 log = logging.getLogger("shop")
 log.setLevel(logging.INFO)
 
 cache = copycat.FunctionCache("data/")
+store = Location(Path.cwd() / "data", {"strict_locks": True}, setting="shop", patience=1.5)  # for the routes
 
 
 class Order(BaseModel):
@@ -44,22 +49,39 @@ async def take_stock(run: PeriodicRun) -> None:
     log.info("stock taken for %s", run.scheduled_at.isoformat())
 
 
+async def run_jobs() -> None:
+    while True:
+        try:
+            async with copycat.open("data/", shared=True) as cc:
+                app.state.shipped = await cc.create("shipped", DistributedMap[str, Order])
+                orders = await cc.create("orders", DistributedQueue[Order])
+                await cc.start_periodic("stock", take_stock, every=2, coalesce=True)
+                await orders.run(ship, at_once=4, shutdown_timeout=10)
+        except TROUBLE as error:
+            log.warning("the jobs wait for Copycat: %s", error)
+            await asyncio.sleep(1)
+
+
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
-    async with asyncio.TaskGroup() as tasks, copycat.open("data/", shared=True) as cc:
-        app.state.shipped = await cc.create("shipped", DistributedMap[str, Order])
-        app.state.orders = orders = await cc.create("orders", DistributedQueue[Order])
-        tasks.create_task(orders.run(ship, at_once=4, shutdown_timeout=10))
-        await cc.start_periodic("stock", take_stock, every=2, coalesce=True)
-        yield  # afterwards, closing `cc` lets the running jobs finish
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(run_jobs())
+        yield
+        task.cancel()  # the running jobs finish first
 
 
-app = FastAPI(lifespan=lifespan)
+async def refuse(request: Request, error: Exception) -> Response:
+    store.tell("requests are refused", error)
+    return Response(status_code=503)
+
+
+app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys((*TROUBLE, ClosedError), refuse))
 
 
 @app.post("/orders", status_code=202)
-async def place(order: Order) -> None:
-    await app.state.orders.put(order, id=order.id, keep_id=3600)  # so a client may repeat its request
+def place(order: Order) -> None:
+    orders = store.handle("orders", blocking.DistributedQueue[Order])
+    orders.put(order, id=order.id, keep_id=3600)  # so a client may repeat its request
 
 
 @app.get("/sales")
@@ -67,4 +89,5 @@ async def place(order: Order) -> None:
 async def sales() -> Sales:
     log.info("counting sales")
     await asyncio.sleep(0.5)  # an expensive query
-    return Sales(orders=await app.state.shipped.size(), counted_at=datetime.now(UTC))
+    count = await asyncio.to_thread(lambda: store.handle("shipped", blocking.DistributedMap[str, Order]).size())
+    return Sales(orders=count, counted_at=datetime.now(UTC))

@@ -3,8 +3,9 @@
 gunicorn --workers 4 with_django:application
 """
 
+import logging
 import os
-from functools import cache
+import time
 from pathlib import Path
 from threading import Thread
 
@@ -14,20 +15,23 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
 from copycat import blocking
-from copycat.blocking import DistributedCounter, DistributedLeaderElection
+from copycat.blocking import DistributedLeaderElection
 from copycat.coordination import Term
+from copycat.errors import ClosedError
+from copycat.plugins import TROUBLE, Location
 
 BASE_DIR = Path(__file__).resolve().parent  # as in Django's settings: the same wherever the program is started
 
-
-@cache
-def shared() -> blocking.Copycat:  # opened when a process first needs it: `manage.py migrate` does not
-    return blocking.open(BASE_DIR / "data", shared=True)
+place = Location(BASE_DIR / "data", {"strict_locks": True}, setting="COPYCAT", patience=1.5)
 
 
 def home(request: HttpRequest) -> HttpResponse:
-    visits = shared().create("visits", DistributedCounter)
-    return HttpResponse(f"visit {visits.add()}\n")
+    try:
+        visits = place.handle("visits", blocking.DistributedCounter)
+        return HttpResponse(f"visit {visits.add()}\n")
+    except (*TROUBLE, ClosedError) as error:
+        place.tell("visits are refused", error)  # logs once for each outage
+        return HttpResponse("try again later\n", status=503)
 
 
 def job(term: Term) -> None:
@@ -36,7 +40,14 @@ def job(term: Term) -> None:
 
 
 def take_part() -> None:
-    shared().create("job", DistributedLeaderElection).keep(job)
+    while True:
+        try:
+            with blocking.open(BASE_DIR / "data", shared=True) as cc:
+                cc.create("job", DistributedLeaderElection).keep(job)
+            return  # the process is exiting
+        except TROUBLE as error:
+            logging.getLogger(__name__).warning("the job waits for Copycat: %s", error)
+            time.sleep(1)
 
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"])  # yours are in settings.py

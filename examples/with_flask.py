@@ -3,7 +3,9 @@
 python with_flask.py
 """
 
+import logging
 import os
+import time
 from threading import Thread
 
 from flask import Flask
@@ -12,6 +14,7 @@ from werkzeug.serving import is_running_from_reloader
 from copycat import blocking
 from copycat.blocking import DistributedLeaderElection
 from copycat.coordination import Term
+from copycat.plugins import TROUBLE
 
 app = Flask(__name__)
 
@@ -22,8 +25,14 @@ def job(term: Term) -> None:
 
 
 def take_part() -> None:
-    with blocking.open("data/", shared=True) as cc:
-        cc.create("job", DistributedLeaderElection).keep(job)
+    while True:
+        try:
+            with blocking.open("data/", shared=True) as cc:
+                cc.create("job", DistributedLeaderElection).keep(job)
+            return  # the process is exiting
+        except TROUBLE as error:
+            logging.getLogger(__name__).warning("the job waits for Copycat: %s", error)
+            time.sleep(1)
 
 
 if __name__ == "__main__":

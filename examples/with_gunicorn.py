@@ -3,7 +3,9 @@
 gunicorn --config with_gunicorn.py --workers 4 with_gunicorn:app
 """
 
+import logging
 import os
+import time
 from collections.abc import Callable, Iterable
 from threading import Thread
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 from copycat import blocking
 from copycat.blocking import DistributedLeaderElection
 from copycat.coordination import Term
+from copycat.plugins import TROUBLE
 
 
 def job(term: Term) -> None:
@@ -19,8 +22,14 @@ def job(term: Term) -> None:
 
 
 def take_part() -> None:
-    with blocking.open("data/", shared=True) as cc:
-        cc.create("job", DistributedLeaderElection).keep(job)
+    while True:
+        try:
+            with blocking.open("data/", shared=True) as cc:
+                cc.create("job", DistributedLeaderElection).keep(job)
+            return  # the process is exiting
+        except TROUBLE as error:
+            logging.getLogger(__name__).warning("the job waits for Copycat: %s", error)
+            time.sleep(1)
 
 
 def post_worker_init(worker: Any) -> None:  # gunicorn calls this in each worker, also with --preload

@@ -4,6 +4,7 @@ uvicorn with_uvicorn:app --workers 4
 """
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,6 +13,7 @@ from starlette.applications import Starlette
 
 import copycat
 from copycat.coordination import DistributedLeaderElection
+from copycat.plugins import TROUBLE
 
 
 async def job() -> None:
@@ -20,12 +22,23 @@ async def job() -> None:
         print(f"worker {os.getpid()} works", flush=True)
 
 
+async def take_part() -> None:
+    while True:
+        try:
+            async with copycat.open("data/", shared=True) as cc:
+                election = await cc.create("job", DistributedLeaderElection)
+                await election.keep(job)
+        except TROUBLE as error:
+            logging.getLogger(__name__).warning("the job waits for Copycat: %s", error)
+            await asyncio.sleep(1)
+
+
 @asynccontextmanager
 async def lifespan(app: Starlette) -> AsyncIterator[None]:
-    async with asyncio.TaskGroup() as tasks, copycat.open("data/", shared=True) as cc:
-        election = await cc.create("job", DistributedLeaderElection)
-        tasks.create_task(election.keep(job))  # until `cc` is closed
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(take_part())
         yield
+        task.cancel()  # the task closes its Copycat, and the group waits for that
 
 
 app = Starlette(lifespan=lifespan)

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 from tools.endurance.shop import EXAMPLES, CampaignFigures, LogLine, compute_figures
 
-from copycat import function_cache
+from copycat import blocking, function_cache
 from copycat.util.fail_fast import FailFast
+from tests.locations import close_plugin_locations
 
 
-def test_example_has_at_most_eighty_lines() -> None:
-    assert len((EXAMPLES / "shop.py").read_text().splitlines()) <= 80
+def test_example_has_at_most_a_hundred_lines() -> None:
+    assert len((EXAMPLES / "shop.py").read_text().splitlines()) <= 100
 
 
 @pytest.mark.long
@@ -27,16 +28,17 @@ async def test_shop_ships_an_order_and_counts_sales_once(tmp_path: Path, monkeyp
     memoize = function_cache.FunctionCache.memoize
     monkeypatch.setattr(function_cache.FunctionCache, "memoize", lambda cache, ttl: memoize(cache, ttl=None))
     shop = import_module("examples.shop")
+    monkeypatch.setattr(shop, "store", shop.Location(tmp_path / "data", setting="shop"))
     order = shop.Order(id="a", quantity=2)
 
     async with shop.lifespan(shop.app):
         try:
-            await shop.place(order)
-            await shop.app.state.orders.join()
+            await asyncio.to_thread(shop.place, order)
+            await asyncio.to_thread(lambda: shop.store.handle("orders", blocking.DistributedQueue).join())
             shipped = await shop.app.state.shipped.get("a")
             first, *others = await asyncio.gather(*(shop.sales() for _ in range(3)))
         finally:
-            await asyncio.to_thread(lambda: shop.cache._target.copycat.close())
+            await asyncio.to_thread(close_plugin_locations)
 
     assert shipped == order
     assert (type(first), first.orders, others) == (shop.Sales, 1, [first, first])

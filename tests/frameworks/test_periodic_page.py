@@ -37,9 +37,12 @@ async def test_lifespan_runs_the_job(lifespan, capsys):
     ("right", "wrong", "error"),
     [("0.05", "0", ConfigurationError), ("(run)", "(run, more)", TypeError), (", thread=True", "", TypeError)],
 )
-async def test_mistake_stops_the_startup(lifespan, right, wrong, error):
-    with pytest.raises(error):
-        await lifespan(FASTAPI.replace(right, wrong)).__aenter__()
+async def test_mistake_ends_the_lifespan_with_its_error(lifespan, right, wrong, error):
+    with pytest.raises(ExceptionGroup) as raised:
+        async with lifespan(FASTAPI.replace(right, wrong)):
+            await asyncio.sleep(30)
+
+    assert raised.group_contains(error)
 
 
 def test_job_runs_in_a_new_django_project(tmp_path):
@@ -52,7 +55,8 @@ def test_job_runs_in_a_new_django_project(tmp_path):
         file.write(DJANGO)
     python("manage.py", "migrate", "sessions")
     program = """
-from mysite.wsgi import blocking, cc
+from mysite.wsgi import blocking
+cc = blocking.open("data", shared=True)
 record = cc.create("sessions/last-run", blocking.DistributedAtomicValue)
 print(record.wait_for(lambda job: job and job["last_run"], timeout=30)["error"])
 """

@@ -37,7 +37,7 @@ MENU: Final[Entries] = [
     },
     {
         "Operation": [
-            *_pages("how-to", "deploy", "run-in-kubernetes", "runbooks", "secure-a-cluster"),
+            *_pages("how-to", "before-production", "deploy", "run-in-kubernetes", "runbooks", "secure-a-cluster"),
             "topics/security.md",
             *_pages("how-to", "share-a-cluster-among-teams", "use-the-shell", "use-the-console", "watch-a-cluster"),
             "topics/logging.md",
