@@ -31,7 +31,7 @@ from copycat_trials.nemesis import (
     FaultArgumentPicker,
     FaultTarget,
 )
-from copycat_trials.workload.drift import DRIFT_RELEASES
+from copycat_trials.workload.drift import BANK_RELEASES, DRIFT_RELEASES
 from copycat_trials.workload.workload import MACHINES
 
 # -- processes and machines --------------------------------------------------------------------------------------------
@@ -807,8 +807,13 @@ def _draw_deployment(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments
     return {"member": picker.member(), "kind": kind, "orderly": float(picker.rng.random() < 0.5)}
 
 
+def drift_release(kind: str) -> Release:
+    """Return the "old" or the "new" release of the classes of the workload "drift"."""
+    return Release.of(*MACHINES, DRIFT_RELEASES[kind], BANK_RELEASES[kind])
+
+
 def _deploy(cluster: SimulatedCluster, member: str, kind: str, orderly: float) -> EndFaultCallback:
-    """Stop or kill a member, and return a function that starts it with the class `DRIFT_RELEASES[kind]`."""
+    """Stop or kill a member, and return a function that starts it with `drift_release(kind)`."""
     if orderly:
         cluster.stop(member)
     else:
@@ -817,7 +822,7 @@ def _deploy(cluster: SimulatedCluster, member: str, kind: str, orderly: float) -
     def start() -> None:
         cluster.crash(member)
         if cluster.invariants.allows_repairs:  # without the workload "drift", there is no class to edit
-            cluster.releases.upgrade(member, Release.of(*MACHINES, DRIFT_RELEASES[kind]))
+            cluster.releases.upgrade(member, drift_release(kind))
         cluster.revive(member)
 
     return start

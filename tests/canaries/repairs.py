@@ -22,6 +22,15 @@ REPAIRS = (
         simulation="repairs",
     ),
     Canary(
+        name="A state check ignores the lineages",
+        module="copycat.raft.server.state_checks",
+        before="if self._may_compare_lineages(known, reports, verdict):",
+        after="if False:",
+        danger="members keep different plain objects after a deployment",
+        judges=("30",),
+        simulation="repairs",
+    ),
+    Canary(
         name="A leader that needs a repair after a transaction evicts no session",
         module="copycat.raft.server.outcome_recorder",
         before="sessions = [each.id for each in executor.sessions if self._uses_affected_resource(each.id)]",

@@ -17,8 +17,9 @@ from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.marks import REPAIR_FAULT_KINDS, REPAIR_STEPS, repair_fault_mark
+from copycat_trials.faults import drift_release
 from copycat_trials.nemesis import DECIMAL_PLACES, FaultArgumentPicker, Nemesis
-from copycat_trials.workload.drift import DriftWorkload
+from copycat_trials.workload.drift import BANK_RELEASES, DriftWorkload
 
 FAULTS_BY_KIND = dict(
     zip(
@@ -127,14 +128,28 @@ def _remove_lost_voters(cluster: SimulatedCluster) -> None:
             cluster.membership.request_change_if_safe(Change.REMOVE, member.id)
 
 
+async def _finish_deployment(cluster: SimulatedCluster) -> None:
+    """Give all members one release, because a member with other code may keep other plain objects until then."""
+    kind = cluster.streams["last release"].choice([*BANK_RELEASES])
+    release = cluster.releases.latest = drift_release(kind)
+    for name in [*cluster.nodes]:
+        driver = _drivers(cluster).get(name)
+        hosts = () if driver is None else driver.executor.context.user_defined_hosts.values()
+        if not any(type(each.machine) is BANK_RELEASES[kind] for each in hosts):
+            cluster.releases.upgrade(name, release)
+            await asyncio.sleep(1)
+
+
 async def wait_for_agreement(cluster: SimulatedCluster, workload: DriftWorkload) -> None:
     """End the drift in a healed cluster, and wait until a check has found all members equal.
 
-    From then on, the simulator compares the members as strictly as in any other run.
+    From then on, the simulator compares the members' real objects, as strictly as in any other run.
 
     Raises:
         SimulationError: If the members do not agree in time (invariant 34).
     """
+    if workload.has_plain_object:
+        await _finish_deployment(cluster)
     client = await cluster.client(SETTLING_CLIENT)
     settling = cluster.run_on(SETTLING_CLIENT, workload.settle(client))
     await cluster.until(settling.done, AGREEMENT_TIMEOUT_SECONDS, "the end of the drift")

@@ -2,6 +2,8 @@
 
 Whichever state wins, each acknowledged command must have taken effect exactly once. Some commands share a transaction
 with the put of a job. Such a job may be lost, but no worker may wait forever, and no job may stay taken.
+
+A second class holds a plain object, which state checks skip. Only lineages show that an edit has made it differ.
 """
 
 import asyncio
@@ -29,6 +31,8 @@ from copycat_trials.workload.work import (
 )
 
 EFFECTS = ("value", "event", "events", "timer", "error", "transaction")
+PLAIN_EFFECT = "plain"
+BANK_PATH = "drift-bank"
 JOBS_PATH = "drift-jobs"
 LAST_JOB = "stop"
 UNUSED_HANDLE_NUMBER = 1 << 20
@@ -90,7 +94,40 @@ class EditedDrifting(Drifting, name="trials.drifting"):
         self._act_as("new", effect, where, token)
 
 
+class Account:
+    """A plain class, which only pickle can store."""
+
+    def __init__(self) -> None:
+        self.deposits: list[tuple[str, int]] = []
+
+
+class Bank(StateMachine, name="trials.bank", pickle=True):
+    """A class whose edit shows neither in a hash nor in a result."""
+
+    account: Account
+
+    def __init__(self) -> None:
+        self.account = Account()
+
+    @command
+    def deposit(self, token: str) -> None:
+        self.account.deposits.append((token, 100))
+
+    @query
+    def tokens(self) -> list[str]:
+        return [token for token, _ in self.account.deposits]
+
+
+class EditedBank(Bank, name="trials.bank", pickle=True):
+    """The same class after an edit of its command, without a new version."""
+
+    @command
+    def deposit(self, token: str) -> None:
+        self.account.deposits.append((token, 90))
+
+
 DRIFT_RELEASES = {"old": Drifting, "new": EditedDrifting}
+BANK_RELEASES = {"old": Bank, "new": EditedBank}
 
 
 class DriftWorkload(ResourceWorkload):
@@ -104,12 +141,16 @@ class DriftWorkload(ResourceWorkload):
         self._effects = rng.sample(EFFECTS, rng.randint(1, 4))
         # An edit explains a difference between releases, and nothing explains one between members.
         self._places = rng.choice(([*DRIFT_RELEASES], [*MEMBER_NAMES[:7]]))
+        # A repair replaces all resources, so other differences would hide a plain object that nothing repairs.
+        self._effects = rng.choice((self._effects, [*self._effects, PLAIN_EFFECT], [PLAIN_EFFECT]))
+        self.has_plain_object = PLAIN_EFFECT in self._effects
         self._numbers = count()
         self._workers: dict[str, asyncio.Task[None]] = {}
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         drifting = await self.retry_until_success(lambda: client.create(self.path, Drifting))
         jobs: DistributedQueue[str] = await self.create(client, JOBS_PATH, DistributedQueue[str])
+        bank = await self.retry_until_success(lambda: client.create(BANK_PATH, Bank)) if self.has_plain_object else None
         watch = await self.retry_until_success(lambda: drifting.changed.watch().__aenter__())
         self._workers[name] = self.environment.run_on(name, self._work(jobs))
 
@@ -123,6 +164,8 @@ class DriftWorkload(ResourceWorkload):
             token = f"{name}-{next(self._numbers)}"
             if effect == "transaction":
                 await client.transaction(partial(act_and_put_job, where, token))
+            elif effect == PLAIN_EFFECT and bank is not None:
+                await bank.deposit(token)
             else:
                 await drifting.act(effect, where, token)
             self.record_observation("acknowledged", token)
@@ -159,6 +202,9 @@ class DriftWorkload(ResourceWorkload):
     async def read_final_state(self, client: Copycat) -> None:
         drifting = await client.create(self.path, Drifting)
         self.record_observation("applied", await drifting.tokens())
+        if self.has_plain_object:
+            bank = await client.create(BANK_PATH, Bank)
+            self.record_observation("applied", await bank.tokens())
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
