@@ -4,12 +4,13 @@
 
 Each release charges another fee, and has no new version. Members are stopped with SIGTERM, one by one. The report has
 the acknowledged results that changed, and the longest call. The exit status is 1 if a member halts, the members do not
-agree in the end, the lock is lost, or a command, a job or an event is lost or repeated.
+agree in the end, repairs continue, the lock is lost, or a command, a job or an event is lost or repeated.
 """
 
 import argparse
 import asyncio
 import logging
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -52,21 +53,50 @@ class Shop(StateMachine):
     def charged(self) -> list[tuple[int, int]]:
         return self.charges
 """
+PLAIN_SHOP = """
+from copycat.resource import EventStream, StateMachine, command, query
+
+class Plain:
+    def __init__(self, content):
+        self.content = content
+
+class Shop(StateMachine, pickle=True):
+    products: dict[int, Plain] = {}
+    charges: list[Plain] = []
+    sold = EventStream[int]()
+
+    @command
+    def stock(self, first: int, count: int) -> None:
+        for number in range(first, first + count):
+            self.products[number] = Plain(f"{number:081}")
+
+    @command
+    def charge(self, order: int) -> int:
+        self.charges.append(Plain((order, FEE)))
+        self.sold.publish(order)
+        return FEE
+
+    @query
+    def charged(self) -> list[tuple[int, int]]:
+        return [each.content for each in self.charges]
+"""
 PRODUCTS_PER_MEGABYTE = 10_000
 PRODUCTS_PER_COMMAND = 2000
 ORDER_PAUSE_SECONDS = 0.05
 RESTART_PAUSE_SECONDS = 1.0
 AGREEMENT_SECONDS_MAX = 300
+REPAIR_MESSAGE = "has replaced its state"
 
 
 class Servers(LocalCluster):
     """Servers that start with the latest release."""
 
     release = Path()
+    source = SHOP
 
     def write_release(self, folder: Path, fee: int) -> None:
         folder.mkdir()
-        (folder / "shop.py").write_text(SHOP.replace("FEE", str(fee)))
+        (folder / "shop.py").write_text(self.source.replace("FEE", str(fee)))
         self.release = folder
 
     def command(self, name: str) -> list[str]:
@@ -76,7 +106,7 @@ class Servers(LocalCluster):
         return super().environment(name) | {"PYTHONPATH": str(self.release)}
 
     async def restart(self, name: str) -> None:
-        """Stop a member in order, start it again, and wait until it is ready."""
+        """Shut a member down gracefully, start it again, and wait until it is ready."""
         process = self._processes.pop(name)
         process.terminate()
         await asyncio.to_thread(process.wait)
@@ -162,6 +192,10 @@ async def run(servers: Servers, directory: Path, megabytes: int, deployments: in
                     f"the longest call took {customers.longest_seconds:.1f} s",
                     flush=True,
                 )
+            # Restarts without an edit cause further checks, which must find nothing to repair.
+            repairs = read_logs(servers).count(REPAIR_MESSAGE)
+            await deploy(servers, 0)
+            late_repairs = read_logs(servers).count(REPAIR_MESSAGE) - repairs
             customers.is_open = False
             await ordering
             orders = [order for order, _ in customers.told]
@@ -169,15 +203,27 @@ async def run(servers: Servers, directory: Path, megabytes: int, deployments: in
             for each in listeners:
                 each.cancel()
         stored = [order for order, _ in await shop.charged()]
-    print(describe_repairs(servers))
-    return stored == customers.worked == customers.watched == orders
+        states = {await read_charges(servers, name, shop) for name in sorted(servers.started)}
+    print(f"{describe_repairs(servers)}; {late_repairs} repairs after the last edit; {len(states)} distinct states")
+    return stored == customers.worked == customers.watched == orders and len(states) == 1 and not late_repairs
+
+
+async def read_charges(servers: Servers, name: str, shop: Any) -> tuple[tuple[int, int], ...]:
+    """Return the charges that one member holds. The member first becomes the leader, which answers the query."""
+    transfer = [sys.executable, "-m", "copycat", "member", "transfer", name, "--members", servers.addresses]
+    await asyncio.to_thread(subprocess.run, transfer, check=True, stdout=subprocess.DEVNULL)
+    return tuple(await shop.charged())
+
+
+def read_logs(servers: Servers) -> str:
+    return "".join(servers.log_file(name).read_text() for name in servers.started)
 
 
 def describe_repairs(servers: Servers) -> str:
-    logs = "".join(servers.log_file(name).read_text() for name in servers.started)
+    logs = read_logs(servers)
     size = max(each.stat().st_size for each in servers.directory.rglob("*.snapshot"))
     return (
-        f"{size / 1e6:.1f} MB; {logs.count('has replaced its state')} repairs; "
+        f"{size / 1e6:.1f} MB; {logs.count(REPAIR_MESSAGE)} repairs; {logs.count('ERROR')} errors in the logs; "
         f"{logs.count('cannot pass on its state')} leaders could not pass on their state"
     )
 
@@ -186,6 +232,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--megabytes", type=int, default=1, help="the size of the state, in records of 100 bytes")
     parser.add_argument("--deployments", type=int, default=10)
+    parser.add_argument("--plain", action="store_true", help="store plain objects, which state checks skip")
     parser.add_argument("--keep", type=Path, help="a new directory in which to keep the members' data and logs")
     options = parser.parse_args()
     logging.basicConfig(level=logging.ERROR)
@@ -193,11 +240,12 @@ def main() -> int:
         directory = options.keep or Path(temporary)
         directory.mkdir(exist_ok=True)
         servers = Servers(directory)
+        servers.source = PLAIN_SHOP if options.plain else SHOP
         try:
             has_passed = asyncio.run(run(servers, directory, options.megabytes, options.deployments))
         finally:
             servers.kill()
-    print("passed" if has_passed else "failed: a command, a job or an event was lost or repeated")
+    print("passed" if has_passed else "failed: the members differ, repairs continue, or a call was lost or repeated")
     return 0 if has_passed else 1
 
 
