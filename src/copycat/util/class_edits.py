@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
+from zlib import crc32
 
 from msgspec import Struct
 
@@ -105,3 +106,23 @@ class Declarations(Struct, kw_only=True, frozen=True, eq=False):
     required: dict[str, int] = {}
     pickles: bool = False
     has_varying_default: Callable[[type, str], bool] | None = None
+
+
+class Omissions:
+    """What the hashed form of a resource leaves out. It counts only after an edit: see `raft.machine.lineages`.
+
+    Attributes:
+        has_skipped_data: Whether the form lacks data that cannot be compared at all, such as a plain object.
+        checksum: Covers the details that the form ignores, such as the classes of records. It does not depend on their
+            order, because each process iterates over a set in its own order.
+    """
+
+    __slots__ = ("checksum", "has_skipped_data")
+
+    def __init__(self, *, has_skipped_data: bool = False) -> None:
+        self.has_skipped_data = has_skipped_data
+        self.checksum = 0
+
+    def add(self, detail: bytes, count: int = 1) -> None:
+        """Add `count` occurrences of a detail to the checksum."""
+        self.checksum = (self.checksum + count * crc32(detail)) & 0xFFFF_FFFF

@@ -87,15 +87,24 @@ def with_lineages(reports: Mapping[str, StateReport], leader: str, exempt: Colle
     if any(each.has_unsafe_state for each in reports.values()):
         return dict(reports)
     hashes = {member: dict(report.hashes) for member, report in reports.items()}
-    partial = {name: unhashed_sections({name: e.hashes}).union(e.partial_sections) for name, e in reports.items()}
+    partial = {
+        name: {*unhashed_sections({name: each.hashes}), *each.partial_sections} for name, each in reports.items()
+    }
     for name in edited:
         lineages = {member: each.lineages.get(name, b"") for member, each in sources.items()}
         for section in types[name]:
-            # A complete hash decides by itself, for all members that share its lineage.
-            complete = {lineages[member] for member in reports if section not in partial[member]}
+            # If a member has skipped no data, its hash and its checksum decide for all members that share its lineage.
+            checksums = {
+                lineages[member]: b"%d" % reports[member].detail_checksums.get(section, 0)
+                for member in sorted(reports)
+                if section not in partial[member] and member not in exempt
+            }
             for member, lineage in lineages.items():
-                if lineage not in complete and (digest := hashes[member].get(section)) is not None:
-                    hashes[member][section] = blake2b(digest + lineage, digest_size=DIGEST_BYTES).digest()
+                digest = hashes[member].get(section)
+                stays_unhashed = digest == NOT_HASHED and lineage in checksums
+                if digest is not None and not stays_unhashed:
+                    data = digest + checksums.get(lineage, lineage)
+                    hashes[member][section] = blake2b(data, digest_size=DIGEST_BYTES).digest()
     return {member: replace(report, hashes=[*hashes[member].items()]) for member, report in reports.items()}
 
 

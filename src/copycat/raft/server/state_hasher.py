@@ -102,6 +102,7 @@ class StateHasher:
         self._lineages = dict(executor.context.lineages.by_type) if executor.context.has_level(Level.LINEAGES) else {}
         self._compiler = executor.context.lineages.compiler
         self._partial_sections = set[int]()
+        self._detail_checksums: dict[int, int] = {}
         self._incomparable_sections = set[int]()  # their bytes may differ between members that have the same data
         self._inherited_index = executor.context.inherited_index
         if executor.context.has_level(Level.EXACT_STATE):
@@ -192,8 +193,8 @@ class StateHasher:
                         chunk = []
                         size = 0
                         continue
-                    if record[0] == SnapshotRecordKind.PARTIAL:
-                        self._partial_sections.add(name)
+                    if record[0] == SnapshotRecordKind.OMISSIONS:
+                        self._note_omissions(name, *record[1:])
                         continue
                     is_session = section == Section.SESSIONS
                     for data in encode_record_in_pieces(
@@ -208,6 +209,12 @@ class StateHasher:
             except SnapshotError:
                 chunk.append((name, None))
         yield chunk
+
+    def _note_omissions(self, section: int, has_skipped_data: bool, checksum: int) -> None:
+        if has_skipped_data:
+            self._partial_sections.add(section)
+        elif checksum:
+            self._detail_checksums[section] = checksum
 
     def add(self, chunk: HashChunk) -> None:
         """Add the next chunk from `pieces` to the running hashes."""
@@ -247,6 +254,7 @@ class StateHasher:
             lineages=self._lineages,
             partial_sections=sorted(self._partial_sections),
             compiler=self._compiler,
+            detail_checksums=self._detail_checksums,
         )
 
     def _end_section(self) -> None:
