@@ -3,7 +3,7 @@
 import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import KeysView
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from decimal import Decimal
 from enum import Enum, StrEnum
 from typing import Any
@@ -193,3 +193,57 @@ def test_result_that_does_not_match_its_annotation_says_what_to_write(value, hin
 
     with pytest.raises(DecodeError, match=f"{re.escape(message)}.*the command was applied$"):
         Members(cls).call(cls.tell())
+
+
+@dataclass
+class Refund(Plain):
+    cents: int
+
+
+@pytest.mark.parametrize(
+    ("value", "hint"),
+    [
+        (Refund(5), Plain),
+        ([Refund(5)], list[Plain] | None),
+        (Summary(names=[]), pydantic.BaseModel),
+        ({Label("a")}, set),
+    ],
+)
+def test_record_keeps_its_class_where_a_dict_would_not_match(value, hint):
+    cls = returning(value, hint)
+    cluster = Members(cls, cls, level=Level.RESULT_CLASSES - 1)
+    with pytest.raises(DecodeError):
+        cluster.call(cls.tell())
+
+    cluster.raise_level(Level.RESULT_CLASSES)
+
+    assert cluster.call(cls.tell()) == StateMachineHarness(cls).query(cls.ask()) == value
+    cluster.check()
+
+
+def test_record_that_does_not_extend_the_annotated_class_is_still_refused():
+    cls = returning(Label("a"), Plain)
+
+    with pytest.raises(DecodeError, match="is no Plain"):
+        Members(cls).call(cls.tell())
+
+
+def test_enum_that_is_no_global_of_the_module_arrives_under_dict():
+    status = Enum("Status", "PAID")
+
+    @dataclass
+    class Order:  # as after `import models`
+        state: status
+
+    class Shop(StateMachine):
+        class Mode(Enum):
+            OPEN = 1
+
+        orders: list[Order] = []  # noqa: RUF012
+
+        @command
+        def place(self) -> dict:
+            self.orders.append(Order(status.PAID))
+            return asdict(self.orders[0]) | {"mode": self.Mode.OPEN}
+
+    assert Members(Shop).call(Shop.place()) == {"state": status.PAID, "mode": Shop.Mode.OPEN}

@@ -21,7 +21,7 @@ import msgspec
 
 from copycat.errors import SerializationError
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES, has_fields, record_class
-from copycat.io.exact.shapes import ANY, Shape
+from copycat.io.exact.shapes import ANY, Shape, _is_users_class
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.records import is_record
 from copycat.io.values import ValueEncoding
@@ -90,6 +90,16 @@ def to_ordinary_result(value: Any, shape: Shape, encoding: ValueEncoding | None,
             contents.append(to_ordinary_result(each, inner, None if is_hashed else encoding, copies))
         copies[key] = value, _with_contents(form, contents)
     return copies[key][1]
+
+
+def allows_records_but_no_dicts(shape: Shape) -> bool:
+    """Return whether a shape is a set of anything, pydantic's BaseModel, or a plain class that records may extend."""
+    for cls in shape.members:
+        is_open_set = cls in (set, frozenset, Set) and shape.items(cls)[0].allows(object)
+        is_plain = _is_users_class(cls) and not has_fields(cls) and not issubclass(cls, enum.Enum)
+        if is_open_set or is_plain or (cls.__module__, cls.__name__) == ("pydantic.main", "BaseModel"):
+            return True
+    return False
 
 
 def _to_ordinary_record(record: Any, encoding: ValueEncoding) -> Any:

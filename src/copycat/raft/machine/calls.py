@@ -1,6 +1,7 @@
 """Builds and counts the arguments of calls to users' operations, and handles what operations and checks return."""
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -113,7 +114,7 @@ def encode_refused_result(
         raise TooLargeError(f"{where}the result is too large: {error}. {effect}") from error
     except SerializationError as error:
         # This attempt comes last, so that each result that release 0.14 delivers keeps its form.
-        if method is not None and (context.level >= Level.RESULT_CLASSES or context.is_trial):
+        if method is not None and _names_result_classes(host):
             try:
                 return method._encode_unnamed_result(codec, result, error)
             except TooLargeError as excess:
@@ -123,6 +124,23 @@ def encode_refused_result(
                 result = exact.to_ordinary_result(result, hint)
         reason = exact.explain_refused_result(result, hint, error, is_level_30=is_level_30)
         raise SerializationError(f"{where}the result cannot be encoded: {reason}. {effect}") from None
+
+
+def with_record_classes(host: "MachineHost", method: Method, result: Any, data: bytes) -> bytes:
+    """Return `data`, unless the caller can decode the result only with the classes of its records."""
+    codec = host._codec
+    hint = method._hints["return"]
+    if _names_result_classes(host):
+        try:
+            codec._exact((hint,)).decode_as_caller(data, hint)
+        except DecodeError as refusal:
+            with suppress(SerializationError, TooLargeError):  # the caller's own error explains the mismatch
+                return method._encode_unnamed_result(codec, result, refusal)
+    return data
+
+
+def _names_result_classes(host: "MachineHost") -> bool:
+    return host._context.level >= Level.RESULT_CLASSES or host._context.is_trial
 
 
 def halting_entry_error(host: "MachineHost", error: BaseException, method: str | int) -> HaltingEntryError:

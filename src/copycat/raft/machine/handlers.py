@@ -19,6 +19,7 @@ from copycat.raft.machine.calls import (
     read_accepted,
     read_accepted_call,
     require_check_returned_none,
+    with_record_classes,
 )
 from copycat.raft.machine.context import EXACT_STATE_LEVEL
 from copycat.raft.machine.failures import (
@@ -63,6 +64,7 @@ def make_method_handler(host: "MachineHost", method: Method, read: Callable[[byt
     is_command = not issubclass(method.operation, Query)
     result_hint = method._hints["return"]
     returns_union = codec._exact((result_hint,)).has_union_of_records
+    may_need_classes = codec._exact((result_hint,)).allows_records_but_no_dicts
     # The argument counts that every member accepts. None means any count that this member accepts, because earlier
     # releases do not announce their counts.
     counts: Collection[int] | None = None
@@ -123,9 +125,10 @@ def make_method_handler(host: "MachineHost", method: Method, read: Callable[[byt
             return None
         tags_unions = returns_union and host.runs_plain_python
         try:
-            return method.encode_result(codec, result, context.records_commands, tags_unions)  # keywords are slower
+            answer = method.encode_result(codec, result, context.records_commands, tags_unions)  # keywords are slower
         except (SerializationError, TooLargeError) as error:
             return encode_refused_result(host, method, result, error)
+        return with_record_classes(host, method, result, answer) if may_need_classes else answer
 
     return run
 
