@@ -4,6 +4,7 @@ import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import KeysView
 from dataclasses import asdict, dataclass
+from datetime import datetime
 from decimal import Decimal
 from enum import Enum, StrEnum
 from typing import Any
@@ -137,11 +138,20 @@ def test_record_under_dict_is_a_dict_whatever_else_the_result_holds(caplog, insi
     assert "objects of Trade are stored without their class" in caplog.text
 
 
-@pytest.mark.slow
+class Timestamp(datetime):
+    """What Copycat uses of the class of that name in pandas."""
+
+    nanosecond = 0
+
+    def to_pydatetime(self):
+        return datetime.combine(self.date(), self.timetz())
+
+
 def test_timestamp_becomes_a_datetime_unless_it_has_nanoseconds():
-    pandas = pytest.importorskip("pandas")
-    cls = returning([pandas.Timestamp("2026-01-02")])
-    precise = returning([pandas.Timestamp(1)])
+    moment = Timestamp(2026, 1, 2)
+    moment.nanosecond = 1
+    cls = returning([Timestamp(2026, 1, 2)])
+    precise = returning([moment])
 
     assert repr(Members(cls).call(cls.tell())) == "[datetime.datetime(2026, 1, 2, 0, 0)]"
     with pytest.raises(SerializationError, match="is a Timestamp"):

@@ -186,6 +186,30 @@ def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
     simulate(scenario, resources=[old], options=OPTIONS)
 
 
+def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
+    def with_amount(cents):
+        class Bank(bank_class("plain"), name="test.bank", pickle=True):
+            amount: int = cents
+
+            def add(self) -> None:
+                self.accounts[0].cents += self.amount
+
+        return Bank
+
+    old, new = with_amount(100), with_amount(90)
+
+    async def scenario(cluster):
+        bank = await opened(cluster, old, "plain")
+        for name in by_role(cluster)[::-1]:
+            await bank.deposit()
+            await asyncio.sleep(2)
+            await deploy(cluster, name, cls=new)
+        await checked(cluster)
+        assert balances(cluster) == {300}
+
+    simulate(scenario, resources=[old], options=OPTIONS)
+
+
 @pytest.mark.parametrize("leads_again", [False, True])
 def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(leads_again):
     old, new = bank_class("plain"), bank_class("plain", "fee")

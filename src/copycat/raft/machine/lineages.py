@@ -48,10 +48,15 @@ class Lineages:
         self.note_call(machine, CREATION, index)
 
     def note_call(self, machine: StateMachine, method: int | str, index: int) -> None:
-        """Add a call to the lineage of its type, if its method is edited."""
+        """Add a call to the lineage of its type, if an edit may affect it."""
         edited = self.edits.get((machine.type_name, machine.type_version))
+        if edited is None:
+            return
         # The digest of `configure` covers the handlers that it registers, which have no digests of their own.
-        if edited is not None and (method in edited.methods or "configure" in edited.methods):
+        runs_edited_code = method in edited.methods or "configure" in edited.methods
+        # An attribute such as `fee: int = 10` is neither stored nor hashed until a command assigns it.
+        may_read_edited_default = not edited.attributes <= vars(machine).keys()
+        if runs_edited_code or may_read_edited_default:
             name = _report_name(machine)
             data = b"%d %d " % (index, edited.checksum) + self.by_type.get(name, b"")
             self.by_type[name] = blake2b(data, digest_size=_LINEAGE_BYTES).digest()
@@ -61,13 +66,15 @@ def _report_name(machine: StateMachine) -> str:
     return f"{machine.type_name} {machine.type_version}"
 
 
-class EditedCalls(Struct, frozen=True):
+class EditedCalls(Struct, frozen=True, kw_only=True):
     """How this process's code of one type differs from the recorded code.
 
     Attributes:
         checksum: Identifies this process's code.
         methods: The operation ids of the edited commands, and the stored names of the edited hooks and timer methods.
+        attributes: The attributes whose initial value is edited.
     """
 
     checksum: int
     methods: frozenset[int | str]
+    attributes: frozenset[str]

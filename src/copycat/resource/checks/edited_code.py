@@ -16,7 +16,6 @@ import msgspec
 from copycat.errors import CopycatError
 from copycat.io.storage.record import Block
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.machine.lineages import CREATION, EditedCalls
 from copycat.raft.protocol.entries import BlockKind, Capability, ItemKind, iterate_items, recorded_schemas, unpack_types
 from copycat.raft.protocol.operations import Command, operation_methods
 from copycat.raft.protocol.wire import decode_operations
@@ -86,16 +85,19 @@ class CodeCheck:
                 names.update(each.commands.values(), each.hooks, each.configure)
         return sorted(names)
 
-    def edited_calls(self, recorded: Mapping[Capability, str]) -> dict[Capability, EditedCalls]:
-        """Return the calls that this process may apply differently from the recorded code, by type."""
+    def edited_method_keys(self, recorded: Mapping[Capability, str]) -> dict[Capability, list[int | str]]:
+        """Return the methods that differ from the recorded code, by type, as in `EditedCalls.methods`."""
         found = {}
         for key, each in self._compare(recorded).items():
             methods: list[int | str] = [*each.commands, *each.methods]
             methods += _HOOKS if each.hooks else ()
             methods += ["configure"] if each.configure else ()
-            if methods:
-                found[key] = EditedCalls(crc32(self.schemas[_code_key(key)].encode()), frozenset([*methods, CREATION]))
+            found[key] = methods
         return found
+
+    def checksum(self, key: Capability) -> int:
+        """Return a number that identifies this process's code of one type."""
+        return crc32(self.schemas[_code_key(key)].encode())
 
     def compiler(self) -> int:
         """Return the compiler of the digests that come from bytecode, or 0 if all come from source."""

@@ -19,10 +19,12 @@ from inspect import signature
 from itertools import cycle, islice
 from types import FunctionType
 from typing import Any, Final
+from zlib import crc32
 
 from copycat.errors import CopycatError, DecodeError
 from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.lineages import CREATION, EditedCalls
 from copycat.raft.machine.user_state import TypedArguments, UserState
 from copycat.raft.protocol.entries import Capability, schema_capabilities
 from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules
@@ -71,6 +73,34 @@ class EditCheck(Derived):
         self.has_warned = False
         self._findings: dict[object, list[Finding]] = {}  # a class may have very many resources
         self._logged_facts: dict[int, set[str]] = {}  # by resource id
+
+    def edited_calls(self, recorded: Mapping[Capability, str]) -> dict[Capability, EditedCalls]:
+        """Return the calls that this process may apply differently from the recorded class, by type."""
+        found = {}
+        methods_by_type = self.code.edited_method_keys(recorded)
+        for key, declared in self._declared.items():
+            methods = methods_by_type.get(key, [])
+            values = self._edited_initial_values(key, recorded.get(key, ""))
+            if methods or values:
+                renames = declared_renames(declared.cls)
+                found[key] = EditedCalls(
+                    checksum=crc32(repr(sorted(values.items())).encode(), self.code.checksum(key)),
+                    methods=frozenset([*methods, CREATION]),
+                    attributes=frozenset(renames.get(name) or name for name in values),
+                )
+        return found
+
+    def _edited_initial_values(self, key: Capability, schema: str) -> dict[str, bytes]:
+        """Return the digests of this process's initial values that differ from those in a schema, by stored name."""
+        found = {}
+        if schema and schema != self.schemas.get(key):
+            with _logging_errors(self._declared[key].cls):
+                recorded = self._exact(key).recorded_attributes(schema)
+                for name, new in self._declared[key].defaults.items():
+                    old = recorded.get(name) or new
+                    if (old.kind, old.digest) != (new.kind, new.digest):
+                        found[name] = new.digest
+        return found
 
     def warn(self, host: MachineHost, replaced: str = "") -> None:
         """Log, once, how the class of a resource differs from the recorded schema, and from the schema before it."""
