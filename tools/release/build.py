@@ -144,7 +144,7 @@ def run_readme_programs(python: Path, directory: Path) -> None:
         ReleaseError: If a program fails, or its output is wrong.
     """
     programs = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.S | re.M)
-    for name, program in zip(("job.py", "tickets.py", "logins.py"), programs, strict=True):
+    for name, program in zip(("job.py", "logins.py", "tickets.py"), programs, strict=True):
         (directory / name).write_text(program, "utf-8")
     for number in (1, 2):
         with subprocess.Popen([python, "job.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
