@@ -155,6 +155,9 @@ class ProcessPool:
                 self.start_process()
                 await asyncio.sleep(rng.choice((0, 0, 0.01)))
             await asyncio.sleep(rng.expovariate(1 / self._fault_interval_seconds))
+            if machine.problems:
+                # The host shuts down next, and would wait forever for a process that is killed while it closes.
+                nemesis.stop()
             self._raise_on_problems()
 
     def _raise_on_problems(self) -> None:
