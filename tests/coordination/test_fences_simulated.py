@@ -6,7 +6,7 @@ import pytest
 
 from copycat_trials.seeds.run import Report, run_seed
 from copycat_trials.seeds.settings import Settings
-from copycat_trials.workload.fences import STALL_POINTS, FencesWorkload
+from copycat_trials.workload.fences import STALL_POINTS, WRITERS, FencesWorkload
 
 pytestmark = pytest.mark.simulation
 
@@ -41,3 +41,21 @@ def test_stale_writes_are_refused():
 def test_no_update_is_lost_wherever_the_session_expires(first):
     checked = check_seeds(range(first, first + SEEDS_PER_CASE))
     assert [point for point in STALL_POINTS if not checked[f"{FencesWorkload.path}: expired {point}"]] == []
+    assert [writer for writer in WRITERS if not checked[f"{FencesWorkload.path}: refused from {writer}"]] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 50), marks=pytest.mark.nightly)])
+def test_body_is_fenced_without_strict_locks(monkeypatch, seeds):
+    monkeypatch.setattr(FencesWorkload, "strict_locks", None)
+    monkeypatch.setattr(FencesWorkload, "writers", WRITERS[:1])
+    assert check_seeds(seeds)[f"{FencesWorkload.path}: refused"]
+
+
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("writer", WRITERS[1:])
+def test_other_writers_lose_updates_without_strict_locks(monkeypatch, writer):
+    monkeypatch.setattr(FencesWorkload, "strict_locks", None)
+    monkeypatch.setattr(FencesWorkload, "writers", (writer,))
+    assert any("an update is lost" in problem for seed in range(30) for problem in run_fences_seed(seed).problems)

@@ -2,7 +2,8 @@
 
 A holder stalls at a random point of its block, usually until its session has expired and another client has entered.
 Only the block's fence then keeps it from writing its stale value. Under mutual exclusion, each write replaces its
-predecessor, and no value is acknowledged twice.
+predecessor, and no value is acknowledged twice. The write comes from one of `WRITERS`. All but the first are safe only
+with `strict_locks=True`.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from contextlib import suppress
 from random import Random
 
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedLock
+from copycat.coordination import DistributedLock, HeldLock
 from copycat.errors import ConfigurationError, LockLostError
 from copycat.handle import Copycat
 from copycat.testing.history import History
@@ -23,14 +24,22 @@ from copycat_trials.workload.work import CheckResult, ResourceWorkload, find_obs
 LOCK_PATH = "fences/lock"
 KEY = "count"
 STALL_POINTS = ("before the read", "during the read", "before the write", "during the write", "after the write")
+WRITERS = ("the body", "a finally clause", "code that has checked the lock", "a task")
 STALL_PROBABILITY = 0.4
 STALL_SECONDS = 0.7, 2.5  # for sessions of one second, so that the shortest stalls race with the expiry
 
 
 class FencesWorkload(ResourceWorkload):
-    """A workload in which every client reads a number under a lock, and writes the next number."""
+    """A workload in which every client reads a number under a lock, and writes the next number.
+
+    Attributes:
+        strict_locks: The option with which the clients are opened.
+        writers: The kinds of code from which a block may write.
+    """
 
     path = "fences/numbers"
+    strict_locks: bool | None = True
+    writers: tuple[str, ...] = WRITERS
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         cluster = self.environment
@@ -39,7 +48,7 @@ class FencesWorkload(ResourceWorkload):
         lock = await self.create(client, LOCK_PATH, DistributedLock)
         numbers = await self.create(client, self.path, DistributedMap[str, int])
 
-        async def increment(stall_point: str | None) -> None:
+        async def increment(held: HeldLock, writer: str, stall_point: str | None) -> None:
             async def reach(point: str) -> None:
                 if point != stall_point:
                     return
@@ -49,31 +58,52 @@ class FencesWorkload(ResourceWorkload):
                 if rng.random() < 0.5:  # the client learns of the expiry before its next call
                     await asyncio.sleep(rng.uniform(0, 0.1))
 
+            async def write(value: int) -> None:
+                try:
+                    previous = numbers.put(KEY, value)
+                    await reach("during the write")
+                    self.record_observation("wrote", [await previous or 0, value])
+                except LockLostError:
+                    self.record_observation("refused", writer)
+                    raise
+
             await reach("before the read")
             read = numbers.get_or_default(KEY, 0)
             await reach("during the read")
             value = await read + 1
-            await reach("before the write")
-            try:
-                write = numbers.put(KEY, value)
-                await reach("during the write")
-                self.record_observation("wrote", [await write or 0, value])
-            except LockLostError:
-                self.record_observation("refused", value)
-                raise
+            if writer == "a finally clause":
+                try:
+                    await reach("before the write")
+                finally:
+                    await write(value)
+            else:
+                await reach("before the write")
+                if writer == "code that has checked the lock":
+                    self.record_observation("checked", held.lost)
+                await write(value)
             await reach("after the write")
 
         async def run_block() -> None:
             stall_point = rng.choice(STALL_POINTS) if rng.random() < STALL_PROBABILITY else None
+            writer = rng.choice(self.writers)
+            task = None
             session_id = 0
             try:
-                async with lock.hold(timeout=15):
+                async with lock.hold(timeout=15) as held:
                     session_id = lock.session.session_id
-                    work = increment(stall_point)
-                    await (work if rng.random() < 0.3 else _finish_like_a_thread(work))
+                    work = increment(held, writer, stall_point)
+                    if writer == "a task":
+                        task = asyncio.gather(work)
+                        await asyncio.wait([task])  # a loss cancels only this wait, so the task outlives the block
+                    elif writer == "a finally clause" or rng.random() < 0.3:
+                        await work
+                    else:
+                        await _finish_like_a_thread(work)
             finally:
                 if session_id not in (0, lock.session.session_id):
                     self.record_observation("expired", stall_point)
+                if task is not None:
+                    await task
 
         await self.repeat(rng, lambda _: self.call_and_count_outcome(run_block))
 
@@ -89,6 +119,8 @@ class FencesWorkload(ResourceWorkload):
         )
         yield make_check_result(f"{cls.path}: no update is lost", len(writes), _lost_updates(writes, finals))
         yield make_check_result(f"{cls.path}: refused", len(refusals), ())
+        for writer in WRITERS:
+            yield make_check_result(f"{cls.path}: refused from {writer}", refusals.count(writer), ())
         for point in STALL_POINTS:
             yield make_check_result(f"{cls.path}: expired {point}", expiries.count(point), ())
 

@@ -147,6 +147,8 @@ class WorkloadRunner:
 
     async def start_client(self, name: str, **options: Any) -> None:
         """Open a new client, and start a task for each workload on it."""
+        if "fences" in self.workloads:
+            options["strict_locks"] = FencesWorkload.strict_locks
         client = await self.environment.client(name, **options)
         for kind, work in self.workloads.items():
             rng = self.environment.streams[f"workload {name} {kind}"]
