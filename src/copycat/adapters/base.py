@@ -34,10 +34,14 @@ class CliArguments(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         text: The value as the user typed it, before it was parsed as JSON.
+        is_key_json: Whether `--key-json` was given.
+        notify: Prints a notice on stderr.
     """
 
     path: str
+    notify: Callable[[str], None]
     key: str | None = None
+    is_key_json: bool = False
     prefix: str | None = None
     value: Any = None
     text: str = ""
@@ -101,23 +105,6 @@ def parse_json_or_text(given: str) -> Any:
         return msgspec.json.decode(given)
     except (msgspec.DecodeError, UnicodeEncodeError):
         return given
-
-
-async def parse_key_argument(text: str, keys: AsyncIterator[JsonValue]) -> JsonValue:
-    """Convert a key from the command line to the type that the user most likely intended.
-
-    A quoted JSON string is unquoted. Text such as `42` could mean a string or a number, so the resource's first
-    existing key decides: the text is parsed as JSON only if that key exists and is not a string.
-
-    Args:
-        text: The key as the user typed it.
-        keys: The resource's existing keys.
-    """
-    other: JsonValue = parse_json_or_text(text)
-    if isinstance(other, str):
-        return other
-    first = await anext(keys, None)
-    return text if first is None or isinstance(first, str) else other
 
 
 # -- `copycat inspect`: the parts of a snapshot as tables -------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
@@ -21,6 +22,12 @@ from copycat.adapters.base import (
     snapshot_to_tables,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
+from copycat.adapters.key_argument import (
+    describe_choice,
+    is_ambiguous,
+    missing_key_error,
+    parse_json_key,
+)
 from copycat.collections import DistributedCache
 from copycat.collections import cache as cache_machine
 from copycat.errors import CopycatError, ResourceTypeError
@@ -72,26 +79,35 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
     async def get(self, handle: JsonCache, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:
             raise ResourceTypeError(f"{arguments.path!r} is a cache: name the key, copycat get {arguments.path} KEY")
-        value = await handle.get(arguments.key)
+        key = _parse_key(arguments, arguments.key)
+        value = await handle.get(key)
         if value is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(arguments.key)}")
-        yield output_line(format_standalone_value(value), key=arguments.key, value=value)
+            raise missing_key_error(arguments, key)
+        yield output_line(format_standalone_value(value), key=key, value=value)
 
     async def put(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
         if arguments.key is None:
             raise ResourceTypeError(
                 f"{arguments.path!r} is a cache: name the key, copycat put {arguments.path} KEY VALUE"
             )
-        if not await handle.put(arguments.key, arguments.value, guard=arguments.guard):
+        key = _parse_key(arguments, arguments.key)
+        if not arguments.is_key_json and is_ambiguous(arguments.key):
+            with suppress(CopycatError):  # the write does not need the right to read, or servers that can list keys
+                if not isinstance(await anext(handle.keys(), None), str):
+                    arguments.notify(describe_choice(arguments.key, key))
+        if not await handle.put(key, arguments.value, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has a size limit that is too small for this value")
         return output_line(
-            f"{format_inline_value(arguments.key)}: {format_inline_value(arguments.value)}",
-            key=arguments.key,
-            value=arguments.value,
+            f"{format_inline_value(key)}: {format_inline_value(arguments.value)}", key=key, value=arguments.value
         )
 
     async def delete(self, handle: JsonCache, arguments: CliArguments) -> OutputLine:
-        key = self.require_key_to_delete(arguments)
+        key = _parse_key(arguments, self.require_key_to_delete(arguments))
         if not await handle.remove(key, guard=arguments.guard):
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
+            raise missing_key_error(arguments, key)
         return output_line(f"{format_inline_value(key)}: removed", key=key)
+
+
+def _parse_key(arguments: CliArguments, text: str) -> JsonValue:
+    """Return the key that the user typed. Entries may be evicted at any time, so they do not decide its type."""
+    return parse_json_key(text) if arguments.is_key_json else text

@@ -20,14 +20,17 @@ from copycat.adapters.base import (
     format_standalone_value,
     format_value_change,
     output_line,
-    parse_key_argument,
     parse_page_request,
     snapshot_to_tables,
     value_preview,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
+from copycat.adapters.key_argument import (
+    missing_key_error,
+    parse_key_argument,
+)
 from copycat.collections import DistributedMap, map_machine
-from copycat.errors import CopycatError, ResourceTypeError
+from copycat.errors import ResourceTypeError
 from copycat.resource.state import rows
 from copycat.util.typedefs import JsonValue
 
@@ -85,10 +88,10 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             async for key, value in handle.items(arguments.prefix):
                 yield output_line(f"{format_inline_value(key)}\t{format_inline_value(value)}", key=key, value=value)
             return
-        key = await parse_key_argument(arguments.key, handle.keys())
+        key = await parse_key_argument(arguments, arguments.key, handle.keys())
         entry = await handle.entry(key)
         if entry is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
+            raise missing_key_error(arguments, key)
         yield output_line(format_standalone_value(entry.value), key=key, value=entry.value, version=entry.version)
 
     async def put(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
@@ -96,7 +99,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             raise ResourceTypeError(
                 f"{arguments.path!r} is a map: name the key, copycat put {arguments.path} KEY VALUE"
             )
-        key = await parse_key_argument(arguments.key, handle.keys())
+        key = await parse_key_argument(arguments, arguments.key, handle.keys(), reports_guess=True)
         value = arguments.value
         previous = await handle.put(key, value, guard=arguments.guard)
         return output_line(
@@ -107,16 +110,18 @@ class MapAdapter(ResourceAdapter[JsonMap]):
         )
 
     async def delete(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
-        key = await parse_key_argument(self.require_key_to_delete(arguments), handle.keys())
+        key = await parse_key_argument(arguments, self.require_key_to_delete(arguments), handle.keys())
         previous = await handle.remove(key, guard=arguments.guard)
         if previous is None:
-            raise CopycatError(f"{arguments.path!r} has no key {format_inline_value(key)}")
+            raise missing_key_error(arguments, key)
         return output_line(
             f"{format_inline_value(key)}: removed, it was {format_inline_value(previous)}", key=key, previous=previous
         )
 
     async def watch(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
-        key = None if arguments.key is None else await parse_key_argument(arguments.key, handle.keys())
+        key = None
+        if arguments.key is not None:
+            key = await parse_key_argument(arguments, arguments.key, handle.keys(), reports_guess=True)
         async for changes in handle.watch(key if isinstance(key, str) else arguments.prefix):
             for each in changes:
                 if key is None or key == each.key:

@@ -18,14 +18,16 @@ from copycat.adapters.base import (
     format_key,
     format_standalone_value,
     output_line,
-    parse_key_argument,
     parse_page_request,
     snapshot_to_tables,
 )
 from copycat.adapters.json_form import key_from_json, key_to_json
+from copycat.adapters.key_argument import (
+    missing_key_error,
+    parse_key_argument,
+)
 from copycat.collections import DistributedSet
 from copycat.collections import set as set_machine
-from copycat.errors import CopycatError
 from copycat.util.typedefs import JsonValue
 
 JsonSet = DistributedSet[JsonValue]
@@ -75,21 +77,22 @@ class SetAdapter(ResourceAdapter[JsonSet]):
             async for member in handle.members(arguments.prefix):
                 yield output_line(format_inline_value(member), member=member)
             return
-        member = await parse_key_argument(arguments.key, handle.members())
+        member = await parse_key_argument(arguments, arguments.key, handle.members())
         if not await handle.contains(member):
-            raise CopycatError(f"{arguments.path!r} has no member {format_inline_value(member)}")
+            raise missing_key_error(arguments, member, "member")
         yield output_line(format_standalone_value(member), member=member)
 
     async def put(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        is_text = isinstance(arguments.value, str)
-        member = arguments.value if is_text else await parse_key_argument(arguments.text, handle.members())
+        member = arguments.value
+        if arguments.is_key_json or not isinstance(member, str):
+            member = await parse_key_argument(arguments, arguments.text, handle.members(), reports_guess=True)
         is_new = await handle.add(member, guard=arguments.guard)
         return output_line(
             f"{format_inline_value(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
         )
 
     async def delete(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        member = await parse_key_argument(self.require_key_to_delete(arguments), handle.members())
+        member = await parse_key_argument(arguments, self.require_key_to_delete(arguments), handle.members())
         if not await handle.remove(member, guard=arguments.guard):
-            raise CopycatError(f"{arguments.path!r} has no member {format_inline_value(member)}")
+            raise missing_key_error(arguments, member, "member")
         return output_line(f"{format_inline_value(member)}: removed", member=member)
