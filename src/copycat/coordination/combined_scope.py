@@ -16,7 +16,7 @@ from copycat.coordination.block_fence import merge_fences
 from copycat.coordination.claims import Grant, LockRequester, LockRequestFuture
 from copycat.coordination.scope import AsyncScope, HeldScope, normalize_exit_error
 from copycat.coordination.wait_queue import AcquireResult
-from copycat.errors import ConfigurationError, LockTimeoutError, LostError, NoAnswerError, UsageError
+from copycat.errors import ConfigurationError, LockTimeoutError, LostError, UsageError
 from copycat.util.usage_hints import formerly
 from copycat.util.waiting import Duration, check_timeout
 
@@ -173,7 +173,7 @@ def hold_all(*scopes: HeldScope[Any], timeout: Duration | None = None) -> HeldTo
                 raise
             for claimant, claim in requests[-1:]:
                 if not claimant._is_request_confirmed_queued(claim):
-                    raise NoAnswerError(f"{claim.what}: no answer in time; nothing is held") from error
+                    raise claimant._no_answer_error(claim, "in time; nothing is held") from error
             raise LockTimeoutError(f"not all of {len(scopes)} locks were granted within {seconds:g} s") from error
         merge_fences(held.values())
         return tuple(held[scope] for scope in scopes)
