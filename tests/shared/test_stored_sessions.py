@@ -66,6 +66,23 @@ def test_other_and_interrupted_programs_do_not_wait_and_end_no_session(tmp_path)
     run(tmp_path, USE + "with cc: raise KeyboardInterrupt", -signal.SIGINT)
     run(tmp_path, USE + "raise KeyboardInterrupt", -signal.SIGINT)
     run(tmp_path, ASYNC_USE.format("async with asyncio.timeout(0.1), cc: await asyncio.sleep(9)"), 1)
+    run(tmp_path, ASYNC_USE.format("async with cc: raise KeyboardInterrupt"), -signal.SIGINT)
+    check_locked(tmp_path, True)
+
+
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize(
+    "program", [USE + "cc.close()", USE, ASYNC_USE.format("await cc.close()")], ids=["close", "exit", "asyncio"]
+)
+def test_ctrl_c_ends_a_wait_that_has_begun(tmp_path, program):
+    kill_holder(tmp_path, "session_timeout=30")
+    interrupt_at_the_log_line = (
+        "import logging, signal\n"
+        "log = logging.getLogger('copycat.raft.server.stored_sessions')\n"
+        "log.addFilter(lambda _: os.kill(os.getpid(), signal.SIGINT))\n"
+    )
+    # Python ignores an exception in an exit hook.
+    run(tmp_path, interrupt_at_the_log_line + program, 0 if program is USE else -signal.SIGINT)
     check_locked(tmp_path, True)
 
 

@@ -49,10 +49,12 @@ class StoredSessions:
             self._resource_ids.add(resource_id)
 
     async def wait(self) -> None:
-        """Wait until the holders of the program's resources have reconnected or expired, unless it was cancelled."""
+        """Wait until the holders of the program's resources have reconnected or expired, unless it is interrupted."""
+        is_interrupted = is_cancelled() or isinstance(sys.exception(), KeyboardInterrupt)
         try:
-            for backoff in () if is_cancelled() else self._pauses():
-                await backoff.pause()
+            if not is_interrupted:
+                for backoff in self._pauses():
+                    await backoff.pause()
         finally:
             self.forget()
 
@@ -71,6 +73,7 @@ class StoredSessions:
             self.forget()
 
     def _pauses(self) -> Iterator[Backoff]:
+        """Yield a backoff to pause with for as long as the program should wait, and log the reason."""
         backoff = Backoff(0.005, 0.1)
         is_logged = False
         while (age_ms := self._driver.now_ms() - self._opened_ms) < RUN_MS_MAX and (holder := self._first_holder()):
