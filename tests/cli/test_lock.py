@@ -10,7 +10,7 @@ from subprocess import Popen
 import pytest
 
 from copycat import open as open_copycat
-from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedReadWriteLock
+from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedLocks, DistributedReadWriteLock
 from copycat.handle import Copycat
 from copycat.io.storage.storage import find_lock_holder
 from copycat.testing.processes import free_ports
@@ -215,6 +215,8 @@ async def test_lock_command_supports_elections_read_write_locks_and_semaphores(c
     status, _, error = await run(tmp_path, "gpus", "--", "true")
     assert status == 125
     assert "--limit N" in error
+    await cc.create("orders", DistributedLocks)
+    assert "would not exclude" in (await run(tmp_path, "orders", "--", "true"))[2]
 
 
 @pytest.mark.long

@@ -12,7 +12,8 @@ from subprocess import PIPE, Popen
 
 import pytest
 
-from copycat.cli.lock import ChildProgram
+from copycat.cli.child_program import ChildProgram
+from copycat.util.system.watchdog import FORWARDING_SECONDS
 from tests.cli.support import wait_until
 
 pytestmark = pytest.mark.posix
@@ -103,6 +104,8 @@ async def test_program_is_terminated_even_if_the_terminating_task_is_cancelled(t
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog adopt descendants")
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(3)
 @linux_only
 @pytest.mark.parametrize("form", ["timeout 100 {}; true", "trap 'exit 0' TERM HUP; (setsid {} &); sleep 100 & wait"])
 @pytest.mark.parametrize("way", ["SIGTERM", "SIGHUP", "terminate"])
@@ -120,6 +123,7 @@ async def test_descendants_in_other_groups_end_with_the_program(tmp_path: Path, 
         assert bystander.poll() is None
 
 
+@pytest.mark.slow
 async def test_child_that_is_cleaning_up_is_awaited_and_gets_no_second_sigterm(tmp_path: Path) -> None:
     noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
     handler = f"trap - TERM; sleep 0.3; touch {cleaned}; exit"
@@ -144,23 +148,67 @@ async def test_daemon_survives_a_normal_exit(tmp_path: Path, end: str, status: i
 
 @pytest.mark.slow
 @linux_only
-@pytest.mark.parametrize("is_lock_lost", [False, True])
-async def test_stop_of_all_processes_has_no_time_limit_while_the_lock_lasts(tmp_path: Path, is_lock_lost: bool) -> None:
+@pytest.mark.parametrize(("is_lock_lost", "is_command_late"), [(False, False), (True, False), (False, True)])
+async def test_stop_of_all_processes_has_no_time_limit_while_the_lock_lasts(
+    tmp_path: Path, is_lock_lost: bool, is_command_late: bool
+) -> None:
     noted, cleaned = tmp_path / "pids", tmp_path / "cleaned"
     handler = f"trap - TERM; until [ -e {tmp_path}/go ]; do sleep 0.05; done; touch {cleaned}; exit"
     step = f"""setsid sh -c 'trap "{handler}" TERM; echo $$ >> {noted}; while :; do sleep 0.05; done'"""
     with running(f"echo $PPID > {noted}; {step}; true", patience=0.1) as program:
         pids = await pids_in(noted, 2)
-        program.send_signal(signal.SIGTERM)  # systemd signals the main process first
-        await asyncio.sleep(0.02)
+        if not is_command_late:
+            program.send_signal(signal.SIGTERM)  # systemd signals the main process first
+            await asyncio.sleep(0.02)
         for pid in pids:
             os.kill(pid, signal.SIGTERM)
-        assert await program.wait(1) is None
+        if is_command_late:
+            await asyncio.sleep(0.2)
+            program.send_signal(signal.SIGTERM)
+        assert await program.wait(1 if is_lock_lost else FORWARDING_SECONDS + 0.5) is None
         if is_lock_lost:
             await program.terminate()
         (tmp_path / "go").touch()
         assert await program.wait() == 143
         assert cleaned.exists() != is_lock_lost
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["TERM", "HUP", "USR1"])
+async def test_signal_to_the_parent_reaches_the_program(name: str) -> None:
+    with running(f"trap 'exit 7' {name}; kill -{name} $PPID; while :; do sleep 0.05; done") as program:
+        assert await program.wait() == 7
+
+
+@pytest.mark.long
+@linux_only
+async def test_sigterm_to_the_parent_ends_the_whole_job(tmp_path: Path) -> None:
+    noted = tmp_path / "pids"
+    with running(f"""timeout 600 sh -c "echo \\$$ > {noted}; kill $PPID; exec sleep 600"; true""") as program:
+        assert await program.wait() == 143
+        assert not is_there(*await pids_in(noted, 1))
+
+
+@pytest.mark.slow
+async def test_signal_to_both_the_command_and_the_parent_is_forwarded_once(tmp_path: Path) -> None:
+    noted = tmp_path / "pids"
+    traps = f"trap 'echo $$ >> {noted}' USR1; trap exit USR2"
+    with running(f"{traps}; kill -USR1 $PPID; while :; do sleep 0.05; done") as program:
+        once = await pids_in(noted, 1)
+        program.send_signal(signal.SIGUSR1)
+        program.send_signal(signal.SIGUSR2)
+        await program.wait()
+    assert await pids_in(noted, 1) == once
+
+
+@pytest.mark.slow
+async def test_ignored_signal_stays_ignored_as_under_nohup() -> None:
+    previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with running("kill -HUP $PPID $$; exit 7") as program:
+            assert await program.wait() == 7
+    finally:
+        signal.signal(signal.SIGHUP, previous)
 
 
 async def test_program_starts_after_the_installation_was_removed(tmp_path: Path, monkeypatch) -> None:
@@ -182,7 +230,7 @@ async def test_python_variables_reach_only_the_program(monkeypatch, capfd) -> No
 
 HOLDER = """
 import asyncio, os, sys
-from copycat.cli.lock import ChildProgram
+from copycat.cli.child_program import ChildProgram
 
 async def main():
     program = ChildProgram(["sh", "-c", sys.argv[1]], dict(os.environ), 0.1)
@@ -234,7 +282,7 @@ def test_program_runs_while_many_files_are_open() -> None:
 
 SUSPENDED = """
 import asyncio, os, signal, sys
-from copycat.cli.lock import ChildProgram
+from copycat.cli.child_program import ChildProgram
 
 async def main():
     program = ChildProgram(["sh", "-c", "read name; exit 7"], dict(os.environ), 0.1)

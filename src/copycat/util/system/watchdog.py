@@ -6,7 +6,11 @@ ended exactly when the watchdog has no children. On other systems, the job is th
 The watchdog reads three lines of hexadecimal words from one pipe: the grace period and the arguments, the names of the
 environment variables, and their values. Each further byte is a signal to forward. To another pipe, the watchdog writes
 lines: the program's process id or a negated errno, each wait status of a stop, and the final wait status.
-It runs as a script with all signals blocked, and imports only the standard library.
+It starts as a script with all signals blocked, and imports only the standard library.
+
+The watchdog also forwards the signals that it gets itself, as from `kill $PPID`. If both it and `copycat lock` get
+SIGTERM, a service manager is stopping all processes. The manager has its own time limit, so the watchdog then only
+waits for the job, as long as the lock is held.
 
 Source: prctl(2), proc(5).
 """
@@ -22,7 +26,10 @@ END_JOB = 0
 """The byte that tells the watchdog to terminate the job. The end of the pipe has the same effect."""
 
 SERVICE_STOP_SECONDS = 0.5
-"""How much later than `copycat lock` the watchdog may get the SIGTERM of a service manager."""
+"""How long after the program's exit the SIGTERM of a service manager may reach the watchdog."""
+
+FORWARDING_SECONDS = 2.0
+"""How long `copycat lock` may take, on a busy host, to pass on a signal that was sent to both processes."""
 
 POLL_SECONDS = 0.02
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
@@ -39,14 +46,6 @@ def become_subreaper() -> bool:
             prctl(PR_SET_NAME, b"lock-watchdog")  # so that `killall -9 python` leaves it to end the job
             return not prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     return False
-
-
-def is_service_stopping() -> bool:
-    """Return whether the watchdog has itself got SIGTERM, which a service manager sends to all processes at once.
-
-    The manager has its own time limit, so the watchdog only waits for the job, as long as the lock is held.
-    """
-    return signal.SIGTERM in signal.sigpending()
 
 
 def find_descendants() -> dict[int, int]:
@@ -70,44 +69,61 @@ class Job:
         self._grace_seconds = grace
         self._is_subreaper = become_subreaper()
         self._status: int | None = None
+        self._exited_at = 0.0
+        # When each signal was last sent to the program, to `copycat lock`, and to the watchdog.
         self._forwarded_at: dict[int, float] = {}
+        self._command_signalled_at: dict[int, float] = {}
+        self._watchdog_signalled_at: dict[int, float] = {}
         ignored = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGTTOU)  # by Python, or by `copycat lock`
         self._pid = os.posix_spawnp(arguments[0], arguments, environment, setpgroup=0, setsigdef=ignored, setsigmask=())
         report(reports, self._pid)
 
-    def run(self, commands: int, child_events: int) -> None:
+    def run(self, commands: int, own_signals: int) -> None:
         """Forward signals until the program exits. Unless it ends normally, terminate the rest of the job."""
         poller = select.poll()
-        for descriptor in (commands, child_events):
+        for descriptor in (commands, own_signals):
             poller.register(descriptor, select.POLLIN)
-        while self._reap() and (self._status is None or self._may_service_be_stopping()):
-            if not (ready := dict(poller.poll(None if self._status is None else POLL_SECONDS * 1000))):
+        while self._reap():
+            ready = dict(poller.poll(None if self._status is None else POLL_SECONDS * 1000))
+            if commands in ready:
+                if (number := int.from_bytes(os.read(commands, 1))) == END_JOB:
+                    break
+                self._forward(number, self._command_signalled_at, self._watchdog_signalled_at)
                 continue
-            if commands not in ready:
-                os.read(child_events, 4096)
-            elif (number := int.from_bytes(os.read(commands, 1))) == END_JOB:
+            for number in os.read(own_signals, 4096) if ready else ():
+                if number != signal.SIGCHLD:
+                    self._forward(number, self._watchdog_signalled_at, self._command_signalled_at)
+            if self._status is not None and not self._may_service_be_stopping():
                 break
-            elif self._status is None:
-                self._forwarded_at[number] = time.monotonic()
-                # SIGUSR1 and SIGUSR2 would kill any subprocess that has no handler for them.
-                send(self._pid if number in (signal.SIGUSR1, signal.SIGUSR2) else -self._pid, number)
         if not self._has_ended_normally():
             self._terminate()
         report(self._reports, self._status or 0)
 
+    def _forward(self, number: int, receiver_times: dict[int, float], other_times: dict[int, float]) -> None:
+        """Record that one of the two processes got a signal. Forward it, unless the other process has just got it."""
+        now = receiver_times[number] = time.monotonic()
+        is_duplicate = number in other_times and now < other_times[number] + FORWARDING_SECONDS
+        if self._status is None and not is_duplicate:
+            self._forwarded_at[number] = now
+            # SIGUSR1 and SIGUSR2 would kill any subprocess that has no handler for them.
+            send(self._pid if number in (signal.SIGUSR1, signal.SIGUSR2) else -self._pid, number)
+
     def _may_service_be_stopping(self) -> bool:
-        at = self._forwarded_at.get(signal.SIGTERM)
-        return is_service_stopping() or (at is not None and time.monotonic() < at + SERVICE_STOP_SECONDS)
+        """Return whether both processes have got SIGTERM, or may yet get it. The program must have exited."""
+        now = time.monotonic()
+        if (signalled_at := self._watchdog_signalled_at.get(signal.SIGTERM)) is not None:
+            return signal.SIGTERM in self._command_signalled_at or now < signalled_at + FORWARDING_SECONDS
+        return not self._has_ended_normally() and now < self._exited_at + SERVICE_STOP_SECONDS
 
     def _has_ended_normally(self) -> bool:
-        if self._status is None or signal.SIGTERM in self._forwarded_at or is_service_stopping():
+        if self._status is None or signal.SIGTERM in self._command_signalled_at | self._watchdog_signalled_at:
             return False
         if os.WIFSIGNALED(self._status) and os.WTERMSIG(self._status) != signal.SIGPIPE:  # as after `| head`
             return False
         # A program may survive these signals, for example to reload its settings, and succeed much later.
         survivable = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
         if times := [at for number, at in self._forwarded_at.items() if number in survivable]:
-            return self._status == 0 and time.monotonic() > max(times) + self._grace_seconds
+            return self._status == 0 and self._exited_at > max(times) + self._grace_seconds
         return os.WEXITSTATUS(self._status) != 128 + signal.SIGINT  # Ctrl-C goes directly to the terminal's owner
 
     def _terminate(self) -> None:
@@ -146,6 +162,7 @@ class Job:
                     report(self._reports, status)
                 elif pid == self._pid:
                     self._status = status
+                    self._exited_at = time.monotonic()
         return False
 
 
@@ -164,15 +181,25 @@ def report(descriptor: int, number: int) -> None:
         os.write(descriptor, b"%d\n" % number)
 
 
+def receive_signals() -> int:
+    """Unblock SIGCHLD and the signals to forward, and return a pipe that gets the number of each signal as a byte."""
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    forwarded = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+    # An ignored signal, as under `nohup`, must stay ignored, so that the program inherits that setting.
+    numbers = [signal.SIGCHLD, *(each for each in forwarded if signal.getsignal(each) is not signal.SIG_IGN)]
+    for number in numbers:
+        signal.signal(number, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
+    return reader
+
+
 def main(commands: int, reports: int, fallback: int) -> None:
     """Start and supervise one job. The arguments are the descriptors of pipes. `fallback` is only kept open."""
     for descriptor in (commands, reports, fallback):
         os.set_inheritable(descriptor, False)
-    child_events, wakeup = os.pipe()
-    os.set_blocking(wakeup, False)
-    signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+    own_signals = receive_signals()
     with open(commands, encoding="ascii") as pipe:
         (grace, *arguments), names, values = ([*map(bytes.fromhex, next(pipe).split(",")[:-1])] for _ in range(3))
         try:
@@ -180,7 +207,7 @@ def main(commands: int, reports: int, fallback: int) -> None:
         except OSError as error:
             report(reports, -(error.errno or 0))
         else:
-            job.run(commands, child_events)
+            job.run(commands, own_signals)
 
 
 if __name__ == "__main__":
