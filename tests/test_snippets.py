@@ -88,7 +88,8 @@ async def test_snippets_on_resource_pages_run(page: str, deeds: set[str]) -> Non
         await mail.put("Dear ann")
         async with workers.join("w1", "here") as names["team"]:
             for block in blocks(path)[1:]:
-                await run(block, name(path), names, flags)
+                if "signal.signal(" not in block:  # tests/blocking/test_finished_jobs.py runs that worker
+                    await run(block, name(path), names, flags)
 
     assert deeds <= set(done)
 

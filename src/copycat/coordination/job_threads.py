@@ -105,9 +105,12 @@ def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
     def warn() -> None:
         if grant._holder is not None:
             path = grant._owner.path
-            _log.warning(
-                "%r: still waiting for the job's thread, which should return once `lost`", path, extra={"path": path}
+            advice = (
+                "which may finish, because there is no shutdown_timeout: set one, so that the job sees `lost` after it"
+                if grant._loss_reason is None
+                else "which should return once `lost`"
             )
+            _log.warning("%r: still waiting for the job's thread, %s", path, advice, extra={"path": path})
 
     return grant._loop.call_later(LONG_WAIT_SECONDS, warn)
 
