@@ -36,10 +36,11 @@ class Site:
         self.sent = []
         self.beats = []
 
-    def beat(self, *names, main="shop", **settings):
+    def beat(self, *names, main="shop", hour=None, **settings):
         app = celery.Celery(main, broker=self.url, set_as_current=False)
-        app.now = lambda: self.now
-        entries = {name: {"task": "work", "schedule": timedelta(days=1)} for name in names}
+        app.now = lambda: self.now.astimezone(app.timezone)
+        daily = timedelta(days=1) if hour is None else celery.schedules.crontab(minute=0, hour=hour)
+        entries = {name: {"task": "work", "schedule": daily} for name in names}
         app.conf.update(beat_schedule=entries, result_expires=None, **settings)
         beat = Beat(app)
         beat.log = self.sent
@@ -66,7 +67,7 @@ class Site:
 
 @pytest.fixture
 def site(place, url):
-    for path in (schedule.LAST_SENT_PATH, schedule.ENTRY_OWNERS_PATH):
+    for path in (schedule.LAST_SENT_PATH, schedule.ENTRY_OWNERS_PATH, schedule.ENTRY_ZONES_PATH):
         place.handle(path, DistributedMap).clear()
     site = Site(url)
     yield site
@@ -204,6 +205,53 @@ def test_outage_during_beat_takeover_does_not_resend_entry(site, monkeypatch):
     fail_once(monkeypatch, "get_many")
 
     assert site.run(second) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", ["restart", "standby", "outage"])
+@pytest.mark.parametrize(
+    ("zone", "changed_at", "next_hour"),
+    [("America/New_York", 12, 32), ("America/New_York", 5, 8), ("Asia/Tokyo", 20, 42)],
+)
+def test_crontab_entry_is_timed_from_the_takeover_in_a_new_zone(site, monkeypatch, start, zone, changed_at, next_hour):
+    old = site.beat("invoices", hour=3)
+    new = site.beat("invoices", hour=3, timezone=zone)
+    site.now = START + timedelta(hours=3)
+    assert [site.run(old), site.run(new)] == [["invoices"], []]
+    old.close()
+    site.now = START + timedelta(hours=changed_at)
+    if start == "restart":
+        new = site.beat("invoices", hour=3, timezone=zone)
+    elif start == "outage":
+        fail_once(monkeypatch, "put")
+
+    assert site.run(new) == []
+    site.now = START + timedelta(hours=next_hour, minutes=-1)
+    assert site.run(new) == []
+    new.close()
+    site.now += timedelta(minutes=30)
+    assert site.deploy("invoices", hour=3, timezone=zone) == ["invoices"]
+
+
+@pytest.mark.slow
+def test_new_zone_does_not_delay_an_interval(site):
+    site.deploy("report")
+    site.advance(1)
+
+    assert site.deploy("report", timezone="Asia/Tokyo") == ["report"]
+
+
+@pytest.mark.slow
+def test_missing_zone_is_no_change_and_a_removed_entry_loses_its_zone(site, place):
+    zones = place.handle(schedule.ENTRY_ZONES_PATH, DistributedMap)
+    site.deploy("invoices", hour=3, timezone="Asia/Tokyo")
+    zones.clear()
+    site.advance(1)
+
+    assert site.deploy("invoices", hour=3, timezone="Asia/Tokyo") == ["invoices"]
+    assert dict(zones.items()) == {"invoices": "Asia/Tokyo"}
+    site.deploy()
+    assert zones.size() == 0
 
 
 OLD_BEAT = """

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from billiard.process import current_process
 from celery import Celery, beat
+from celery.schedules import crontab
 
 from copycat.blocking import DistributedLock, DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, LockTimeoutError, NoAnswerError
@@ -28,6 +29,7 @@ _log = logging.getLogger(__name__)
 LOCK_PATH: Final = "celery/beat"
 LAST_SENT_PATH: Final = "celery/sent"
 ENTRY_OWNERS_PATH: Final = "celery/owners"
+ENTRY_ZONES_PATH: Final = "celery/zones"
 
 LOCK_POLL_SECONDS: Final = 1.0
 """The interval at which a standby beat tries to acquire the scheduler lock."""
@@ -129,9 +131,15 @@ class Scheduler(beat.Scheduler):
         """The map from each schedule entry to the applications that define it. An empty list marks a removed entry."""
         return self._location.handle(ENTRY_OWNERS_PATH + self._path_suffix, DistributedMap[str, list[str]])
 
+    @property
+    def _entry_zones(self) -> DistributedMap[str, str]:
+        """The map from each crontab entry to the time zone in which it was last scheduled."""
+        return self._location.handle(ENTRY_ZONES_PATH + self._path_suffix, DistributedMap[str, str])
+
     def _load_last_sent_times(self) -> None:
         """Read when each entry was last sent, and record which entries were added to or removed from the schedule."""
         entries = {stored_key(name): entry for name, entry in self.schedule.items()}
+        self._apply_zone_changes({key: each for key, each in entries.items() if isinstance(each.schedule, crontab)})
         sent = self._last_sent_times.get_many(entries)
         owners = dict(self._entry_owners.items())
         for key, entry in entries.items():
@@ -151,12 +159,34 @@ class Scheduler(beat.Scheduler):
         self._heap = None  # Celery rebuilds the heap from the loaded times
         self._loaded_entry_names = set(self.schedule)
 
+    def _apply_zone_changes(self, entries: dict[str, beat.ScheduleEntry]) -> None:
+        """Store the time zones of crontab entries, and time each entry from now on if its zone has changed.
+
+        Otherwise the same hour of the new zone would count as missed, and the entry would be sent again at once. An
+        entry without a stored zone is new, or comes from an earlier release, and counts as unchanged.
+        """
+        stored_zones = self._entry_zones.get_many(entries) if entries else {}
+        for key, entry in entries.items():
+            zone = str(entry.schedule.tz).partition(" at 0x")[0]  # a default `repr` differs in each process
+            previous = stored_zones.get(key)
+            if previous == zone:
+                continue
+            if previous is not None:
+                _log.warning(
+                    "the time zone of %r has changed from %s to %s, so it is timed from now", entry.name, previous, zone
+                )
+                self._last_sent_times.put(key, entry.default_now().astimezone(UTC), guard=self._lock_grant)
+            # Store the zone last, so that the next beat still sees the change if this beat is interrupted.
+            self._entry_zones.put(key, zone, guard=self._lock_grant)
+
     def _remove_entry_ownership(self, key: str, others: list[str]) -> None:
         """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
         # Keep the last-sent time for a while. Without it, a standby beat of release 0.9 would send the entry again when
         # it takes over.
         if not others and (when := self._last_sent_times.get(key)) is not None:
             self._last_sent_times.put(key, when, ttl=REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
+        if not others:
+            self._entry_zones.remove(key, guard=self._lock_grant)
         self._entry_owners.put(key, others, ttl=None if others else REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
 
     def _warn_about_unsent_entries(self) -> None:

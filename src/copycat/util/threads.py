@@ -27,6 +27,9 @@ Ts = TypeVarTuple("Ts")
 EXIT_WAIT_SECONDS: Final = 0.5
 """The total time that the process waits at exit for Copycat's threads to stop."""
 
+EXEC_WAIT_SECONDS: Final = 10.0
+"""How much longer `prepare_for_exec` waits for event loops and disk threads, which must not lose their descriptors."""
+
 START_POLL_SECONDS: Final = 0.05
 """How often `ManagedThread.start` checks that the new thread has not died, while waiting for it to begin running."""
 
@@ -206,9 +209,25 @@ class _ExitHook:
     def __del__(self) -> None:
         is_exit = self._was_called or not threading.main_thread().is_alive()  # not `atexit._clear()`
         if is_exit and self._process_id == os.getpid():
-            with ExitStack() as steps:  # so that Ctrl-C skips only the step that it interrupts
-                for step in [_stop_all_threads, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
-                    steps.callback(step)
+            _run_exit_steps()
+
+
+def _run_exit_steps() -> None:
+    with ExitStack() as steps:  # so that Ctrl-C skips only the step that it interrupts
+        for step in [_stop_all_threads, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
+            steps.callback(step)
+
+
+def prepare_for_exec() -> None:
+    """Close the blocking Copycats and stop Copycat's threads, as an exit does, before this process replaces itself."""
+    mark_process_exiting()
+    _run_exit_steps()
+    until = monotonic() + EXEC_WAIT_SECONDS
+    pauses = Backoff(0.001, 0.05)
+    for thread in threading.enumerate():
+        if isinstance(thread, ManagedThread) and thread.request_stop is not None:
+            while thread.is_alive() and not thread.is_parked and monotonic() < until:
+                pauses.sleep_blocking()
 
 
 def _install_exit_hook() -> None:
