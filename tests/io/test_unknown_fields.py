@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import itertools
+from typing import Annotated, Any, Generic, TypedDict, TypeVar
 
 import attrs
 import msgspec
@@ -10,6 +11,7 @@ import pydantic
 import pytest
 
 from copycat.collections import DistributedMap
+from copycat.io.serializer import Serializer
 from copycat.io.unknown_fields import _warn_of_guess
 from copycat.testing import Replicas, connect
 
@@ -153,3 +155,85 @@ async def test_transaction_follows_items_through_several_reads_and_writes(used_r
     await cc.transaction(run)
 
     assert await new.get(1) == score_in_place(team, None)[::-1]
+
+
+@dataclasses.dataclass
+class Leaf:
+    size: int = 0
+
+
+@dataclasses.dataclass
+class Branch:
+    branches: "list[Branch]"
+
+
+T = TypeVar("T", bound=Leaf)
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    content: T
+
+
+class Tagged(msgspec.Struct, tag=True, rename="kebab"):
+    first_leaf: Leaf | None = None
+
+
+class Other(msgspec.Struct, tag=True):
+    pass
+
+
+class Labelled(TypedDict):
+    leaf: Leaf
+
+
+NEWER_LEAF = {"size": 1, "color": "red"}
+
+
+@pytest.mark.parametrize(
+    ("hint", "stored"),
+    [
+        (Leaf | None, NEWER_LEAF),
+        (Leaf | int, NEWER_LEAF),
+        (Annotated[list[Leaf | None], "note"], [None, NEWER_LEAF]),
+        (dict[int, list[Leaf]], {1: [NEWER_LEAF]}),
+        (tuple[Leaf, ...], (NEWER_LEAF,)),
+        (tuple[int, Leaf], (1, NEWER_LEAF)),
+        (Branch, {"branches": [{"branches": [], "color": "red"}]}),
+        (Box[Leaf], {"content": NEWER_LEAF}),
+        (Box, {"content": NEWER_LEAF}),
+        (Tagged, {"type": "Tagged", "first-leaf": NEWER_LEAF}),
+        (Tagged | Other, {"type": "Other", "color": "red"}),
+        (Labelled, {"leaf": NEWER_LEAF}),
+        (pydantic.RootModel[list[Leaf]], [NEWER_LEAF]),
+    ],
+)
+async def test_unknown_field_is_found_in_each_kind_of_type(hint, stored):
+    cc = await connect(Replicas(DistributedMap))
+    untyped = await cc.create("it", DistributedMap)
+    await untyped.put(1, stored)
+
+    await (await cc.create("it", DistributedMap[int, hint])).update(1, lambda found: found)
+
+    assert await untyped.get(1) == stored
+
+
+@pytest.mark.parametrize("hint", [Any, list[Leaf]])
+def test_older_value_is_not_encoded_to_look_for_unknown_fields(hint, monkeypatch):
+    serializer = Serializer()
+    stored = serializer.encode_value([{}, {"size": 1}])
+    value = serializer.decode_value(stored, hint)
+    monkeypatch.setattr("copycat.io.values.ValueEncoding.encode", None)
+
+    assert serializer._track_unknown_fields(hint, stored, value) == []
+
+
+def test_unknown_field_of_a_class_that_is_registered_late_is_found_in_an_untyped_value():
+    newer = dataclasses.make_dataclass("Leaf", [("size", int), ("color", str)])
+    stored = Serializer().register(newer, id=2000).encode_value([newer(**NEWER_LEAF)])
+    serializer = Serializer()
+    assert not serializer._track_unknown_fields(Any, serializer.encode_value([]), [])
+
+    serializer.register(Leaf, id=2000)
+
+    assert serializer._track_unknown_fields(Any, stored, serializer.decode_value(stored))

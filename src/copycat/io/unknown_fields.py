@@ -1,6 +1,12 @@
 """Keeps the stored fields that this program's classes lack, when the program writes back a value that it has read.
 
-Another release of the program has written such fields. docs/how-to/store-your-own-types.md states the rule.
+Another release of the program has written such fields. Each record of the new value gets the unknown fields of:
+
+1. itself, if it is an object that the program has read, wherever it has moved;
+2. otherwise, in a list, an equal item that has left that list;
+3. otherwise, the record that was in its place. In a list, that is a guess, and is logged.
+
+The first rule needs the identities of the decoded objects, so a read records them before the program can move them.
 """
 
 import logging
@@ -8,30 +14,20 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from typing import Any
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
-from copycat.io.records import is_pydantic_class, is_root_model
+from copycat.io.records import field_types, is_pydantic_class, is_record, is_root_model, unwrap_alias
 from copycat.io.registry import type_name
 from copycat.io.values import ValueEncoding
+from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger("copycat.io.values")  # the name by which programs filter warnings about values
 
 _Trees = dict[Any, "ValueTree"]
-_encode_quickly = msgspec.msgpack.Encoder(enc_hook=lambda each: is_pydantic_class(type(each)) and vars(each)).encode
-
-
-def track(encoding: ValueEncoding, value: object, stored: bytes) -> list["ValueTree"]:
-    """Return the tree of a value that was just decoded from `stored`, or no tree if it has no unknown fields."""
-    with suppress(TypeError, ValueError, OverflowError):
-        if _encode_quickly(value) == stored:  # most values end here
-            return []
-    if encoding.try_encode(value) == stored:
-        return []
-    tree = ValueTree(encoding, value, stored)
-    return [tree] if any(each.unknown for each in tree) else []
 
 
 class ValueTree:
@@ -42,7 +38,9 @@ class ValueTree:
             encoding = encoding._model_encoding
             while is_root_model(type(value)) and encoding._registry.find_for_encoding(type(value)) is None:
                 value = value.root
-        self._encoding, self._value, self._data = encoding, value, data
+        self._encoding = encoding
+        self._value = value
+        self._data = data
         self._parts, self._encoded, self.unknown = encoding.split_value(value, data)
         self._children: _Trees = {
             name: ValueTree(encoding, part, self._encoded[name])
@@ -58,13 +56,20 @@ class ValueTree:
     def merge(self, earlier: list["ValueTree"]) -> bytes:
         """Return the encoding with the unknown fields of the `earlier` value that it comes from, or of the last one."""
         source = earlier[-1]
-        if len(earlier) > 1:
+        if len(earlier) > 1:  # a transaction has read or written the key several times
             source = max(reversed(earlier), key=lambda each: len(each._object_ids & self._object_ids))
         return self._merge(source, {id(each._value): each for tree in earlier for each in tree})
 
     def _merge(self, old: "ValueTree | None", received: _Trees) -> bytes:
+        """Return the encoding with unknown fields.
+
+        Args:
+            old: The part of the earlier value that this part replaces, if any.
+            received: All parts of the earlier values, by the id of their object.
+        """
         old = received.get(id(self._value), old)
-        origins, unknown = {}, {}
+        origins: _Trees = {}
+        unknown: dict[Any, bytes] = {}
         if old is not None and type(old._value) is type(self._value):
             origins = self._match_items(old, received) if type(self._value) in (list, tuple) else old._children
             unknown = {name: each for name, each in old.unknown.items() if name not in self._encoded}
@@ -91,7 +96,74 @@ class ValueTree:
 
     @cached_property
     def _object_ids(self) -> set[int]:
+        """The ids of all parts, which even an edited copy shares with its original. Unrelated values share ints."""
         return {id(part) for each in self for part in each._parts.values() if not isinstance(part, int | None)}
+
+
+class UnknownFieldFinder:
+    """Finds the stored values of one type that have unknown fields.
+
+    Every read of a transaction pays for this check, and few values have such fields. msgspec therefore first compares
+    the stored names with an outline of the type, without decoding the values of the fields.
+    """
+
+    def __init__(self, encoding: ValueEncoding, hint: TypeHint) -> None:
+        self._encoding = encoding
+        outline: Any = NoneType
+        if not encoding._registry.has_records():
+            with suppress(NameError, AttributeError, TypeError, ValueError):  # such as an unresolved annotation
+                outline = self._outline(hint, ())
+        self._check_names = msgspec.msgpack.Decoder(outline).decode
+
+    def track(self, value: object, stored: bytes) -> list[ValueTree]:
+        """Return the tree of a value that was just decoded from `stored`, or no tree if it has no unknown fields."""
+        try:
+            self._check_names(stored)
+        except msgspec.DecodeError:
+            if self._encoding.try_encode(value) != stored:
+                tree = ValueTree(self._encoding, value, stored)
+                return [tree] if any(each.unknown for each in tree) else []
+        return []
+
+    def _outline(self, hint: TypeHint, enclosing: tuple[TypeHint, ...]) -> Any:
+        """Return a type for msgspec that accepts no encoding of `hint` with unknown fields.
+
+        `Raw` accepts a part that cannot hold a record. `NoneType` refuses a part that needs the slower check.
+        """
+        if hint in enclosing:  # a recursive type
+            return NoneType
+        enclosing = (*enclosing, hint)
+        cls = get_origin(hint) or hint
+        if cls is Literal or hint is Ellipsis or hint is None:
+            return msgspec.Raw
+        if (aliased := unwrap_alias(hint)) is not hint:
+            return self._outline(aliased, enclosing)
+        is_union = cls in (Union, UnionType)
+        if not (is_union or isinstance(cls, type)):
+            return NoneType
+        if not is_union and is_record(cls):
+            return self._outline_record(cls, field_types(hint), enclosing)
+        arguments = get_type_hints(cls).values() if is_typeddict(cls) else get_args(hint)
+        parts = [self._outline(each, enclosing) for each in arguments if each is not NoneType]
+        if all(each is msgspec.Raw for each in parts):
+            return msgspec.Raw
+        if cls is list or cls is dict:
+            return cls[parts[0]] if cls is list else cls[Any, parts[-1]]
+        return parts[0] | None if is_union and len(parts) == 1 else NoneType
+
+    def _outline_record(self, cls: type, hints: dict[str, TypeHint], enclosing: tuple[TypeHint, ...]) -> Any:
+        if is_root_model(cls):
+            return NoneType
+        layout = self._encoding._record_layout(cls)
+        parts: dict[str, Any] = {name: msgspec.Raw for name, _ in layout.tag}
+        for attribute, name in layout.fields:
+            # A converter may turn an untyped field into a record.
+            parts[name] = NoneType if hints[attribute] is Any else self._outline(hints[attribute], enclosing)
+        names = {f"field_{number}": name for number, name in enumerate(parts)}  # a stored name may be no identifier
+        fields = [(attribute, parts[name], None) for attribute, name in names.items()]
+        return msgspec.defstruct(
+            "Outline", fields, rename=names, array_like=layout.is_array, forbid_unknown_fields=True
+        )
 
 
 def _take_equal_items(added: _Trees, removed: _Trees) -> _Trees:
