@@ -48,11 +48,13 @@ def resolve_prefix_argument(options: Namespace) -> None:
     options.prefix = options.prefix or ""
 
 
-def open_cluster_location(options: Namespace) -> AbstractAsyncContextManager[ConnectionInfo]:
+def open_cluster_location(
+    options: Namespace, *, must_exist: bool = False
+) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
     If the target is a shared directory, this process keeps the directory open within the context, and serves it if no
-    other process does.
+    other process does. With `must_exist`, a folder without data is an error, and does not become a new cluster.
     """
     location = parse_cluster_location(require_cluster_location(options))
     if isinstance(location, Servers):
@@ -61,7 +63,7 @@ def open_cluster_location(options: Namespace) -> AbstractAsyncContextManager[Con
     from copycat.cli.shared_directory import open_shared_directory
     from copycat.io.transport.tcp import TcpTransport
 
-    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources)
+    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources, must_exist=must_exist)
 
 
 def resolve_servers(target: str, tls: TlsSource | None) -> ConnectionInfo:

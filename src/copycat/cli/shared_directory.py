@@ -9,13 +9,21 @@ from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError, StorageError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
-from copycat.io.storage.metadata import Metadata, read_metadata_copies
+from copycat.io.storage.metadata import FILE_NAMES, Metadata, peek_metadata
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
-from copycat.io.transport.transport import Accept, Connection, FrameHandler, Server, Transport, TransportStatistics
+from copycat.io.transport.transport import (
+    Accept,
+    Connection,
+    DialError,
+    FrameHandler,
+    Server,
+    Transport,
+    TransportStatistics,
+)
 from copycat.opening import open
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
 from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
-from copycat.shared.holder import SHARED_SERVER_ADDRESS
+from copycat.shared.holder import SHARED_SERVER_ADDRESS, why_address_is_needed
 from copycat.util.address import Address
 
 
@@ -29,6 +37,7 @@ class SharedDirectoryClientTransport:
     """
 
     def __init__(self, directory: str, network: Transport) -> None:
+        self._directory = directory
         self._local_transport = make_socket_transport(f"{directory}/{SOCKET_FILE}")
         self._network_transport = network
         self._local_addresses = (SHARED_SERVER_ADDRESS, Address(STANDALONE_MEMBER.host, STANDALONE_MEMBER.port))
@@ -37,8 +46,14 @@ class SharedDirectoryClientTransport:
         self, address: Address, hello: bytes, handler: FrameHandler, *, timeout: float = 5.0
     ) -> Connection:
         """Connect through the local socket if `address` means the serving process, and over the network otherwise."""
-        transport: Transport = self._local_transport if address in self._local_addresses else self._network_transport
-        return await transport.connect(address, hello, handler, timeout=timeout)
+        if address not in self._local_addresses:
+            return await self._network_transport.connect(address, hello, handler, timeout=timeout)
+        try:
+            return await self._local_transport.connect(address, hello, handler, timeout=timeout)
+        except DialError as error:
+            if error.refused and (reason := why_address_is_needed(OsDisk(), self._directory)):
+                raise DialError(address, reason, refused=True) from error
+            raise
 
     async def listen(self, address: Address, accept: Accept, handler: FrameHandler) -> Server:
         """Listen on the network transport."""
@@ -56,12 +71,12 @@ class SharedDirectoryClientTransport:
 
 @asynccontextmanager
 async def open_shared_directory(
-    directory: str, network: Transport, resources: Sequence[str]
+    directory: str, network: Transport, resources: Sequence[str], *, must_exist: bool = False
 ) -> AsyncIterator[ConnectionInfo]:
     """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
 
     The command opens the directory like any program that shares it, so it can serve the directory itself if no other
-    process does, or if the serving process exits.
+    process does, or if the serving process exits. If the directory's cluster has other voters, it only connects.
 
     The command then uses a separate session, which other processes do not end early if this process is killed. This
     matters because a program that runs under a lock may outlive the command for a moment. Errors from `copycat.open`
@@ -69,11 +84,20 @@ async def open_shared_directory(
 
     Raises:
         SettingError: If the directory contains files that are not Copycat's.
+        StorageError: With `must_exist`, if the directory holds no cluster's data.
     """
     _require_data_directory(directory)
+    stored = peek_metadata(OsDisk(), directory)
+    if must_exist:
+        _require_cluster_data(directory, stored)
+    if why_address_is_needed(OsDisk(), directory):
+        # Opening would wait for a leader, regardless of the command's --timeout and --stale.
+        yield (
+            find_serving_process(directory, network) if _is_in_use(directory) else _connection_info(directory, network)
+        )
+        return
     # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
     # earlier release, or expire entries whose time should stand still.
-    stored = _read_metadata(directory)
     async with AsyncExitStack() as stack:
         try:
             with suppress_logging():
@@ -89,7 +113,7 @@ async def open_shared_directory(
             info = _connection_info(directory, network)
         # For example, the directory belongs to a member of a cluster.
         except (DirectoryInUseError, ForeignDirectoryError) as error:
-            if find_lock_holder(f"{directory}/{LOCK_FILE}") is None:
+            if not _is_in_use(directory):
                 raise ConnectError(
                     f"no process of this host has {directory} open, and a command cannot open it: {error}"
                 ) from error
@@ -97,13 +121,25 @@ async def open_shared_directory(
         yield info
 
 
-def _read_metadata(directory: str) -> Metadata | None:
-    """Return the directory's latest metadata, or None if it has none that can be read."""
+def _is_in_use(directory: str) -> bool:
     try:
-        copies = [each for each in read_metadata_copies(OsDisk(), directory).values() if each is not None]
-    except (OSError, StorageError):
-        return None  # opening the directory reports the error
-    return max(copies, key=lambda each: each.sequence, default=None)
+        return find_lock_holder(f"{directory}/{LOCK_FILE}") is not None
+    except OSError as error:
+        raise to_storage_error(directory, error) from error
+
+
+def _require_cluster_data(directory: str, stored: Metadata | None) -> None:
+    """Raise StorageError if opening the directory would form a new, empty cluster."""
+    if stored is None:
+        # If the files exist, opening the directory reports why they cannot be read.
+        has_data = any(os.path.exists(f"{directory}/{name}") for name in FILE_NAMES)
+    else:
+        has_data = bool(stored.cluster_id or stored.begins_with)
+    if not has_data:
+        raise StorageError(
+            f"{directory} has no metadata of a Copycat cluster, so nothing was written: check the path, and whether "
+            "its volume is mounted"
+        )
 
 
 def _require_data_directory(directory: str) -> None:
