@@ -229,8 +229,8 @@ async def test_import_state_supports_custom_state_machines() -> None:
     assert (done.resources, done.entries) == (3, 5)
     assert export(other_replicas)[1:] == lines[1:]
 
-    for merge in (False, True):  # nobody can tell what they hold
-        with pytest.raises(ResourceError, match=r"these resources already exist: 'shelf', 'tally'\. .* give --replace"):
+    for merge, advice in ((False, ".* give --replace"), (True, "(?!.*--replace)")):  # nobody can tell what they hold
+        with pytest.raises(ResourceError, match=rf"these resources already exist: 'shelf', 'tally'\. {advice}"):
             await import_state(other, file_of(lines), resources=[Shelf, Tally], merge=merge)
     assert export(other_replicas)[1:] == lines[1:]
     await import_state(other, file_of(lines), resources=[Shelf, Tally], replace=True)

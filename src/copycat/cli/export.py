@@ -64,8 +64,12 @@ OMITTED_DATA_LABELS: Final = {
     "elections": "elections",
     "topics": "topics",
     "timers": "timers of your own state machines",
+    "kept ids": "kept ids of finished queue items",
 }
 """The label in the summary for each category of data that an export omits."""
+
+OMITTED_RULES: Final = ("permissions", "revoked certificates", "quotas")
+"""The categories of `Export.left_out` that an operator must set up again in the importing cluster."""
 
 
 @Subcommand(
@@ -105,7 +109,7 @@ def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
 
 
 async def _fetch_backup(backup: str, options: Namespace) -> None:
-    async with open_cluster_location(options) as (members, way):
+    async with open_cluster_location(options, must_exist=True) as (members, way):
         await RaftClient(members, **way).backup(backup, timeout=options.timeout)
 
 
@@ -138,9 +142,15 @@ def format_summary(result: Export, options: Namespace) -> str:
         }
         return json.dumps({"path": options.output, **found})
     left_out = ", ".join(
-        f"{words} {result.left_out[each]:,}" for each, words in OMITTED_DATA_LABELS.items() if result.left_out[each]
+        f"{words} {result.left_out[each]:,}" for each, words in OMITTED_DATA_LABELS.items() if result.left_out.get(each)
     )
-    return (
+    summary = (
         f"{options.output or 'exported'}: the state at index {result.index}; resources {result.resources:,}, entries "
         f"{result.entries:,}" + (f"; left out: {left_out}" if left_out else "")
     )
+    if rules := [each for each in OMITTED_RULES if each in result.left_out]:
+        summary += (
+            f"\nnot exported: {', '.join(rules)}. Note them with `copycat access show` and `copycat quota`, and set "
+            "them up in the importing cluster before its programs start"
+        )
+    return summary

@@ -4,7 +4,6 @@ import asyncio
 import os
 import sys
 from argparse import Namespace
-from typing import Final
 
 from copycat.cli.command import (
     ADDRESSES_ARGUMENT,
@@ -25,12 +24,12 @@ from copycat.cli.files import rereadable_input_path
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
-from copycat.portable.importing import Import, describe_made_durable, import_state
+from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, describe_made_durable, import_state
 
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
     TLS_SETTING,
-    make_boolean_setting("merge", "overwrite existing entries, and keep the others"),
+    make_boolean_setting("merge", "overwrite existing entries, and keep the others; add all items to queues"),
     make_boolean_setting("replace", "clear the imported resources first", is_destructive=True),
     Setting(
         name="resources",
@@ -47,7 +46,7 @@ EPILOG = """\
 example: copycat import state.jsonl 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
 The whole file is verified before anything is written. Existing resources must be empty, or have no entries that are
-not in the file, unless --merge or --replace is given. An interrupted import can be repeated with the same command.
+not in the file, unless --merge or --replace is given. If it is interrupted, the command says how to continue.
 Resources that are not in the file are not changed.
 
 JSON: resources, entries and skipped.
@@ -56,14 +55,13 @@ exit status: 0 success; 1 failed (the message says whether any data was written)
 or did not respond.
 """
 
-RETRY_HINT: Final = "Run the same command again to continue: writing an entry twice is harmless"
-
 
 class ImportProgress:
     """Counts the imported entries, and shows the count on stderr if that is a terminal."""
 
     def __init__(self) -> None:
         self.entries_written = 0
+        self.advice: str | None = None  # what to say if the command ends early; None if nothing was written
 
     def update(self, written: int) -> None:
         self.entries_written = written
@@ -98,11 +96,12 @@ def import_(options: Namespace) -> int:
                 raise StorageError(f"{source} cannot be read: No such file or directory")
             done = asyncio.run(_import(options, source, progress))
     except KeyboardInterrupt:
-        print(f"interrupted. {RETRY_HINT}", file=sys.stderr)
+        print(f"interrupted. {progress.advice or 'Nothing was written'}", file=sys.stderr)
         raise
     except CopycatError as error:
-        if progress.entries_written:
-            error.args = (f"{error}. {progress.entries_written:,} entries or more are written. {RETRY_HINT}",)
+        if progress.advice:
+            written = f"{progress.entries_written:,} entries or more are written. " if progress.entries_written else ""
+            error.args = (f"{error}. {written}{progress.advice}",)
         raise
     finally:
         progress.clear()
@@ -119,12 +118,20 @@ async def _import(options: Namespace, source: str, progress: ImportProgress) -> 
         open_cluster_location(options) as (members, client_options),
         CopycatClient(members, timeout=options.timeout, **client_options) as client,
     ):
-        return await import_state(
-            client,
-            source,
-            merge=options.merge,
-            replace=options.replace,
-            resources=import_resource_classes(options.resources),
-            skip=options.skip,
-            on_progress=progress.update,
-        )
+        try:
+            done = await import_state(
+                client,
+                source,
+                merge=options.merge,
+                replace=options.replace,
+                resources=import_resource_classes(options.resources),
+                skip=options.skip,
+                on_progress=progress.update,
+            )
+        except BaseException as error:
+            # Ctrl-C arrives here as a cancellation, which `asyncio.run` replaces with an exception without the note.
+            notes = getattr(error, "__notes__", ())
+            progress.advice = next((note for note in notes if note.startswith(INCOMPLETE_NOTE_PREFIX)), None)
+            raise
+        progress.advice = "The import is complete: do not repeat it"
+        return done

@@ -18,6 +18,7 @@ lock. A session that an administrator ends is evicted in the same way.
 Source: protocol §5.10; docs/topics/security.md.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, islice
 from operator import itemgetter
@@ -512,7 +513,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if rights is not None and not rights.is_enforced and act in COMMANDS_OPEN_WHILE_PERMISSIONS_OFF:
             return None
         who = caller.name or "a caller without a certificate"
-        message = f"{who} may not do this: members, user admin, and who has the right to administer may"
+        right = "`backup`" if act == AdminCommand.BACKUP else "to administer"
+        message = f"{who} may not do this: members, user admin, and who has the right {right} may"
         return OperationFailure(PERMISSION_DENIED, message, Outcome.NOT_APPLIED)
 
     def _validate_grant(self, user: str, path: str, rights: int) -> tuple[str, str, int]:
@@ -677,6 +679,18 @@ class AccessMachine(StateMachine, name="copycat.access"):
                     self.evicted_sessions.add(session_id)
         self.is_used = True
         self.refresh_session_rights()
+
+
+def count_rules_in_snapshot(header: list[Any]) -> Counter[str]:
+    """Count the rules in the first snapshot part of the access state. Any mode but OFF counts as a permission."""
+    mode, grants, revoked, _history, *later = header
+    return Counter(
+        {
+            "permissions": sum(map(len, grants.values())) + (mode != Mode.OFF),
+            "revoked certificates": len(revoked),
+            "quotas": len(later[0]) if later else 0,
+        }
+    )
 
 
 class StrangersError(ConfigurationError):
