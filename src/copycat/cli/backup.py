@@ -32,7 +32,9 @@ from copycat.cli.files import is_stdout, stream_for_status_messages, writable_ou
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
-from copycat.errors import ConfigurationError, CopycatError, StorageError
+from copycat.errors import ConfigurationError, CopycatError, CorruptionError, StorageError
+from copycat.io.storage.snapshot_file import SnapshotFile, open_snapshot
+from copycat.io.storage.storage import ReadOnlyDisk
 from copycat.raft.client.backup import Backup
 from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 from copycat.raft.protocol.members import parse_servers
@@ -55,7 +57,7 @@ SETTINGS = (
         name="keep",
         metavar="N",
         parse=positive_integer,
-        help="with --every: how many backups to keep (default: 14); older backups are removed after each new backup",
+        help="with --every: how many backups to keep (default: 14), besides the last ones of earlier clusters",
     ),
 )
 
@@ -121,7 +123,7 @@ def _is_subset_of_members(candidate: str, members: str) -> bool:
 
 
 async def _take_backup(options: Namespace, path: str | Path) -> Backup:
-    async with open_cluster_location(options) as (members, client_options):
+    async with open_cluster_location(options, must_exist=True) as (members, client_options):
         return await RaftClient(members, **client_options).backup(path, force=options.force, timeout=options.timeout)
 
 
@@ -157,7 +159,7 @@ def _run_schedule(options: Namespace) -> int:
 
     async def publish_backup_status(note: BackupStatus) -> None:
         async with (
-            open_cluster_location(options) as (members, way),
+            open_cluster_location(options, must_exist=True) as (members, way),
             CopycatClient(members, timeout=options.timeout, **way) as client,
         ):
             await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])).set(note)
@@ -182,12 +184,18 @@ PARTIAL_FILE_PATTERN: Final = re.compile(rf"{COMPLETE_FILE_PATTERN.pattern}\.par
 
 WALL_CLOCK_POLL_SECONDS: Final = 60.0
 
+EARLIER_CLUSTERS_MAX: Final = 14
+"""How many earlier clusters keep their newest backup. A server without a volume forms a new cluster at each start."""
+
 FAILURES_BEFORE_NOTIFYING_CLUSTER: Final = 2
 """The number of consecutive failed backups after which the problem is reported to the cluster, not only logged."""
 
 
 class BackupSchedule:
     """Takes a backup into `directory` every `every_s` seconds, and retains the newest `keep` backups.
+
+    The newest backups of earlier clusters are retained, too. A server that has lost its data forms an empty cluster at
+    the same address, whose backups would otherwise replace all backups that have the data.
 
     Args:
         take_backup: Writes a backup to the given path, or raises CopycatError.
@@ -215,6 +223,7 @@ class BackupSchedule:
         self._retry_at = 0.0  # the earliest time of the next attempt after a failure
         # The start time of the newest backup that this process took.
         self._last_own_backup_time: datetime | None = None
+        self._cluster_id: bytes | None = None  # of that backup, whose file may have been moved elsewhere
 
     async def run(self) -> NoReturn:
         """Take backups on schedule until cancelled. A cancelled backup leaves no partial file."""
@@ -289,14 +298,46 @@ class BackupSchedule:
             new: The name of the backup that was just completed, which is never removed.
         """
         others = [name for name in self._list_files() if name != new]
-        for name in [
-            *others[: max(0, len(others) + 1 - self._backups_to_keep)],
-            *self._list_files(PARTIAL_FILE_PATTERN),
-        ]:
+        expired = others[: max(0, len(others) + 1 - self._backups_to_keep)]
+        files: dict[str, SnapshotFile] = {}  # oldest first; a backup that is dated in the future counts as old
+        retained = set[str]()
+        for name in sorted([*others, new], key=lambda name: name <= new):
+            try:
+                files[name] = open_snapshot(ReadOnlyDisk(), str(self._directory / name))
+            except (CorruptionError, FileNotFoundError):
+                continue  # nothing can be restored from it
+            except (CopycatError, OSError) as error:
+                _log.warning("%s is kept, because its cluster is not known: %s", name, error)
+                retained.add(name)
+        if (newest := files.pop(new, None)) is not None:
+            self._record_cluster(newest, previous=next(reversed(files.values()), None))
+        retained.update(self._last_backups_of_earlier_clusters(files))
+        for name in [*(each for each in expired if each not in retained), *self._list_files(PARTIAL_FILE_PATTERN)]:
             try:
                 (self._directory / name).unlink(missing_ok=True)
             except OSError as error:
                 _log.warning("an old backup cannot be removed: %s", error)
+
+    def _record_cluster(self, newest: SnapshotFile, previous: SnapshotFile | None) -> None:
+        """Remember the cluster of the `newest` backup, and warn if the backup before it was of another cluster."""
+        before = self._cluster_id or (previous.header.cluster_id if previous else None)
+        self._cluster_id = newest.header.cluster_id
+        if before and before != self._cluster_id:
+            _log.warning(
+                "the cluster has changed: %s is of cluster %s, and %s of cluster %s. That is expected after a restore. "
+                "Otherwise a server may have lost its data: check its volume and the addresses",
+                newest.path,
+                self._cluster_id.hex()[:8],
+                previous.path if previous and previous.header.cluster_id == before else "the previous backup",
+                before.hex()[:8],
+            )
+
+    def _last_backups_of_earlier_clusters(self, files: dict[str, SnapshotFile]) -> list[str]:
+        """Return the names of those `files`, given oldest first, that are retained for earlier clusters."""
+        newest_by_cluster = {file.header.cluster_id: name for name, file in files.items()}
+        names = [name for cluster_id, name in newest_by_cluster.items() if cluster_id != self._cluster_id]
+        # Age is no guide: after a series of empty clusters, the oldest backup is the one that has the data.
+        return sorted(names, key=lambda name: (files[name].size, name))[-EARLIER_CLUSTERS_MAX:]
 
 
 def _parse_backup_time(name: str) -> datetime | None:
