@@ -46,7 +46,7 @@ async def test_repair_saves_the_entries_before_the_corruption_as_a_restorable_ba
     saved = str(tmp_path / "saved")
     assert main(["repair", str(tmp_path / "a"), "--to", saved]) == 1
     told = capsys.readouterr().err
-    assert "something is lost" in told
+    assert "acknowledged writes may be lost" in told
     assert "give --accept-loss" in told
     assert not Path(saved).exists()
     assert main(["repair", str(tmp_path / "a"), "--to", saved, "--accept-loss", "--json"]) == 0

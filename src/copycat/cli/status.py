@@ -22,6 +22,7 @@ from copycat.cli.command import (
 )
 from copycat.cli.servers import require_cluster_location, resolve_servers
 from copycat.cli.text import format_table
+from copycat.io.transport.tcp import CERTIFICATE_REQUIRED_MESSAGE
 from copycat.raft.inquiry import (
     StatusByMember,
     fetch_cluster_status,
@@ -112,6 +113,8 @@ def _explain_unreachable(answer: StatusView) -> str:
     if reached_by := answer.get("reached_by"):
         who = f"{' and '.join(reached_by)} {'reach' if len(reached_by) > 1 else 'reaches'} it"
         return f"{who}, and this host does not: {answer['unreachable']}"
+    if CERTIFICATE_REQUIRED_MESSAGE in answer["unreachable"]:
+        return f"it runs, but shows its status only with --tls: {answer['unreachable']}"
     return f"unreachable: {answer['unreachable']}"
 
 

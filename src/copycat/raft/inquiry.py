@@ -556,7 +556,28 @@ def why_certificate_refused(answers: Mapping[str, StatusView]) -> str | None:
     return "".join(reasons[0][1:]) if reasons and all(label for _, label, _ in reasons) else None
 
 
+def _explain_lost_majority(answers: Mapping[str, StatusView]) -> str | None:
+    """Return the way out if so many voters have lost data that no election can succeed, and otherwise None."""
+    complete = [answer for answer in answers.values() if "members" in answer]
+    if not complete:
+        return None
+    furthest = max(complete, key=lambda answer: answer.get("last_index", 0))
+    voters = set(furthest["members"]) - set(furthest.get("passive", ()))
+    # A learner has this role, too. But it lists itself as one, and would vote after a promotion that it has missed.
+    without_vote = {
+        each["id"] for each in complete if each["role"] == "passive" and each["id"] not in each.get("passive", ())
+    }
+    if not without_vote or len(voters - without_vote) > len(voters) // 2:
+        return None
+    return (
+        f"data was rolled back or damaged at {', '.join(sorted(voters & without_vote))}, and the members that may "
+        'still vote are no majority. Waiting does not help: follow the runbook "Majority lost"'
+    )
+
+
 def _explain_no_leader(answers: Mapping[str, StatusView], newest: Sequence[StatusView]) -> str:
+    if way_out := _explain_lost_majority(answers):
+        return way_out
     if newest:
         return "; ".join(dict.fromkeys(str(answer.get("why_no_leader", WITHHELD_FIELD_TEXT)) for answer in newest))
     missing = "; ".join(f"{name}: {answer['unreachable']}" for name, answer in answers.items())

@@ -453,6 +453,6 @@ def _list_possible_losses(
         )
     return [
         *losses,
-        f"{shortfall}. Writes that the other members acknowledged after index {best.log_end.index} are lost, and "
-        "there is no way to tell how many there were",
+        f"{shortfall}. Any writes that the other members acknowledged after index {best.log_end.index} are lost, "
+        "and there is no way to tell whether there were any",
     ]
