@@ -282,6 +282,7 @@ PROBLEM_TITLES: Final = {
     "low_memory": "Memory limit reached at {member}",
     "states_differ": "The members do not hold the same data",
     "halted": "{member} halted",
+    "other_cluster": "Members of another cluster call {member}",
     "no_spare": "Writes work, but one more loss stops them",
     "unreachable": "{member} cannot be reached",
     "not_replaced": "A member was removed and not replaced",

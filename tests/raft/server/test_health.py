@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from copycat.access import Right
 from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.collections import DistributedMap
-from copycat.errors import OverloadedError
+from copycat.errors import HandshakeError, OverloadedError
 from copycat.handle import Copycat
 from copycat.io.transport.expiry import Expiry
 from copycat.io.transport.tls import TlsContexts
@@ -242,6 +242,14 @@ async def missing_replacement(cluster: SimulatedCluster, leader: str) -> AsyncIt
     cluster.membership.request_unchecked_change(Change.REMOVE, second)  # then it is alone on purpose
 
 
+@asynccontextmanager
+async def foreign_caller(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
+    hello = replace(server_of(cluster, followers(cluster, leader)[0]).identity.hello(), cluster_id=b"other" * 3 + b"!")
+    with pytest.raises(HandshakeError):
+        server_of(cluster, leader).links.incoming.process_member_hello(hello)
+    yield
+
+
 Fault = Callable[[SimulatedCluster, str], AbstractAsyncContextManager[None]]
 
 FAULTS: dict[str, Fault] = {
@@ -249,6 +257,7 @@ FAULTS: dict[str, Fault] = {
     "low_space": full_disk,
     "low_memory": full_memory,
     "states_differ": doubtful_states,
+    "other_cluster": foreign_caller,
     "no_spare": lost_member,
     "not_replaced": missing_replacement,
     "left_behind": absent_member,

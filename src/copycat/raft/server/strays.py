@@ -12,6 +12,9 @@ A member therefore rejects a lone peer that makes such a claim, unless the membe
 member halts only once a quorum of the peer's cluster has connected. That cluster can then still commit entries, so
 continuing would cause a split brain.
 
+The members of any other cluster, such as the predecessor of a restored cluster, never halt this member. But programs
+that list addresses of both clusters may write to either, so those callers are logged, and reported as a problem.
+
 Source: protocol §2.3.
 """
 
@@ -27,6 +30,7 @@ from copycat.raft.core.leader import Leader, last_quorum_contact_ms
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Hello
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.server.identity import Identity
 
 _log = logging.getLogger(__name__)
@@ -51,6 +55,9 @@ The wait starts at the peer's first handshake, and gives a real change time to r
 to date after the wait and still lacks the change, this cluster never committed the change.
 """
 
+FOREIGN_CALLERS_MAX: Final = 16
+"""How many members of other clusters are remembered and named at a time."""
+
 
 class _SuspectPeer(Struct):
     """The handshake times of a peer that may be left over from a former or copied cluster.
@@ -73,6 +80,7 @@ class StrayMemberFilter:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._suspect_peers: dict[tuple[bytes, str], _SuspectPeer] = {}  # by cluster and member id
+        self._last_hello_ms_by_foreign_caller: dict[str, int] = {}  # by description
         self._last_quorum_contact_ms: int | None = None
 
     def reject_leftover_peer(self, identity: Identity, hello: Hello) -> None:
@@ -91,7 +99,34 @@ class StrayMemberFilter:
         if hello.cluster_id == identity.cluster_id:
             self._check_own_cluster_peer(identity, hello)
         elif _is_from_former_cluster(identity, hello):
+            self._record_foreign_caller(hello)
             self._check_former_cluster_peer(identity, hello)
+        elif hello.cluster_id and self._record_foreign_caller(hello):  # `Identity.process_hello` refuses it
+            _log.warning(
+                "a stray member is refused: %s calls, and %s belongs to cluster %s",
+                _describe_foreign_caller(hello),
+                identity.member.id,
+                identity.short_cluster_id,
+            )
+
+    def describe_other_clusters(self) -> str | None:
+        """Return the text of the problem `other_cluster`, or None if no member of another cluster keeps calling."""
+        callers = sorted(self._recent_foreign_callers())
+        return f"another cluster calls: {'; '.join(callers)}" if callers else None
+
+    def _recent_foreign_callers(self) -> dict[str, int]:
+        since_ms = self._now_ms() - SUSPECT_PEER_RETENTION_MS
+        return {caller: ms for caller, ms in self._last_hello_ms_by_foreign_caller.items() if ms >= since_ms}
+
+    def _record_foreign_caller(self, hello: Hello) -> bool:
+        """Record a handshake from a member of another cluster, and return whether that caller is newly recorded."""
+        callers = self._recent_foreign_callers()
+        caller = _describe_foreign_caller(hello)
+        is_new = caller not in callers
+        if is_new and len(callers) >= FOREIGN_CALLERS_MAX:
+            return False
+        self._last_hello_ms_by_foreign_caller = callers | {caller: self._now_ms()}
+        return is_new
 
     def _check_former_cluster_peer(self, identity: Identity, hello: Hello) -> None:
         name = identity.member.id
@@ -187,6 +222,12 @@ class StrayMemberFilter:
         voters = set(hello.members) - set(hello.learners)
         calling = sum((hello.cluster_id, name) in self._suspect_peers for name in voters)
         return calling > 1 and calling >= quorum_size(len(voters))
+
+
+def _describe_foreign_caller(hello: Hello) -> str:
+    """Name the sender of `hello` with its address, because this cluster may have a healthy member with the same id."""
+    address = hello.places.get(hello.member_id, "an unknown address")
+    return escape_unprintable(f"{hello.member_id:.100} of cluster {hello.cluster_id.hex()[:8]} at {address:.300}")
 
 
 def _peer_rejection_error(caller: _SuspectPeer, why: str) -> HandshakeError:
