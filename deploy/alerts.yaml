@@ -66,7 +66,7 @@ groups:
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
       # Certificates that were made on the same day expire on the same day, which stops the whole cluster.
-      # A short-lived certificate always ends within 30 days, so its member decides whether the rotation is late.
+      # A short-lived certificate always expires within 30 days, so its member decides whether the rotation is late.
       - alert: CopycatCertificateEnds
         expr: >
           min by (namespace, cluster) (
@@ -76,7 +76,7 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}a certificate ends in {{ $value | humanizeDuration }}"
+          summary: "{{ with $labels.cluster }}{{ . }}: {{ end }}a certificate expires in {{ $value | humanizeDuration }}"
           runbook: docs/how-to/runbooks.md#certificate_ends
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/certificate_ends{{ end }}'
 

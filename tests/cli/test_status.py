@@ -171,13 +171,16 @@ def test_status_shows_certificate_expiry_and_connections_without_tls() -> None:
     members["b"] = {"unreachable": "connection refused"}
     assert format_certificate_lines(members) == ["certificates are good until 2028-12-18"]
 
-    soon = {"certificate_until": "2027-01-02", "certificate_problem": "the certificate of member c ends on 2027-01-02"}
+    soon = {
+        "certificate_until": "2027-01-02",
+        "certificate_problem": "the certificate of member c expires on 2027-01-02",
+    }
     members["c"] |= {"connections_unnamed": 2, **soon}
     assert format_certificate_lines(members) == [
         "certificates are good until 2027-01-02 (c), 2028-12-18 (a)",
         "connections without TLS: a 0, c 2",
     ]
-    assert format_cluster_status(summary(members)).endswith("\nc: the certificate of member c ends on 2027-01-02")
+    assert format_cluster_status(summary(members)).endswith("\nc: the certificate of member c expires on 2027-01-02")
 
 
 async def test_status_queries_discovered_members_and_keys_them_by_id(monkeypatch: pytest.MonkeyPatch) -> None:

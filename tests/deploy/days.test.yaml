@@ -59,7 +59,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, cluster: one}
             exp_annotations:
-              summary: "one: a certificate ends in 19d 22h 20m 0s"
+              summary: "one: a certificate expires in 19d 22h 20m 0s"
               runbook: docs/how-to/runbooks.md#certificate_ends
               runbook_url: http://a/runbooks/certificate_ends
     promql_expr_test:

@@ -218,8 +218,8 @@ def test_certificate_expiry_is_logged_daily_during_the_last_30_days(
             warned.append(hour)
             last_day = (now + timedelta(days=40)).date()
             assert caplog.records[0].getMessage() == (
-                f"{certificates.directory / 'a.pem'}: the certificate of member a ends on {last_day}: renew it where "
-                "ca.key is, with copycat certificates --members a --renew"
+                f"{certificates.directory / 'a.pem'}: the certificate of member a expires on {last_day}: renew it "
+                "where ca.key is, with copycat certificates --members a --renew"
             )
             caplog.clear()
     assert warned == [240, 264, 288]

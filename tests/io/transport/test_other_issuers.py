@@ -87,7 +87,7 @@ def test_short_lived_certificate_warns_only_when_its_rotation_is_late(
 def test_short_lived_certificate_does_not_hide_the_end_of_its_ca(tmp_path: Path) -> None:
     ca = Issued("ca", days=(-1000, 20))
     contexts = load_tls_contexts(Issued("a", ca, uri=MEMBER, days=(-0.1, 1)).write(tmp_path / "a.pem", ca))
-    assert f"the CA 'ca' of member a ends on {ca.last_day}" in str(contexts.renewal_advice(after(0)))
+    assert f"the CA 'ca' of member a expires on {ca.last_day}" in str(contexts.renewal_advice(after(0)))
 
 
 @pytest.mark.parametrize("first", ["servers", "clients"])
@@ -144,3 +144,25 @@ def test_other_ports_refuse_a_file_that_the_members_port_refuses(uri: str, start
     Issued("b", other, uri=uri, days=(start, 9)).write(file, other)
     credentials.reload_if_changed(force=True)
     assert credentials.context is first
+
+
+@pytest.mark.parametrize(
+    ("own_days", "ca_days", "reason"),
+    [
+        ((-9, -1), (-9, 9), "certificate expired"),
+        ((1, 9), (-9, 9), "not yet valid"),
+        ((-9, 9), (-9, -1), "'ca' expired"),
+    ],
+)
+def test_port_with_a_file_of_its_own_keeps_its_valid_certificate(own_days, ca_days, reason, tmp_path, caplog):
+    root = Issued("root")
+    file = Issued("etcd", root, uri="urn:etcd").write(tmp_path / "etcd.pem", root)
+    credentials = ThirdPartyServerCredentials(file)
+    before = credentials.context, credentials.expiries
+    ca = Issued("ca", days=ca_days)
+    Issued("etcd", ca, uri="urn:etcd", days=own_days).write(file, ca)
+
+    assert not credentials.reload_if_changed(force=True)
+    assert (credentials.context, credentials.expiries) == before
+    assert reason in caplog.text
+    assert ThirdPartyServerCredentials(file).expiries  # a start has no other certificate

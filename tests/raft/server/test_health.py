@@ -401,16 +401,16 @@ def test_expiry_of_etcd_certificate_is_reported_as_problem() -> None:
         health.certificate_expiry_getters["--etcd-tls"] = lambda: ending_at(ends_at)
         await asyncio.sleep(1)
         (problem,) = server.status().problems
-        assert problem.text.startswith("certificate: that of --etcd-tls ends on 20")
+        assert problem.text.startswith("certificate: that of --etcd-tls expires on 20")
         assert health.earliest_certificate_expiry == ends_at
         ends_at -= 21 * day
         await asyncio.sleep(1)
         (problem,) = server.status().problems
-        assert problem.text == "certificate: that of --etcd-tls has ended"
+        assert problem.text == "certificate: that of --etcd-tls has expired"
         assert server.status().why_not_ready is None  # clients of Copycat come in by another one
         health.certificate_expiry_getters["--etcd-tls"] = lambda: ending_at(ends_at, "clients")
         await asyncio.sleep(1)
-        assert server.status().problems[0].text == "certificate: that of the CA 'clients' of --etcd-tls has ended"
+        assert server.status().problems[0].text == "certificate: that of the CA 'clients' of --etcd-tls has expired"
         ends_at += 800 * day
         await asyncio.sleep(1)
         assert server.status().problems == []

@@ -37,6 +37,7 @@ class Expiry(Struct, frozen=True, kw_only=True):
     """The expiry of one certificate. Times are in seconds since 1970.
 
     Attributes:
+        valid_from: The start of the validity of a process's own certificate. It is 0 for a CA.
         ca_name: The name of the CA, or None for a process's own certificate.
         is_required: Whether a peer with the same trusted CAs verifies this certificate. It stops at the first trusted
             CA, but other clients may continue to the root.
@@ -44,6 +45,7 @@ class Expiry(Struct, frozen=True, kw_only=True):
 
     expires_at: int
     warns_at: int
+    valid_from: int = 0
     ca_name: str | None = None
     is_required: bool = True
 
@@ -86,7 +88,8 @@ def find_expiries(
         is_signed_by: Tests whether `own` can be verified against the given CA alone.
         has_clients_ca: Whether the unrelated CAs are those of the clients. The last of them to expire then counts.
     """
-    own_expiry = Expiry(expires_at=_end_time(own), warns_at=_warning_time(own))
+    valid_from = ssl.cert_time_to_seconds(own["notBefore"])
+    own_expiry = Expiry(expires_at=_end_time(own), warns_at=_warning_time(own), valid_from=valid_from)
     expiries = [own_expiry]
     remaining = _parse_authorities(presented, trusted)
     issuer = own["issuer"]

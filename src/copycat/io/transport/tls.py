@@ -271,9 +271,11 @@ class TlsContexts(Struct, frozen=True, kw_only=True):
         role = self.principal.role.value
         name = self.principal.name
         if due.ca_name is not None:
-            return f"the certificate of the CA {due.ca_name!r} of {role} {name} ends on {due.date}: {CA_RENEWAL_ADVICE}"
+            return (
+                f"the certificate of the CA {due.ca_name!r} of {role} {name} expires on {due.date}: {CA_RENEWAL_ADVICE}"
+            )
         return (
-            f"the certificate of {role} {name} ends on {due.date}: renew it where ca.key is, with "
+            f"the certificate of {role} {name} expires on {due.date}: renew it where ca.key is, with "
             f"copycat certificates --{role}s {name} --renew"
         )
 
@@ -343,7 +345,7 @@ class Credentials:
             return
         if self._reloader.reload_if_changed(force=force):
             self.contexts = self._reloader.last_loaded
-            log.info("%s was renewed, and is valid until %s", self._reloader.path, self.contexts.expiry_date)
+            log.info("%s was reloaded, and is valid until %s", self._reloader.path, self.contexts.expiry_date)
         now_ms = self.clock.wall_ms()
         advice = self.contexts.renewal_advice(now_ms)
         if advice is not None:
@@ -482,7 +484,7 @@ class ThirdPartyServerCredentials:
             context.set_alpn_protocols([*self._alpn_protocols])
         return context
 
-    def _load_context(self, path: Path, _before: ssl.SSLContext | None) -> ssl.SSLContext:
+    def _load_context(self, path: Path, before: ssl.SSLContext | None) -> ssl.SSLContext:
         context = self._new_context()
         if self._is_member_file:
             self._member_contexts = _reload_contexts(path, self._member_contexts)
@@ -492,8 +494,23 @@ class ThirdPartyServerCredentials:
         ):
             trusted = _read_trusted_certificates(path) if self._requests_client_certificate else []
             load_certificates(context, path, trusted)
-            self.expiries = _read_expiries(path, trusted, has_clients_ca=not self._is_member_file)
+            expiries = _read_expiries(path, trusted, has_clients_ca=not self._is_member_file)
+        # At the start there is no better certificate, and the problem `certificate_ends` reports an expired one.
+        if before is not None:
+            _require_valid_dates(path, expiries)
+        self.expiries = expiries
         return context
+
+
+def _require_valid_dates(path: Path, expiries: Sequence[Expiry]) -> None:
+    """Raise ConfigurationError if clients would refuse a certificate for its dates, or for those of its CAs."""
+    now = SystemClock().wall_ms() / 1000  # like OpenSSL, which checks the files of the other ports
+    for each in expiries:
+        subject = "the certificate" if each.ca_name is None else f"the certificate of the CA {each.ca_name!r}"
+        if each.is_required and each.expires_at < now:
+            raise ConfigurationError(f"{path} cannot be used for TLS: {subject} expired on {each.date}")
+        if now < each.valid_from:
+            raise ConfigurationError(f"{path} cannot be used for TLS: {subject} is not yet valid")
 
 
 class NotTlsError(ConnectionError):
