@@ -354,8 +354,16 @@ async def test_a_message_may_be_a_subclass_of_dict_or_empty(compare):
     await both.check("drain", 0, "thumbnails")
 
 
-@pytest.mark.parametrize("message", [None, "text", ["type"], {"__asgi_channel__": "x"}], ids=repr)
-async def test_invalid_message_is_rejected_as_on_redis(compare, message):
+@pytest.mark.parametrize("message", [None, "text", b"bytes", ["type"]], ids=repr)
+async def test_message_that_is_no_dict_arrives_as_in_the_pubsub_layer_of_redis(compare, message):
+    layer = (await compare()).copycat
+    for channel in (Socket(0), Socket(1), "thumbnails"):
+        await layer.send(0, channel, message)
+        assert await layer.drain(0, channel) == [message]
+
+
+async def test_reserved_key_is_rejected_as_on_redis(compare):
+    message = {"__asgi_channel__": "x"}
     both = await compare()
     for channel in (Socket(0), Socket(1), "thumbnails"):
         assert await both.check("send", 0, channel, message) is AssertionError

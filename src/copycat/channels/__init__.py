@@ -111,7 +111,7 @@ class Layer(BaseChannelLayer):
             ChannelFull: If the channel is full, or the cluster is out of space.
             MessageTooLarge: If the message goes to another process or a queue, and is larger than 1 MiB.
         """
-        _check_message(message, dict)
+        _check_message(message)
         channel = self._validate_channel_name(channel)
         router = await self._get_router()
         owner = owning_process_id(channel)
@@ -194,7 +194,7 @@ class Layer(BaseChannelLayer):
             MessageTooLarge: If the message is larger than 1 MiB.
         """
         group = self._validate_group_name(group)
-        _check_message(message, Mapping)
+        _check_message(message)
         router = await self._get_router()
         message = router.normalize_message(message)
         with _translate_errors(group):
@@ -205,11 +205,9 @@ class Layer(BaseChannelLayer):
                     _log.info("channel %s is full, so its copy of a message to group %s was dropped", channel, group)
 
 
-def _check_message(message: Mapping[str, Any], expected_type: type) -> None:
-    """Raise AssertionError for an invalid message, as other channel layers do."""
-    if not isinstance(message, expected_type):
-        raise AssertionError(f"a message must be a dict, not {type(message).__name__}")
-    if "__asgi_channel__" in message:
+def _check_message(message: object) -> None:
+    """Raise AssertionError for a reserved key. As in the pub/sub layer of Redis, a message need not be a dict."""
+    if isinstance(message, Mapping) and "__asgi_channel__" in message:
         raise AssertionError("Channels reserves the key '__asgi_channel__': remove it from the message")
 
 

@@ -226,7 +226,8 @@ class Router:
 
     def normalize_message(self, message: Mapping[str, Any]) -> Message:
         """Return a copy of a message, converted to the types that the cluster can transport."""
-        return _normalize(message, self._is_application_type)
+        normalized: Message = _normalize(message, self._is_application_type)
+        return normalized
 
     def _is_application_type(self, cls: type) -> bool:
         """Whether the application has registered `cls` with the serializer. Defaults like OrderedDict do not count."""
@@ -314,7 +315,9 @@ class Router:
         The message is copied rather than encoded, so it may hold objects that the cluster cannot carry.
         """
         plain = _normalize(message, lambda kind: _is_plain_enum(kind) or self._is_application_type(kind))
-        return self.deliver(channel, Envelope(deepcopy(plain), _clock.monotonic(), is_broadcast=False))
+        # `receive` takes bytes for an encoded message.
+        content = self._serializer.encode_state(plain) if isinstance(plain, bytes) else deepcopy(plain)
+        return self.deliver(channel, Envelope(content, _clock.monotonic(), is_broadcast=False))
 
     def _encode(self, message: Message, arrived_at: float, receivers: int = 1) -> Envelope:
         """Encode a message for delivery to the channels of this process.
@@ -647,10 +650,11 @@ def owning_process_id(channel: str) -> str | None:
     return name.rpartition(".")[2] if mark else None
 
 
-def _normalize(message: Mapping[str, Any], keep: Callable[[type], bool]) -> Message:
-    plain: Message = plain_value(dict(message), keep)
+def _normalize(message: object, keep: Callable[[type], bool]) -> Any:
+    # The list lets a message that is no dict, such as a text or a tuple, take the same path.
+    plain = [plain_value(dict(message) if isinstance(message, Mapping) else message, keep)]
     _tuples_to_lists(plain)
-    return plain
+    return plain[0]
 
 
 def _is_plain_enum(cls: type) -> bool:
