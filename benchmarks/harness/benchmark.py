@@ -8,6 +8,7 @@ Existing runners do not fit: asv needs a dedicated machine, and pytest-benchmark
 process.
 """
 
+import asyncio
 import os
 import statistics
 import time
@@ -116,6 +117,7 @@ class Benchmark:
         prepare: Returns a context manager that starts the system under test, yields the plan, and stops the system.
         rounds: The default of `--rounds`.
         seconds: The default of `--seconds`.
+        overtime_seconds: How long a case may take beyond twice `--seconds`, before it counts as hung.
     """
 
     name: str
@@ -126,12 +128,13 @@ class Benchmark:
     ratios: Sequence[Ratio] = ()
     rounds: int = DEFAULT_ROUNDS
     seconds: float = DEFAULT_SECONDS
+    overtime_seconds: float = 1800.0
 
 
 async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[str], None]) -> dict[str, Any]:
     """Measure all cases of a benchmark, and return the report as JSON-compatible values.
 
-    A case that raises `CopycatError` is omitted from that round, and the error is added to the report's notes. Errors
+    A case that hangs or raises `CopycatError` is omitted from that round, and the report's notes say why. Errors
     from `benchmark.prepare` propagate.
 
     Args:
@@ -158,7 +161,7 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
                 log_progress(f"{benchmark.name}, round {number} of {options.rounds}: {case.name}")
                 await quiet.wait()
                 try:
-                    rounds[-1][case.name] = await case.measure()
+                    rounds[-1][case.name] = await measure_within(case, 2 * options.seconds + benchmark.overtime_seconds)
                 except CopycatError as error:  # keep the results of the other cases
                     plan.notes.append(f"{case.name} was not measured in round {number}: {error}")
         notes = list(plan.notes)
@@ -177,6 +180,17 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
         ],
         "measured": rounds,
     }
+
+
+async def measure_within(case: Case, seconds: float) -> Measurements:
+    """Measure a case. If it hangs, cancel it, which kills its processes, and raise BenchmarkError."""
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            return await case.measure()
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise BenchmarkError(f"it did not finish within {seconds:g} s") from None
 
 
 def case_medians(case: str, rounds: Sequence[Mapping[str, Measurements]]) -> Measurements:

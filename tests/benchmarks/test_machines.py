@@ -17,8 +17,9 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux repo
 SNAPSHOT_RESULTS = {"pause_ms", "snapshot_ms", "snapshot_mib"}
 INDEXED_RESULTS = SNAPSHOT_RESULTS | {"start_ms", "mib"}
 ALL_RESULTS = INDEXED_RESULTS | {"command_us", "query_us", "repeated_us"}
+BLOCKING_RESULTS = {"command_us", "query_us", "lock_us"}
 EXPECTED_RESULTS = {
-    "Copycat": [ALL_RESULTS, INDEXED_RESULTS, SNAPSHOT_RESULTS, INDEXED_RESULTS, SNAPSHOT_RESULTS],
+    "Copycat": [ALL_RESULTS, INDEXED_RESULTS, SNAPSHOT_RESULTS, INDEXED_RESULTS, SNAPSHOT_RESULTS, BLOCKING_RESULTS],
     "PySyncObj": [ALL_RESULTS, INDEXED_RESULTS],
     "Redis": [ALL_RESULTS],
     "SQLite": [ALL_RESULTS - SNAPSHOT_RESULTS],

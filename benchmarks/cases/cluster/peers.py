@@ -160,4 +160,5 @@ BENCHMARK = Benchmark(
     columns=LOAD_COLUMNS,
     chart=ChartSpec(PER_SECOND),
     prepare=prepare,
+    overtime_seconds=60.0,  # PySyncObj may never answer with 1,024 puts in flight
 )

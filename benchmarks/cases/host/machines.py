@@ -31,6 +31,8 @@ PEERS = (
 INDEXED = "indexed"
 PICKLED = "pickled"
 FORK = "fork=True"
+BLOCKING = "blocking"
+BLOCKING_CASE = f"{COPYCAT}: small blocking calls in the serving process, without uvloop"
 
 Variant = tuple[str, ...]
 
@@ -49,6 +51,7 @@ CALLS = 1000
 COMMAND_US = Column("command_us", "command µs")
 QUERY_US = Column("query_us", "query µs", 1)
 REPEATED_US = Column("repeated_us", "repeated query µs", 1)
+LOCK_US = Column("lock_us", "lock block µs")
 SNAPSHOT_MS = Column("snapshot_ms", "snapshot ms")
 SNAPSHOT_MIB = Column("snapshot_mib", "snapshot MiB")
 PAUSE_MS = Column("pause_ms", "longest pause ms", 1)
@@ -85,6 +88,8 @@ async def measure(options: Options, system: str, size: int, variant: Variant) ->
             forks=FORK in variant,
             until_snapshot=not options.tiny,
         )
+        if system == BLOCKING:  # it starts from an empty directory
+            return await run_shop(system, job(phase="use"))
         results = await run_shop(system, job(phase="fill"))
         if FORK in variant:  # the snapshot has the same bytes, so the start is the same
             return results
@@ -121,6 +126,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         for system in systems
         if system in (COPYCAT, *peers)
     ]
+    cases.append(Case(BLOCKING_CASE, partial(measure, options, BLOCKING, 0, ())))
     yield Plan(cases, notes=[*NOTES, *absent], alternates_order=True)
 
 
@@ -139,7 +145,7 @@ def goal_ratio(column: Column, peer: str, goal: float, variant: Variant = ()) ->
 BENCHMARK = Benchmark(
     name="machines",
     description="A user's state machine, a shop of orders, compared with PySyncObj, Redis with Lua, and SQLite.",
-    columns=(COMMAND_US, QUERY_US, REPEATED_US, PAUSE_MS, SNAPSHOT_MS, SNAPSHOT_MIB, START_MS, PEAK_MIB),
+    columns=(COMMAND_US, QUERY_US, REPEATED_US, LOCK_US, PAUSE_MS, SNAPSHOT_MS, SNAPSHOT_MIB, START_MS, PEAK_MIB),
     chart=ChartSpec(COMMAND_US),
     prepare=prepare,
     ratios=(
