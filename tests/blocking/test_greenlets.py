@@ -35,7 +35,7 @@ def holds(patched: str, place: str, *parts: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("patched", ["first", pytest.param("later", marks=pytest.mark.long)])
 def test_greenlets_can_serve_a_directory_and_then_use_its_keeper_process(patched: str, tmp_path: Path) -> None:
-    holds(patched, f"copycat://{tmp_path}", *ALL, "kept", "polling", *OF_LINUX, "waiting")
+    holds(patched, f"copycat://{tmp_path}", *ALL, *OF_LINUX, "kept", "polling", *OF_LINUX, "waiting")
 
 
 @pytest.mark.long
