@@ -111,9 +111,9 @@ release: check
 $(VENV)/.docs: requirements-docs.lock $(STAMP)
 	@$(INSTALL) --quiet -r requirements-docs.lock && touch $@
 
-# Each of these extras has dozens of packages that nothing else needs.
+# Each of these extras has dozens of packages that nothing else needs. Some have no wheel, so pip must isolate builds.
 $(addprefix $(VENV)/., mutation fuzzing judges): $(VENV)/.%: $(STAMP)
-	@$(INSTALL) --quiet --no-build-isolation -e '.[$*]' && touch $@
+	@$(INSTALL) --quiet -e '.[$*]' && touch $@
 
 # Creates .venv, and runs the commands in INSTALL_STEPS. Their log is printed only after a failure.
 define set-up

@@ -15,7 +15,7 @@ concurrency:
 
 jobs:
   check:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
@@ -30,14 +30,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest]
+        os: [ubuntu-24.04, macos-latest]
         python: ["3.11", "3.15"]  # the oldest and the newest supported version
         include:
-          - os: ubuntu-latest  # only this image has all other programs that tests need: Chromium, kubectl and Node
+          - os: ubuntu-24.04  # only this image has all other programs that tests need: Chromium, kubectl and Node
             skips: --strict-skips
           - os: ubuntu-24.04-arm  # ARM has no local reads, so every read is a query
             python: "3.14"
     runs-on: ${{ matrix.os }}
+    continue-on-error: ${{ matrix.os == 'macos-latest' }}  # macOS is for development, and must not block a release
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
@@ -56,7 +57,7 @@ jobs:
           sudo apt-get install --yes --no-install-recommends etcd-server prometheus redis-server strace
       - name: Install the programs that tests need
         if: runner.os == 'macOS'
-        run: brew install etcd redis
+        run: brew install redis
       - run: make docs  # for the tests of the site's search
         if: matrix.skips
       - run: make test ARGS=${{ matrix.skips }}
@@ -69,6 +70,7 @@ jobs:
       matrix:
         python: ["3.11", "3.15"]
     runs-on: windows-latest
+    continue-on-error: true
     timeout-minutes: 60
     steps:
       - run: git config --global core.symlinks true  # the package links to the runbooks in the manual

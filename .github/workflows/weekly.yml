@@ -11,7 +11,7 @@ permissions:
 
 jobs:
   coverage:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 150
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
@@ -30,7 +30,7 @@ jobs:
       - run: make coverage
 
   judges:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     container:
       image: python:3.11-bookworm  # the tests follow the guide to Patroni, which uses Debian 12's PostgreSQL 15
       options: --init  # reaps the children of the processes that tests kill
