@@ -1,7 +1,7 @@
-# Prometheus rules. Members decide themselves when something is wrong, and tell it as copycat_problem. These rules say
-# who is woken. The job that scrapes the members has to be called copycat. If it scrapes several clusters, give the
-# targets of each a label `cluster` of its own, or keep each in a namespace of Kubernetes. Where it scrapes --metrics over TLS,
-# give them the label `scheme: https`, for the links to runbooks.
+# Prometheus rules. Members detect their own problems, and export them as copycat_problem. These rules set the severity.
+# The scrape job must be named copycat. If it scrapes several clusters, give the targets of each cluster their own
+# `cluster` label, or keep each cluster in its own Kubernetes namespace. If it scrapes --metrics over TLS,
+# give the targets the label `scheme: https`, for the links to runbooks.
 groups:
   - name: copycat
     rules:
@@ -51,8 +51,8 @@ groups:
           runbook: docs/how-to/runbooks.md#no_leader
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/no_leader{{ end }}'
 
-      # Where targets are discovered, as in Kubernetes, those that are gone are not down: nobody asks them any more. Who
-      # takes a cluster away on purpose silences this for a day.
+      # Service discovery drops deleted pods, so `up == 0` misses them. Silence this alert for a day when you delete
+      # a cluster.
       - alert: CopycatVanished
         expr: >
           count by (namespace, cluster) (max_over_time(up{job="copycat"}[1d]))

@@ -1,4 +1,4 @@
-# Three members on one host, for trying and for tests: whoever loses the host loses all three.
+# Three members on one host, for evaluation and tests. If the host fails, all three fail.
 #
 #   docker compose --file deploy/compose.yaml up --wait
 #   docker compose --file deploy/compose.yaml exec a copycat status
@@ -14,7 +14,7 @@ x-member: &member
   mem_limit: 1g # for 400 MiB in use, or 200 with your own classes: see docs/reference/limits.md
   stop_grace_period: 30s
   healthcheck:
-    test: # without a proxy that the environment may name
+    test: # ignores any proxy in the environment
       - CMD
       - python
       - -c

@@ -43,7 +43,7 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "5080"}
     spec:
       terminationGracePeriodSeconds: 30
-      enableServiceLinks: false # it would set variables that begin like ours
+      enableServiceLinks: false # service links would set COPYCAT_ variables
       automountServiceAccountToken: false
       affinity:
         podAntiAffinity:
@@ -66,12 +66,12 @@ spec:
               value: copycat-0=copycat-0.copycat:5001,copycat-1=copycat-1.copycat:5001,copycat-2=copycat-2.copycat:5001
             - {name: COPYCAT_TLS, value: /tls/$(COPYCAT_ID).pem}
             - {name: COPYCAT_RENEW, value: "yes"} # after a lost volume: docs/how-to/runbooks.md#member-replaced
-            - {name: COPYCAT_STAY, value: 1m} # one that was removed or has halted says why, and is not started at once
+            - {name: COPYCAT_STAY, value: 1m} # a removed or halted member stays up, and /readyz gives the reason
             - {name: COPYCAT_LOG_FORMAT, value: json}
           ports:
             - {name: members, containerPort: 5001}
             - {name: http, containerPort: 5080}
-          # A restart brings no majority back: /livez fails only where one may help.
+          # /livez passes without a quorum, because a restart would not restore it.
           livenessProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 10
@@ -95,6 +95,6 @@ spec:
           secret: {secretName: copycat-tls, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata: {name: data}
-      spec: # block storage, for a file system over the network may keep less than it confirms
+      spec: # use block storage, because a network file system may lose writes that it has acknowledged
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 10Gi}}

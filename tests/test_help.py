@@ -63,7 +63,7 @@ def test_signature_defaults_show_no_memory_addresses() -> None:
 
 def test_promises_page_and_api_reference_agree_on_provisional_names() -> None:
     page = (interface.PAGE.parent / "promises.md").read_text(encoding="utf-8")
-    (row,) = (line for line in page.splitlines() if line.startswith("| **Provisional**"))
+    (row,) = (line for line in page.splitlines() if line.startswith("| **Advanced**"))
 
     named = set(re.findall(r"`([\w.]+)`", row.partition(";")[0]))
 

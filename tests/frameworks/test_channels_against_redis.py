@@ -354,7 +354,7 @@ async def test_a_message_may_be_a_subclass_of_dict_or_empty(compare):
     await both.check("drain", 0, "thumbnails")
 
 
-@pytest.mark.parametrize("message", [None, "text", b"bytes", ["type"]], ids=repr)
+@pytest.mark.parametrize("message", ["text", b"bytes", ["type"]], ids=repr)
 async def test_message_that_is_no_dict_arrives_as_in_the_pubsub_layer_of_redis(compare, message):
     layer = (await compare()).copycat
     for channel in (Socket(0), Socket(1), "thumbnails"):

@@ -14,10 +14,10 @@ from tests.site.test_search import SITE, needs_site
 
 
 def headings(module: str) -> dict[str, bool]:
-    """Return the id of each heading on a module's API page, and whether the heading has the label `provisional`."""
+    """Return the id of each heading on a module's API page, and whether the heading has the label `advanced`."""
     page = (SITE / "api" / f"{module}.html").read_text(encoding="utf-8")
     found = re.findall(r'<h\d id="([\w.]+)"(.*?)</h\d>', page, re.DOTALL)
-    return {name: "doc-label-provisional" in html for name, html in found}
+    return {name: "doc-label-advanced" in html for name, html in found}
 
 
 @needs_site

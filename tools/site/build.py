@@ -57,8 +57,8 @@ IMAGE_SUFFIXES: Final = {".png", ".svg"}
 LANGUAGES: Final = {".py": "python", ".yaml": "yaml", ".json": "json", ".service": "ini", ".md": "markdown"}
 
 PROVISIONAL_NOTE: Final = """\
-A name with the label `provisional` [keeps working](../reference/promises.md#what-every-release-keeps), like every other
-name, but a release may add a better name for it.
+A name with the label `advanced` is for authors of resources, transports and test tools. It
+[keeps working](../reference/promises.md#what-every-release-keeps), like every other name.
 
 """
 

@@ -80,10 +80,10 @@ class ListedMembers(griffe.Extension):
                     owner.set_member(name, member)
         for owner, listed in found:
             if listed.is_provisional:
-                owner.labels.add("provisional")
+                owner.labels.add("advanced")
             for name, member in listed.children.items():
                 if member.is_provisional:
-                    owner.members[name].labels.add("provisional")
+                    owner.members[name].labels.add("advanced")
 
 
 def _load_public_names() -> dict[str, Any]:

@@ -46,7 +46,7 @@ U = TypeVar("U")
 _COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
 _DEFAULT_SAMPLES: Final = 8  # enough for a clock to advance by a microsecond
 _PLAIN_NUMBERS: Final = frozenset({"bool", "int", "float"})
-_ORDERLY_STOP: Final = "first stop the earlier release in order, so that no call is replayed"
+_ORDERLY_STOP: Final = "first shut the earlier release down gracefully, so that no call is replayed"
 
 
 class _Place(NamedTuple):

@@ -35,25 +35,30 @@ def holds_data(record: type, name: str, machine: type) -> bool:
     """Return whether the modules of a record class and a state machine show that the attribute `name` holds data."""
     functions = _functions_in(_parse_modules(record, machine))
     # A restore repeats the hooks, so their writes are never lost. A command may also call a helper with parameters.
-    hooks = {each.__name__ for each in record_class(record)._hook_methods if each.__code__.co_argcount == 1}
-    functions = [each for each in functions if each.name not in (*hooks, "model_post_init")]
+    hooks = {hook.__name__ for hook in record_class(record)._hook_methods if hook.__code__.co_argcount == 1}
+    functions = [function for function in functions if function.name not in (*hooks, "model_post_init")]
     names = _spellings_of(name)
-    names |= {each.name for each in functions if _Uses(each, names).returns_collection()}  # such as a property
-    lookups = {each.name for each in functions if _Uses(each, names).returns_entry()}
-    uses = [_Uses(each, names, lookups) for each in functions]
-    writes = {node for each in uses for node in each.find_writes(uses)}
+    # A function that returns the collection, such as a property, is another name for it.
+    names |= {function.name for function in functions if _Uses(function, names).returns_collection()}
+    lookups = {function.name for function in functions if _Uses(function, names).returns_entry()}
+    uses = [_Uses(function, names, lookups) for function in functions]
+    writes = {node for use in uses for node in use.find_writes(uses)}
 
-    creations: list[list[ast.stmt]] = [[node] for each in uses for node in each.find_assignments()]
+    creations: list[list[ast.stmt]] = [[node] for use in uses for node in use.find_assignments()]
     repeated = set[ast.AST]()  # the code that runs again after a restore
-    for block in chain.from_iterable(each.find_first_uses() for each in uses):
+    for block in chain.from_iterable(use.find_first_uses() for use in uses):
         nodes = {*_nodes_in([*block, *_called_by(block, functions)])}
         if not writes.isdisjoint(nodes):
             repeated |= nodes
             creations.append(block)
-    is_built_from_record = any(_reads_owner(each, _called_by(each, functions), names) for each in creations)
-    return (
-        bool(writes - repeated) and not is_built_from_record and not is_assigned_before_each_use(record, name, machine)
-    )
+    # The first use after a restore repeats its own writes, so only other writes can be lost.
+    if writes <= repeated:
+        return False
+    # A collection that is built from the record's other attributes is an index, which its first use builds again.
+    if any(_reads_owner(block, _called_by(block, functions), names) for block in creations):
+        return False
+    # A scratch collection carries nothing from one call to the next.
+    return not is_assigned_before_each_use(record, name, machine)
 
 
 @lru_cache(maxsize=1024)

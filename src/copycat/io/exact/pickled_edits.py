@@ -84,11 +84,12 @@ def _members_of(cls: type, machine: type) -> list[tuple[str, Any]]:
 
 def _methods_of(cls: type, machine: type) -> list[FunctionType]:
     # Python 3.14 adds a function that computes the annotations, and so mentions each annotated name.
-    members = [each for name, each in _members_of(cls, machine) if not name.startswith("__annotate")]
-    members += [accessor for each in members if type(each) is property for accessor in (each.fget, each.fset)]
-    members += [inspect.getattr_static(each, "function", None) for each in members]  # of commands and queries
-    members += [inspect.unwrap(each) for each in members if type(each) is FunctionType]
-    return [each for each in members if type(each) is FunctionType]
+    members = [member for name, member in _members_of(cls, machine) if not name.startswith("__annotate")]
+    # Properties, commands, queries and decorators each hide the function that the user has written.
+    members += [accessor for member in members if type(member) is property for accessor in (member.fget, member.fset)]
+    members += [inspect.getattr_static(member, "function", None) for member in members]
+    members += [inspect.unwrap(member) for member in members if type(member) is FunctionType]
+    return [member for member in members if type(member) is FunctionType]
 
 
 def find_unused_attributes(machine: Any, undeclared: set[str], recorded: list[str] | None) -> Iterator[Finding]:
@@ -102,6 +103,7 @@ def find_unused_attributes(machine: Any, undeclared: set[str], recorded: list[st
     used, assigned = _names_in_methods(cls)
     # A new value in the body of the class is a constant, unless some code assigns it, as in `self.amount += 1`.
     gained = sorted((optional_names(cls, cls) & assigned) - known - undeclared)
+    # An attribute is lost if no method mentions it, the class body lacks it, and no rename declares it.
     lost = sorted((undeclared & known).difference(used, dir(cls), declared_renames(cls)))
     for name in lost if gained or recorded else ():
         text = describe_loss(cls.__name__, "attribute", name, lost, gained)

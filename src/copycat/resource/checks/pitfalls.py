@@ -84,7 +84,9 @@ def refusal(reason: str, machine: StateMachine, codec: ValueCodec) -> Configurat
 
 @lru_cache(maxsize=1024)
 def _warn_once(cls: type, problems: tuple[str, ...]) -> None:
-    _log.warning("%s may fail, lose data in a restart, or halt members:\n- %s", cls.__name__, "\n- ".join(problems))
+    _log.warning(
+        "%s may fail, lose data in a restart, or differ between members:\n- %s", cls.__name__, "\n- ".join(problems)
+    )
 
 
 def _is_silenced(cls: type[StateMachine], finding: str) -> bool:
