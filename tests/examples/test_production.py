@@ -1,0 +1,77 @@
+"""Each long-running program of the manual recovers from the events of production, or says what to do."""
+
+import re
+
+import pytest
+
+from tests.examples.production import ASKS_FOR_RESTART, EXITS, RECOVERS, STOPS, Cluster, Service, run_events
+from tests.examples.programs import PROGRAMS, printed
+from tests.test_docs import EXAMPLES_TEXT, PAGES, blocks
+
+pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.timeout(1800)]
+
+PACKAGES = ("apscheduler", "celery", "channels", "django", "fastapi", "flask", "gunicorn", "uvicorn", "websockets")
+
+
+@pytest.fixture(scope="module")
+def _packages():
+    for package in PACKAGES:
+        pytest.importorskip(package)
+
+
+def expected(program):
+    at_start = RECOVERS if program.waits_at_start else EXITS
+    return {
+        "late cluster": at_start,
+        "long outage": RECOVERS,
+        "SIGTERM in an outage": STOPS,
+        "restart in an outage": at_start,
+        "restore": RECOVERS if program.switches else ASKS_FOR_RESTART,
+        "SIGTERM after a restore": STOPS,
+        "restart after a restore": RECOVERS,
+        "SIGTERM": STOPS,
+    }
+
+
+@pytest.mark.long
+@pytest.mark.nightly
+@pytest.mark.usefixtures("_packages")
+def test_every_program_recovers_or_says_what_to_do(tmp_path):
+    """This is one test, because the programs share each outage."""
+    table = run_events(PROGRAMS, tmp_path)
+
+    wrong = [
+        f"{name}, {event}: {table[name][event]}"
+        for name, program in PROGRAMS.items()
+        for event, outcome in expected(program).items()
+        if table[name][event] != outcome
+    ]
+    assert not wrong, "\n".join([f"the logs are in {tmp_path}", *wrong])
+
+
+@pytest.mark.long
+@pytest.mark.nightly_after(2)
+@pytest.mark.usefixtures("_packages")
+@pytest.mark.parametrize("name", ["periodic-django", "gunicorn", "django", "uvicorn", "periodic-fastapi", "shop"])
+def test_site_serves_and_stops_quietly_while_it_waits_for_its_cluster(name, tmp_path):
+    service = Service(PROGRAMS[name], tmp_path / name, Cluster(tmp_path).url, timeout=1)
+    service.start()
+    try:
+        assert service.judge_outage() is None, service.news
+        assert service.terminate() == STOPS, service.news
+    finally:
+        service.kill()
+
+
+def test_table_has_every_long_running_program():
+    opens = re.compile(r"\.open\(|BACKEND|Celery\(")
+    runs_long = re.compile(r"lifespan|_periodic\(|\.keep\(|while True|while not|Event\(\)\.wait|--workers|--beat")
+    shown = [*EXAMPLES_TEXT.values(), *(block for page in PAGES for block in blocks(page))]
+    tested = "".join(text for each in PROGRAMS.values() for text in (each.source, *each.files.values()))
+
+    assert [text for text in shown if opens.search(text) and runs_long.search(text) and text not in tested] == []
+
+
+def test_printed_handler_is_that_of_the_django_example():
+    for line in printed("how-to/run-on-one-worker.md", "Location(").splitlines():
+        assert line in EXAMPLES_TEXT["with_django.py"]

@@ -1,0 +1,82 @@
+"""A real Prometheus scrapes four gunicorn workers on a shared directory, with the shipped alerts."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from urllib.parse import quote
+
+import pytest
+
+from copycat import blocking
+from copycat.testing.processes import clean_environment, free_ports
+from tests.examples.production import request, wait_until
+from tests.examples.programs import printed
+from tests.test_docs import ROOT
+
+pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.nightly, pytest.mark.timeout(900)]
+
+SITE = f"""
+import os, prometheus_client
+from copycat import blocking
+cc = blocking.open("data/", shared=True)
+cc.start_periodic("billing", lambda: 1 / 0, every=3600, first_run_now=True)
+{printed("how-to/watch-a-cluster.md", "Collector")}
+prometheus_client.Gauge("worker", "The process that answered").set(os.getpid())
+application = prometheus_client.make_wsgi_app()
+"""
+
+
+@pytest.mark.skipif(not shutil.which("prometheus"), reason="prometheus is not installed")
+def test_metrics_return_after_a_takeover_and_the_alert_for_a_failing_job_fires(tmp_path):
+    pytest.importorskip("gunicorn")
+    pytest.importorskip("prometheus_client")
+    site_port, prometheus_port = free_ports(2)
+    settings = {
+        "global": {"scrape_interval": "2s", "evaluation_interval": "2s"},
+        "rule_files": [str(ROOT / "deploy" / "alerts.yaml")],
+        "scrape_configs": [{"job_name": "copycat", "static_configs": [{"targets": [f"127.0.0.1:{site_port}"]}]}],
+    }
+    (tmp_path / "prometheus.yaml").write_text(json.dumps(settings))
+    (tmp_path / "program.py").write_text(SITE)
+    commands = (
+        [sys.executable, "-m", "gunicorn", "--workers=4", "--timeout=300", f"--bind=127.0.0.1:{site_port}", "program"],
+        [
+            "prometheus",
+            "--config.file=prometheus.yaml",
+            "--storage.tsdb.path=series",
+            f"--web.listen-address=127.0.0.1:{prometheus_port}",
+        ],
+    )
+    workers_with_metrics = set()
+
+    def all_workers_have_metrics():
+        _, text = request(site_port, "/metrics")
+        if b"\ncopycat_has_leader 1" in text:
+            workers_with_metrics.update(re.findall(rb"\nworker (\S+)", text))
+        return len(workers_with_metrics) == 4
+
+    def query(expression):
+        status, body = request(prometheus_port, f"/api/v1/query?query={quote(expression)}")
+        return status == 200 and json.loads(body)["data"]["result"]
+
+    with ExitStack() as processes:
+        for command in commands:
+            process = subprocess.Popen(command, cwd=tmp_path, env=clean_environment() | {"HOME": str(tmp_path)})
+            processes.enter_context(process)
+            processes.callback(process.terminate)
+        assert wait_until(all_workers_have_metrics)
+        with blocking.open(tmp_path / "data", shared=True) as cc:
+            assert wait_until(lambda: "keeper" in cc._awaited.serving_process and cc.health().ready)
+            keeper = int(re.match(r"pid (\d+)", cc._awaited.serving_process)[1])
+            term = cc.status()["term"]
+        assert wait_until(lambda: query(f"copycat_term == {term}"))
+
+        os.kill(keeper, signal.SIGKILL)
+
+        assert wait_until(lambda: query(f"copycat_term > {term}"))
+        assert wait_until(lambda: query('ALERTS{alertname="CopycatJobFailing", alertstate="firing", path="billing"}'))
