@@ -22,8 +22,9 @@ class Jobs(StateMachine, version=2, upgrades=1):
         self.waiting, self.due, self.taken = {}, {}, {}
 
     def upgrade(self, version: int) -> None:
-        """Called on every member at one index, after all have this class."""
-        self.failed = {}
+        """Called on every member at one index, once for each new version."""
+        if version == 2:
+            self.failed = {}
 
     @command
     def add(self, name: str, due: int) -> bool:

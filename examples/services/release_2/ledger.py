@@ -36,7 +36,8 @@ class Ledger(StateMachine, version=2, upgrades=1, errors=[OverdrawnError]):
         self.books = Books()
 
     def upgrade(self, version: int) -> None:
-        self.credits = {}
+        if version == 2:
+            self.credits = {}
 
     @command(since=2)
     def give_credit(self, name: str, cents: int) -> None:

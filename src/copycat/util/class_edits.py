@@ -11,6 +11,12 @@ from copycat.util.typedefs import TypeHint
 
 ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
 
+ROLLBACK_ADVICE: Final = (
+    "To go back to an earlier release, first take the calling programs back. Then start this member with the later "
+    "release, let it catch up, shut it down gracefully, and start the earlier release"
+)
+"""How to get past logged calls that only a later release can apply. The snapshot of the shutdown covers them."""
+
 PICKLE_PART: Final = "$pickle"
 """The part of a snapshot that holds the pickled attributes of a class with `pickle=True`."""
 

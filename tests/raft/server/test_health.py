@@ -279,8 +279,8 @@ QUICK = {"no_leader", "etcd_open", "no_backup", "low_memory", "certificate_ends"
 
 
 def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
-    # The last three need classes of their own: see `test_runbooks.py` and `test_edit_warnings.py` in `tests/machines`.
-    assert {*FAULTS, "halted", "unsafe_state", "edited_class", "classes_differ"} == set(KINDS)
+    # The problems of users' classes are triggered in `tests/machines`.
+    assert {*FAULTS, "halted", "unsafe_state", "failed_upgrade", "edited_class", "classes_differ"} == set(KINDS)
 
 
 @pytest.mark.long

@@ -36,7 +36,7 @@ from copycat.io.exact.schema import (
 from copycat.io.exact.shapes import STANDARD_CLASSES, KnownClasses, Shape, classes_in, shape_of, short_name
 from copycat.io.exact.stored_names import unknown_keys
 from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
-from copycat.util.class_edits import CALL, HAS_PEERS, Declarations, Effect, Finding, InitialValue
+from copycat.util.class_edits import CALL, HAS_PEERS, ROLLBACK_ADVICE, Declarations, Effect, Finding, InitialValue
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
@@ -46,7 +46,7 @@ U = TypeVar("U")
 _COMPARISONS_MAX: Final = 25 * ANNOTATIONS_MAX  # each command compares the annotations of its arguments again
 _DEFAULT_SAMPLES: Final = 8  # enough for a clock to advance by a microsecond
 _PLAIN_NUMBERS: Final = frozenset({"bool", "int", "float"})
-_ORDERLY_STOP: Final = "first shut the earlier release down gracefully, so that no call is replayed"
+_GRACEFUL_SHUTDOWN: Final = "first shut down gracefully with the release that made the calls, so that none is replayed"
 
 
 class _Place(NamedTuple):
@@ -180,6 +180,7 @@ class EditFinder:
         counts_min = _operations_in(self._version, self._declared.arguments_min)
         own = _operations_in(self._version, self._declared.commands)
         for call, stored in _operations_in(self._version, self._schema.commands).items():
+            remedy = _GRACEFUL_SHUTDOWN
             if call not in own:
                 # `add(item)` -> `put(item)`
                 problem = f'{self._owner} lacks the command {call!r}: write @command(id="{call}") for a rename'
@@ -192,9 +193,10 @@ class EditFinder:
             elif len(own[call]) < len(stored):
                 # `add(item, count)` -> `add(item)`
                 problem = f"{self._owner}.{call} has lost the parameter {[*stored][-1]!r}: put it back"
+                remedy += f". {ROLLBACK_ADVICE}"
             else:
                 continue
-            self._add(Effect.UNREADABLE, f"{problem}, or {_ORDERLY_STOP}", [CALL + call])
+            self._add(Effect.UNREADABLE, f"{problem}, or {remedy}", [CALL + call])
 
     def _pair_operations(self, stored: Mapping[str, T], own: Mapping[str, U]) -> list[tuple[str, T, U]]:
         old = _operations_in(self._version, stored)
@@ -468,7 +470,7 @@ class EditFinder:
         if place.call and not stored:
             # `add(row: dict)` -> `add(row: Row)`
             text = f"{place.text} would lose the keys that {hint} does not declare: restore the annotation"
-            self._add(Effect.MISREAD, f"{text}, or {_ORDERLY_STOP}", [CALL + place.call])
+            self._add(Effect.MISREAD, f"{text}, or {_GRACEFUL_SHUTDOWN}", [CALL + place.call])
         elif lost and gained:
             # `name: str` -> `title: str`, in the TypedDict
             self._add(
@@ -491,7 +493,7 @@ class EditFinder:
         elif issubclass(same, int | str) or (same is not object and same in shape.members):
             self._add(Effect.INTENDED, text)
         else:
-            advice += f", or {_ORDERLY_STOP}"
+            advice += f", or {_GRACEFUL_SHUTDOWN}"
             self._add(Effect.MISREAD, f"{text}: {advice}", [CALL + place.call])
 
     def _reading_class(self, old: Alternative, old_names: set[str], shape: Shape, place: _Place) -> type | None:

@@ -16,6 +16,7 @@ from copycat.errors import (
 from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import CallArguments, Method, OperationFailure, ValueCodec
+from copycat.util.class_edits import ROLLBACK_ADVICE
 
 if TYPE_CHECKING:
     from copycat.raft.machine.host import MachineHost
@@ -58,7 +59,7 @@ def argument_count_failure(
         raise MissingCommandError(
             f"{host.current_description}: the log calls {method.log_name!r} with {count} arguments, which every "
             f"member accepted, but {method} on this member takes {len(method.parameters)}: {remedy}, or start the "
-            "release that accepts them"
+            f"release that accepts them. {ROLLBACK_ADVICE}"
         )
     # Use the message of a member that lacks the method, so that all members return the same result.
     which = f"{method.log_name} with {count} arguments" if counts else method.operation_id
@@ -73,7 +74,8 @@ def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
     except DecodeError as error:
         raise MissingCommandError(
             f"{host.current_description}: the log calls {name!r} at index {host.index} with arguments that were "
-            f"accepted, but this member's class cannot take them: {error}. Start the release that accepts them"
+            f"accepted, but this member's class cannot take them: {error}. Start the release that accepts them. "
+            f"{ROLLBACK_ADVICE}"
         ) from error
 
 

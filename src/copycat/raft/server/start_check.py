@@ -123,10 +123,10 @@ def describe_edited_replay(code: CodeCheck, effect_on_cluster: str | None = None
 def describe_way_back() -> str:
     """Say how a sole member can undo a start with an edited class, and until when that is possible."""
     text = (
-        "To go back, end all processes that use this directory with SIGKILL, because an orderly stop takes a snapshot, "
-        "and start the earlier code. That restores the data, and repeats the calls made since with that code, whatever "
-        "their callers were told. It works until the next snapshot: after an hour by default, after many writes, or "
-        "with a backup"
+        "To go back, first install the earlier code. Then end all processes that use this directory with SIGKILL, "
+        "because a graceful shutdown takes a snapshot, and start them again. That restores the data, and repeats the "
+        "calls made since with the earlier code, whatever their callers were told. It works until the next snapshot: "
+        "after an hour by default, after many writes, or with a backup"
     )
     if accepts_edits():
         text += f". Keep {ACCEPT_EDITS_ENV_VAR} set until that snapshot. With it, a shared directory takes one at once"

@@ -29,7 +29,7 @@ from copycat.raft.machine.user_state import TypedArguments, UserState
 from copycat.raft.protocol.entries import Capability, schema_capabilities
 from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
-from copycat.raft.protocol.state_machine import Derived, StateMachine
+from copycat.raft.protocol.state_machine import Derived, StateMachine, explain_other_first_version
 from copycat.raft.protocol.wire import decode_operations
 from copycat.resource.checks.declarations import find_declarations, find_interface
 from copycat.resource.checks.edited_code import CodeCheck
@@ -231,8 +231,10 @@ class EditCheck(Derived):
                 text = (
                     f"there is a resource of type {name!r} version {version}, so this process could not serve the "
                     f"directory: add its class to resources=[...]. If the class has another name now, give it "
-                    f"name={name!r} in its class statement. If it has another version, give it upgrades={version}"
+                    f"name={name!r} in its class statement"
                 )
+                if reason := explain_other_first_version((each.cls for each in self._declared.values()), name, version):
+                    text = f"this process could not serve the directory, because {reason}"
                 _log.warning("%s", text)
                 if not unknown.isdisjoint(decode_schema(schema).commands):
                     found.append(text)
