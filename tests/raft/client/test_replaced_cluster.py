@@ -65,3 +65,26 @@ def test_cluster_is_replaced_only_after_a_session_timeout_without_any_of_its_ser
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(main())
+
+
+@pytest.mark.parametrize("may_switch", [False, True])
+def test_other_cluster_at_a_learned_address_is_logged_but_causes_no_switch(may_switch, caplog):
+    async def main():
+        pool = Pool({1: OLD, 2: OLD})
+        options = RaftClientOptions("127.0.0.1:1")
+        connector = Connector(options, pool, random=Random(1), on_frames=len, on_connected=int, on_lost=int)
+        switches = []
+        connector.on_cluster_replaced = switches.append if may_switch else None
+        running = asyncio.create_task(connector.run())
+        await asyncio.sleep(1)
+        connector.record_server_response()
+        connector.update_addresses(["127.0.0.1:2"])
+        pool.update({1: ConnectError, 2: NEW})
+        connector.disconnect("closed the connection")
+        await asyncio.sleep(60)
+        running.cancel()
+        assert switches == []
+        assert caplog.text.count("127.0.0.1:2 belongs to another cluster") == (0 if may_switch else 1)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(main())
