@@ -60,6 +60,9 @@ async def run_jobs() -> None:
         except TROUBLE as error:
             log.warning("the jobs wait for Copycat: %s", error)
             await asyncio.sleep(1)
+        except Exception:  # would end the whole lifespan
+            log.exception("the jobs have stopped")
+            return
 
 
 @asynccontextmanager

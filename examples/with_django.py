@@ -29,9 +29,9 @@ def home(request: HttpRequest) -> HttpResponse:
     try:
         visits = place.handle("visits", blocking.DistributedCounter)
         return HttpResponse(f"visit {visits.add()}\n")
-    except (*TROUBLE, ClosedError) as error:
-        place.tell("visits are refused", error)  # logs once for each outage
-        return HttpResponse("try again later\n", status=503)
+    except (*TROUBLE, ClosedError) as error:  # `error.outcome` says whether a retry is safe
+        place.tell("the counter is unavailable", error)  # logs once for each outage
+        return HttpResponse("unavailable\n", status=503)
 
 
 def job(term: Term) -> None:

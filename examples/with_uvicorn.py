@@ -31,6 +31,9 @@ async def take_part() -> None:
         except TROUBLE as error:
             logging.getLogger(__name__).warning("the job waits for Copycat: %s", error)
             await asyncio.sleep(1)
+        except Exception:  # would end the whole lifespan
+            logging.getLogger(__name__).exception("the job has stopped")
+            return
 
 
 @asynccontextmanager

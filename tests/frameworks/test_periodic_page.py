@@ -37,12 +37,13 @@ async def test_lifespan_runs_the_job(lifespan, capsys):
     ("right", "wrong", "error"),
     [("0.05", "0", ConfigurationError), ("(run)", "(run, more)", TypeError), (", thread=True", "", TypeError)],
 )
-async def test_mistake_ends_the_lifespan_with_its_error(lifespan, right, wrong, error):
-    with pytest.raises(ExceptionGroup) as raised:
-        async with lifespan(FASTAPI.replace(right, wrong)):
-            await asyncio.sleep(30)
+async def test_mistake_is_logged_and_does_not_end_the_lifespan(lifespan, right, wrong, error, caplog):
+    async with asyncio.timeout(30), lifespan(FASTAPI.replace(right, wrong)):
+        while "the job has stopped" not in caplog.messages:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
 
-    assert raised.group_contains(error)
+    (record,) = (each for each in caplog.records if each.message == "the job has stopped")
+    assert isinstance(record.exc_info[1], error)
 
 
 def test_job_runs_in_a_new_django_project(tmp_path):
