@@ -22,10 +22,10 @@ import json, signal, sys, time, uuid
 from copycat import blocking
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with blocking.open(sys.argv[1], **json.loads(sys.argv[2])) as cc:
-    orders = cc.create("orders", blocking.DistributedSet)
+    orders = cc.create("orders", blocking.DistributedMap)
     while True:
         order = uuid.uuid4().hex
-        orders.add(order)
+        orders.put(order, 1)
         print(f"acknowledged {order}")
         time.sleep(0.1)
 """
@@ -68,7 +68,7 @@ class Site(Supervisor):
         return {order for name in names for order in re.findall(r"acknowledged (\w{32})", self.log(name))}
 
     def stored(self, source):
-        return set(re.findall(r'"member":"(\w+)"', self.type(f"copycat export {source}")))
+        return set(re.findall(r'"key":"(\w+)"', self.type(f"copycat export {source}")))
 
     def follow_restore(self, file, members, still_running=()):
         runbook = Runbook("Restore")
@@ -186,4 +186,5 @@ def test_growth_from_one_host_to_three_by_rolling_restarts(site):
     site.wait_for_backups(2)
     site.disable("backups")
     assert written <= site.stored(f"--backup {site.backups()[-1]}")
+    wait_until(lambda: all(order in site.log("watch") for order in written & site.acknowledged("node-3")))
     assert "the cluster has changed" not in site.log("backups")

@@ -134,7 +134,8 @@ def _require_cluster_data(directory: str, stored: Metadata | None) -> None:
         # If the files exist, opening the directory reports why they cannot be read.
         has_data = any(os.path.exists(f"{directory}/{name}") for name in FILE_NAMES)
     else:
-        has_data = bool(stored.cluster_id or stored.begins_with)
+        # A running member may be about to form or join its cluster.
+        has_data = bool(stored.cluster_id or stored.begins_with) or _is_in_use(directory)
     if not has_data:
         raise StorageError(
             f"{directory} has no metadata of a Copycat cluster, so nothing was written: check the path, and whether "
