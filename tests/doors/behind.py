@@ -33,6 +33,7 @@ from copycat.web.application import MemberApplication, MetricsApplication
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options
+from tests.doors.tables import render_tables
 from tests.etcd.caller import text
 from tests.etcd.cluster import call
 from tests.io.transport.support import wait_until
@@ -285,12 +286,11 @@ async def look(folder: Path) -> Found:
 
 def tables(found: Found) -> str:
     """The part of the page that says this."""
-    parts = [HEAD.rstrip()]
+    rows_by_title = {}
     for situation, title in SITUATIONS.items():
-        rows = [f"| | {' | '.join(PORTS)} |", f"|---|{'---|' * len(PORTS)}"]
+        rows = rows_by_title[title] = []
         for user, who in USERS.items():
             for act in ACTS:
                 answers = [found.get((situation, user, act, port), "") for port in PORTS]
                 rows.append(f"| {who}: {act} | {' | '.join(answers)} |")
-        parts += [f"### {title}", "\n".join(rows)]
-    return "\n\n".join(parts) + "\n"
+    return render_tables(HEAD, "###", PORTS, rows_by_title)

@@ -39,6 +39,7 @@ from copycat.web.serving import HttpServer
 from tests import forked
 from tests.certificates import Certificates
 from tests.doors import behind
+from tests.doors.tables import render_tables
 from tests.etcd.caller import text
 from tests.etcd.cluster import call
 from tests.io.transport.support import wait_until
@@ -424,11 +425,10 @@ def _stop_clock_of_quotas(leader: RaftServer) -> None:
 
 def page(found: Found) -> str:
     """The first part of the page, which says this."""
-    parts = [HEAD.rstrip()]
+    tables = {}
     for situation, title in SITUATIONS.items():
-        rows = [f"| | {' | '.join(DOORS)} |", f"|---|{'---|' * len(DOORS)}"]
+        rows = tables[title] = []
         for act in ACTS:
             answers = [found.get((situation, act, door)) for door in DOORS]
             rows.append(f"| {act} | {' | '.join('' if each is None else each.shown for each in answers)} |")
-        parts += [f"## {title}", "\n".join(rows)]
-    return "\n\n".join(parts) + "\n"
+    return render_tables(HEAD, "##", DOORS, tables)

@@ -50,7 +50,7 @@ PALETTE: Final = [
 """The colour schemes. The default follows the reader's system, and each toggle is labelled with the next scheme."""
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
-REFERENCE_ENTRY: Final = re.compile(r"^- (?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)", re.MULTILINE)
+REFERENCE_ENTRY: Final = re.compile(r"(?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)")
 CODE_BLOCK_OR_TABLE_ROW: Final = re.compile(r"^ *```(?s:.*?)^ *```|^(?P<row> *\|.*)", re.MULTILINE)
 CODE_SPAN: Final = re.compile(r"(`+).+?\1")
 IMAGE_SUFFIXES: Final = {".png", ".svg"}
@@ -217,7 +217,7 @@ def link_names_to_api_pages(text: str) -> str:
     def link(section: str, entry: re.Match[str]) -> str:
         modules = (section, *MERGED_SECTIONS.get(section, ()))
         module = next(each for each in modules if entry["name"] in PUBLIC[each].children)
-        return f"- [{entry['title']}](../api/{module}.md#{module}.{entry['name']})"
+        return f"[{entry['title']}](../api/{module}.md#{module}.{entry['name']})"
 
     sections = text.split("\n## ")
     for number, section in enumerate(sections):

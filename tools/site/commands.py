@@ -22,8 +22,7 @@ This is what `copycat COMMAND --help` says, without `--members`, `--tls` and oth
 commands](settings.md#other-commands) have. A setting comes from the first of these that has it:
 
 1. the flag: `--free-space-min 64`
-2. the environment: `COPYCAT_FREE_SPACE_MIN=64`; for `demo`, `bench`, `simulate`, `chaos` and `certificates` with the
-   command, as in `COPYCAT_BENCH_ROUNDS`
+2. the environment: `COPYCAT_FREE_SPACE_MIN=64`; the tables give each setting's variable
 3. a TOML file, which `--config` or `COPYCAT_CONFIG` names, with a table for each command:
 
 ```toml
@@ -36,7 +35,10 @@ data = "/var/lib/copycat"
 `members` may also be a list there. A table that names no command, such as `[Server]`, is ignored with a warning.
 
 A `--timeout` is in seconds, or names its unit: `90s`, `5m`. With `--json`, commands
-print JSON, with the fields listed below. An interrupted command has the exit status 130.
+print JSON, with the fields listed below.
+
+Unless a command lists others, it exits with: 0 success; 1 not found, or failed (see the message); 2 usage error;
+3 the cluster refused, or did not respond; 130 interrupted.
 
 Where a command takes a FILE to read or to write, `-` is stdin or stdout, and messages go to stderr. A pipe is read or
 written. A link stays, and the file it leads to is replaced.
@@ -61,6 +63,12 @@ GUIDES: Final = {
     **dict.fromkeys(("simulate", "chaos"), "test-under-faults"),
 }
 """The how-to guide to link for each command."""
+
+USUAL_EXIT_STATUSES: Final = re.compile(
+    r"exit status: 0 success; 1 (not found, or )?failed \(see the message\); 2 usage error; "
+    r"3 the cluster refused, or did not respond\."
+)
+"""The paragraph of many commands' help that the page's header gives once."""
 
 TWO_COLUMN_LINE: Final = re.compile(r" *([\w-]+) {2,}(.+)")
 CODE_PATTERN: Final = re.compile(r"`[^`]+`|(?<![\w`-])--[a-z][a-z-]*|\b[a-z]+(?:_[a-z]+)+\b|\b[A-Z]+_[A-Z_]+\b")
@@ -91,12 +99,13 @@ def argument_rows(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
 
     `copycat server` gets no rows, because its arguments are all listed on the settings page.
     """
+    variables = {f"--{setting.name}": f"<br>`{setting.variable(command.prefix)}`" for setting in command.settings}
     for each in parser._actions:
         flag = each.option_strings[-1] if each.option_strings else ""
         if flag not in COMMON_FLAGS and each.help and each.help != SUPPRESS and command.name != "server":
             value = "" if each.nargs == 0 or each.const else each.metavar or each.dest.upper()
             name = f"{flag} {value}".strip().replace("|", "\\|")
-            yield f"| `{name}` | {mark_as_code(each.help)} |"
+            yield f"| `{name}`{variables.get(flag, '')} | {mark_as_code(each.help)} |"
 
 
 def render_section(command: Subcommand, parser: ArgumentParser) -> str:
@@ -106,7 +115,7 @@ def render_section(command: Subcommand, parser: ArgumentParser) -> str:
     parts = [f"## copycat {command.name}", f"{help_to_markdown(command.summary)}.", f"```\n{shown}\n```"]
     if rows := [*argument_rows(command, parser)]:
         parts.append("\n".join(["| Argument | |", "|---|---|", *rows]))
-    parts += map(help_to_markdown, explained)
+    parts += [help_to_markdown(each) for each in explained if not USUAL_EXIT_STATUSES.fullmatch(" ".join(each.split()))]
     if guide := GUIDES.get(command.name):
         title = (PAGE.parents[1] / "how-to" / f"{guide}.md").read_text(encoding="utf-8").partition("\n")[0]
         parts.append(f"Guide: [{title.removeprefix('# ')}](../how-to/{guide}.md)")

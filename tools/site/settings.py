@@ -17,6 +17,7 @@ from copycat.cli.command import Setting
 from copycat.cli.main import HIDDEN_COMMANDS, NAMES, load
 from copycat.io.transport import TcpTransport
 from copycat.raft import RaftConfig, ServerLimits
+from tools.site.commands import COMMON_FLAGS
 
 PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "settings.md"
 
@@ -164,12 +165,14 @@ def server_rows() -> Iterator[str]:
 
 
 def command_rows() -> Iterator[str]:
-    """Yield a Markdown table row for each setting of the commands other than `copycat server`."""
+    """Yield a Markdown table row for each setting that the page of the commands leaves out."""
     users: dict[tuple[str, str, str], list[str]] = defaultdict(list)
     for name in NAMES:
         if name not in {"server", *HIDDEN_COMMANDS}:
             command = load(name)
             for setting in command.settings:
+                if f"--{setting.name}" not in COMMON_FLAGS:
+                    continue
                 users[
                     format_flag_and_variable(setting, command.prefix),
                     format_setting_default(setting),
@@ -190,6 +193,8 @@ def render_page() -> str:
         *server_rows(),
         "",
         "## Other commands",
+        "",
+        "[Each command](command-line.md) lists its own settings. Several commands share these:",
         "",
         "| Flag, variable | Commands | Default | Meaning |",
         "|---|---|---|---|",
