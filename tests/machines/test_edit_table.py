@@ -47,9 +47,11 @@ ROWS = {
     "Validate an argument more or less strictly": Row(
         Edit({"import Any": "import Annotated, Any", "price: int": "price: Annotated[int, msgspec.Meta(gt=99)]"}), False
     ),
-    "Loosen a parameter to `Any` or a base class": Row(Edit({"Order, price": "Any, price"}, "stop the earlier"), False),
+    "Loosen a parameter to `Any` or a base class": Row(
+        Edit({"Order, price": "Any, price"}, "shut down gracefully"), False
+    ),
     "Annotate a parameter with a `TypedDict`": Row(
-        Edit({"notes: dict": "notes: TypedDict('Notes', {'gift': bool})"}, "stop the earlier"),
+        Edit({"notes: dict": "notes: TypedDict('Notes', {'gift': bool})"}, "shut down gracefully"),
         False,
         draft={"rebate: int": "rebate: int, notes: dict", "return example(), 9, 2": "return example(), 9, 2, {}"},
     ),
@@ -143,7 +145,7 @@ def test_edit_has_the_outcome_in_its_row(name, caplog):
     for code in re.findall("`(.+?)`", write.partition(". ")[0]):
         assert code.replace("\\", "") in source(*steps, KINDS["dataclass"])
     for number in range(2):
-        cluster.restart(number, program(*steps, spelling=after).Shop, snapshots="orderly stop" in write)
+        cluster.restart(number, program(*steps, spelling=after).Shop, snapshots="graceful shutdown" in write)
     cluster.advance(3000)
     for shop in cluster.machines:
         assert shop.orders.pop() == shop.orders[0]
