@@ -13,6 +13,7 @@ from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.edit_finder import EditFinder
 from copycat.io.transport.local import LocalTransport
 from copycat.raft.machine.failures import EditedClassError
+from copycat.resource.checks import edited_code
 from tests import forked
 from tests.machines import edit_grid, edit_histories
 from tests.machines.edit_grid import EDITS
@@ -369,3 +370,16 @@ async def test_no_warning_of_an_earlier_release_that_stops_soon(tmp_path, caplog
         await later.exists("shop")
 
     assert "with another release of" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_waiting_worker_digests_its_code_before_a_deployment_can_replace_the_files(tmp_path, monkeypatch):
+    digested = set()
+    digests = edited_code._digests
+    monkeypatch.setattr(edited_code, "_digests", lambda cls, *rest: digested.add(cls) or digests(cls, *rest))
+    async with copycat.open(tmp_path, resources=[program().Shop], shared=True):
+        digested.clear()
+        cls = program().Shop
+        async with copycat.open(tmp_path, resources=[cls], shared=True) as worker:
+            assert not worker.holds
+            assert digested == {cls}

@@ -210,6 +210,46 @@ def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
     simulate(scenario, resources=[old], options=OPTIONS)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["plain", "record"])
+@pytest.mark.parametrize(("members", "is_orderly"), [(3, True), (3, False), (2, True)])
+@pytest.mark.parametrize("seed", seeds(4, quick=1))
+def test_repairs_that_an_edit_explains_log_no_error(seed, members, is_orderly, kind, caplog):
+    old, new = bank_class(kind), bank_class(kind, "fee")
+
+    async def scenario(cluster):
+        bank = await opened(cluster, old, kind)
+        for name in cluster.streams["test"].sample([*cluster.nodes], members):
+            await deploy(cluster, name, is_orderly=is_orderly, cls=new)
+            for _ in range(8):
+                await bank.deposit()
+                await asyncio.sleep(1)
+        await checked(cluster)
+        assert len(balances(cluster)) == 1
+
+    simulate(scenario, members, resources=[old], options=OPTIONS, seed=seed)
+
+    assert "has replaced its state" in caplog.text
+    assert [each.message for each in caplog.records if each.levelname == "ERROR"] == []
+
+
+def test_repair_without_an_edit_is_an_error_that_names_the_usual_cause(caplog):
+    cls = bank_class("record")
+
+    async def scenario(cluster):
+        await opened(cluster, cls, "record")
+        await cluster.level()
+        (host,) = driver(cluster, by_role(cluster)[1]).executor.context.user_defined_hosts.values()
+        host.machine.accounts[0].cents += 1
+        await checked(cluster)
+
+    simulate(scenario, resources=[cls], options=OPTIONS)
+
+    (record,) = (each for each in caplog.records if each.name.endswith("repairs") and "has replaced" in each.message)
+    assert record.levelname == "ERROR"
+    assert "sorted(the_set)" in record.message
+
+
 @pytest.mark.parametrize("leads_again", [False, True])
 def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(leads_again):
     old, new = bank_class("plain"), bank_class("plain", "fee")

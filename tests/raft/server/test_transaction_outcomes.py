@@ -77,6 +77,7 @@ def test_follower_that_disagrees_hands_out_no_wrong_job_and_ends_no_session(comm
         assert await shop.finish() == ["job"] * commits
         assert engine_of(shop.client).session.id == session
         assert ("built-in resource" if check_interval else "serves no clients") in status(cluster, name).check_problem
+        assert check_interval or "write a new version" in status(cluster, name).check_problem
         assert (status(cluster, name).why_not_ready is None) == bool(check_interval)
 
     simulate(scenario, resources=[OLD], options={"check_interval": check_interval})

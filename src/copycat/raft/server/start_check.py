@@ -108,7 +108,7 @@ def describe_effect_on_cluster(level: int) -> str:
         effect = f"a state check may halt this member, because repairs need feature level {Level.STATE_REPAIRS:d}"
     else:
         effect = "members are repaired with the leader's data"
-    return f"{effect}. Until all members have the same code, shut them down only gracefully, with SIGTERM"
+    return f"{effect}. Until all members have the same code, shut them down only gracefully"
 
 
 def describe_edited_replay(code: CodeCheck, effect_on_cluster: str | None = None) -> str:
