@@ -184,8 +184,9 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
 
 async def measure_within(case: Case, seconds: float) -> Measurements:
     """Measure a case. If it hangs, cancel it, which kills its processes, and raise BenchmarkError."""
+    limit = asyncio.timeout(seconds)
     try:
-        async with asyncio.timeout(seconds) as limit:
+        async with limit:
             return await case.measure()
     except TimeoutError:
         if not limit.expired():

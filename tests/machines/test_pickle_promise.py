@@ -1065,6 +1065,23 @@ def test_kind_that_needs_a_conversion_is_refused_only_if_objects_are_stored(shop
     assert "in the upgrade to a new version" in refusal_of_start(cluster, shop(new))
 
 
+@pytest.mark.parametrize("new", [PLAIN_ITEM, DATACLASS_ITEM, "class Item(typing.NamedTuple):\n    cents: int"])
+@pytest.mark.parametrize("fill", ["self.item = Plain(Item.SMALL)", "self.sizes = [Item.SMALL]"])
+def test_enum_that_becomes_another_kind_is_refused(shop, new, fill):
+    more = "sizes: list[Item] = []" if "sizes" in fill else ""
+    old = "import enum\nclass Item(enum.Enum):\n    SMALL = 7"
+    cluster = restarted(shop(old, fill, more=more))
+
+    assert "in the upgrade to a new version" in refusal_of_start(cluster, shop(new, more=more))
+    cluster.restart(0, shop(old, fill, more=more))
+
+
+def test_removed_class_of_stored_objects_is_refused_with_advice(shop):
+    cluster = restarted(shop(PLAIN_ITEM, "self.item = Item(7)"))
+
+    assert "If you have removed it, keep it until" in refusal_of_start(cluster, shop(""))
+
+
 @pytest.mark.parametrize("is_from_release_0_14", [False, True])
 def test_missing_field_is_refused_before_a_snapshot_stores_its_absence(shop, monkeypatch, is_from_release_0_14):
     describe = PickleFallback._describe

@@ -520,7 +520,12 @@ class EditFinder:
             # `order: Order` -> `order: Purchase`
             new = [each for each in shape.members if is_alike(each) and each.__name__ not in old_names]
             if old.values and old.untagged and not new:  # the stored values remain as plain scalars
-                self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
+                has_other_kind = any(each.__name__ == old.name for each in shape.members)
+                if has_other_kind and not shape.allows(STANDARD_CLASSES[old.untagged]):
+                    # `class Size(Enum)` -> `class Size`
+                    self._add_other_type(f"the {old.untagged} values of an Enum", old.untagged, shape, place)
+                else:
+                    self._compare_scalar(Alternative(name=old.untagged, is_scalar=True), old_names, shape, place)
             if old.untagged and not new:
                 hint = describe_hint(shape.hint)
                 text = f"{place.text} no longer names {old.name}, and reads its objects as {hint}"

@@ -268,7 +268,7 @@ def advise_on_other_kind(cls: type) -> str:
         return CONVERSION_ADVICE
     return (
         "first make it a @dataclass without options or __setstate__, and change it again once all members have taken "
-        "a snapshot"
+        "a snapshot: call a command of the class, and then shut each member down gracefully"
     )
 
 

@@ -179,7 +179,9 @@ class PickleFallback:
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
-                part = msgspec.structs.replace(part, fields={}, optional={}, private={}, defaulted=None, schema="")
+                part = msgspec.structs.replace(
+                    part, fields={}, optional={}, private={}, defaulted=None, enums=[], schema=""
+                )
             if must_finish_trial:
                 yield from trial
             # References are positions in SHARED_PART, so the parts of two writers fit together only without that part.
@@ -197,6 +199,7 @@ class PickleFallback:
         optional = {"self": sorted(optional_names(machine, machine))}
         private = {}
         defaulted = {}
+        enums = []
         lacking_schema = []
         cls: Any
         for cls in pickler.classes:
@@ -206,6 +209,8 @@ class PickleFallback:
                 private[key] = sorted(defaults)
             if not is_users_module(cls.__module__, machine):
                 continue
+            if issubclass(cls, enum.Enum):
+                enums.append(key)
             if issubclass(cls, enum.Enum) or _choose_reducer(cls) is _Pickler.reduce_record:
                 if cls not in self._exact._classes.imported:  # the schema in the log has the others
                     lacking_schema.append(cls)
@@ -223,6 +228,7 @@ class PickleFallback:
             optional=optional,
             private=private,
             defaulted=defaulted,
+            enums=enums,
             schema=describe_classes(tuple(lacking_schema)),
             data=output.getvalue(),
         )
@@ -388,6 +394,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         optional: The `optional_names` of each plain class, and under "self" those of the state machine. Since 0.14.
         private: The `private_defaults` of each pydantic model that has any. Since 0.14.
         defaulted: The `defaulted_names` of each plain class that has any. It is None before 0.15.
+        enums: The user's classes that are Enums. Since 0.15.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
         exact: The parts that an import reads instead of `data`. They exist only for a state that release 0.13 does not
             pickle, and can therefore import.
@@ -400,6 +407,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     optional: dict[str, list[str]] = {}
     private: dict[str, list[str]] = {}
     defaulted: dict[str, list[str]] | None = None
+    enums: list[str] = []
     schema: str = ""
     exact: dict[str, bytes] = {}
     data: bytes
@@ -568,7 +576,13 @@ class _Unpickler(pickle.Unpickler):
     def find_edits(self, has_varying_default: Callable[[type, str], bool] | None) -> Iterator[Finding]:
         """Say how the present classes misread the objects that were loaded."""
         for key, cls in self.classes.items():
-            yield from self._find_attribute_edits(key, cls)
+            # Pickle stores a member as a call with its value, which the constructor of any other class may accept.
+            is_former_enum = key in self.part.enums and not issubclass(cls, enum.Enum)
+            if is_former_enum and [*self._loaded_objects([cls])]:
+                text = f"{cls.__qualname__} was stored as an Enum: {CONVERSION_ADVICE}"
+                yield Finding(effect=Effect.UNREADABLE, text=text)
+            else:
+                yield from self._find_attribute_edits(key, cls)
         if schema := self.part.schema:
             with suppress(Exception):  # users' annotations may raise anything, which must not fail a restore
                 classes = tuple(self.classes[each] for each in decode_schema(schema).attributes)
@@ -846,7 +860,10 @@ def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
 
 def _load_record(loaded: set[type], cls: type) -> object:
     if cls not in loaded and (not has_fields(cls) or is_named_tuple(cls)):
-        raise DecodeError(f"{cls.__qualname__} was stored as a record, such as a dataclass: {CONVERSION_ADVICE}")
+        raise DecodeError(
+            f"{cls.__qualname__} was stored as a record, such as a dataclass, and cannot become a plain class, "
+            f"not even in a rollback: {CONVERSION_ADVICE}"
+        )
     loaded.add(cls)
     return record_class(cls).allocate()
 
