@@ -16,6 +16,7 @@ from copycat.io.storage.disk import OsDisk
 from copycat.raft.protocol.members import parse_members
 from copycat.shared.holder import ServingPriority, TakeoverPolicy, why_address_is_needed
 from copycat.testing.processes import free_ports
+from tests.cli.support import finish, first_line, start
 from tests.forked import Popen
 from tests.releases.released import released
 from tests.shared.test_succession import Ledger, Old
@@ -146,7 +147,9 @@ async def test_processes_without_an_address_only_connect_once_there_is_another_v
             await visits.get(timeout=0.3)
         for words in (["get", "visits"], ["backup", tmp_path / "file"]):
             assert await host.command(*words, "--timeout", "0.3") == 3
-            assert REASON in capfd.readouterr().err
+            said = capfd.readouterr().err
+            assert REASON in said
+            assert f"copycat status {host.data}" in said
         assert (host.data / "lock").read_bytes() == lock
 
         member = await host.member()
@@ -165,6 +168,31 @@ async def test_directory_of_a_stopped_sole_voter_can_be_backed_up_and_grow(tmp_p
         await host.add_voter()
         assert await count(member) == 1
         await member.close()
+
+
+async def test_backup_of_a_stopped_sole_voter_with_another_id_names_a_command_that_works(tmp_path, capfd):
+    async with AsyncExitStack() as stack:
+        host = Host(tmp_path, stack)
+        await (await host.member(id="a", members=f"a=127.0.0.1:{host.ports[0]}")).close()
+        assert await host.command("backup", tmp_path / "file") == 3
+    advised = capfd.readouterr().err.partition("with: copycat ")[2]
+    assert main(advised.replace("FILE", str(tmp_path / "file")).split()) == 0
+
+
+@pytest.mark.nightly
+async def test_server_without_members_says_why_it_waits_and_then_stands_by(tmp_path):
+    async with first_host(tmp_path) as host:
+        member = await host.member()
+        await host.add_voter()
+        await member.close()
+        server = await asyncio.to_thread(start, "server", "--shared", "--data", str(host.data))
+        try:
+            assert "give --id and --members" in await asyncio.to_thread(server.stderr.readline)
+            member = await host.member()
+            assert "This server stands by" in await asyncio.to_thread(first_line, server)
+            assert member.holds
+        finally:
+            finish(server)
 
 
 @pytest.mark.nightly

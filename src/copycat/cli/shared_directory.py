@@ -1,12 +1,12 @@
 """Connects a command to a shared data directory, through the process that serves the directory."""
 
 import os
-from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 from copycat.cli.command import SettingError, import_resource_classes, suppress_logging
 from copycat.cli.servers import ConnectionInfo
-from copycat.errors import ConnectError, DirectoryInUseError, ForeignDirectoryError, StorageError
+from copycat.errors import ConnectError, CopycatError, DirectoryInUseError, ForeignDirectoryError, StorageError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
 from copycat.io.storage.metadata import FILE_NAMES, Metadata, peek_metadata
@@ -25,6 +25,7 @@ from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
 from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, why_address_is_needed
 from copycat.util.address import Address
+from copycat.util.system.commands import join_command
 
 
 class SharedDirectoryClientTransport:
@@ -92,9 +93,12 @@ async def open_shared_directory(
         _require_cluster_data(directory, stored)
     if why_address_is_needed(OsDisk(), directory):
         # Opening would wait for a leader, regardless of the command's --timeout and --stale.
-        yield (
-            find_serving_process(directory, network) if _is_in_use(directory) else _connection_info(directory, network)
-        )
+        with _naming_directory_in_advice(directory):
+            yield (
+                find_serving_process(directory, network)
+                if _is_in_use(directory)
+                else _connection_info(directory, network)
+            )
         return
     # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
     # earlier release, or expire entries whose time should stand still.
@@ -114,11 +118,28 @@ async def open_shared_directory(
         # For example, the directory belongs to a member of a cluster.
         except (DirectoryInUseError, ForeignDirectoryError) as error:
             if not _is_in_use(directory):
+                reason = str(error)
+                if isinstance(error, ForeignDirectoryError) and stored and stored.member_id != STANDALONE_MEMBER.id:
+                    reason = f"it belongs to member {stored.member_id!r}. Start that member"
+                    if len(stored.members) == 1:
+                        reason += f", or take a backup with: {join_command(['copycat', 'repair', directory])} --to FILE"
                 raise ConnectError(
-                    f"no process of this host has {directory} open, and a command cannot open it: {error}"
+                    f"no process of this host has {directory} open, and a command cannot open it: {reason}"
                 ) from error
             info = find_serving_process(directory, network)
-        yield info
+        with _naming_directory_in_advice(directory):
+            yield info
+
+
+@contextmanager
+def _naming_directory_in_advice(directory: str) -> Iterator[None]:
+    """Make errors advise a command on the directory, because clients know only its placeholder address."""
+    try:
+        yield
+    except CopycatError as error:
+        if (advice := f"copycat status {SHARED_SERVER_ADDRESS}") in str(error):
+            error.args = (str(error).replace(advice, join_command(["copycat", "status", directory])),)
+        raise
 
 
 def _is_in_use(directory: str) -> bool:
