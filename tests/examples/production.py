@@ -20,7 +20,7 @@ from tests import forked
 from tests.examples.programs import chats
 from tests.test_docs import EXAMPLES
 
-WAIT_SECONDS = 180  # dozens of processes start at once, perhaps on a busy host
+WAIT_SECONDS = 300  # dozens of processes start at once, perhaps on a busy host
 STARTS_AT_ONCE = 4
 OUTAGE_MESSAGE = re.compile(r"no (server|leader) answered|no contact with the cluster|no answer from|has no leader")
 WORKER_STARTED = re.compile(r"(?:Booting worker with pid: |Started server process \[)(\d+)")

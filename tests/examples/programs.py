@@ -153,7 +153,7 @@ PROGRAMS = {
     "console": Program(
         source=printed("how-to/use-the-console.md", "lifespan") + LOGIN,
         command=f"{UVICORN} program:logged_in",
-        works=lambda service: service.request("/copycat/") == 200,
+        works=lambda service: service.request("/copycat/resources.json") == 200,
     ),
     "lifespan": Program(
         source=printed("ways-to-run.md", "lifespan") + ROUTE_WITH_FLAGS,

@@ -60,6 +60,8 @@ async def test_scrape_on_the_loop_of_the_copycat_has_current_values(tmp_path):
             for length in (1, 2):
                 await queue.put(length)
                 assert scrape(collector)["copycat_queue_items", queue.path] == length
+            await cc.access.set_mode("on")
+            assert scrape(collector)["copycat_queue_items", queue.path] == 2
             assert not cc.holds
         assert scrape(collector) == {}
 

@@ -177,7 +177,9 @@ FRAMES: dict[Tag, tuple[Callable[[Shop], bytes], Callable[[Caller, Shop], Any]]]
     Tag.STATUS: (
         lambda shop: (
             HEADER_STATUS.pack(Tag.STATUS, 1)
-            + encode_msgpack(StatusDetailsRequest(history=True, queries=[msgspec.Raw(get_operation(shop)[1:])]))
+            + encode_msgpack(
+                StatusDetailsRequest(history=True, metrics=True, queries=[msgspec.Raw(get_operation(shop)[1:])])
+            )
         ),
         tells_the_least,
     ),
