@@ -125,7 +125,7 @@ class UnknownFieldFinder:
                 return [tree] if any(each.unknown for each in tree) else []
         return []
 
-    def _outline(self, hint: TypeHint, enclosing: tuple[TypeHint, ...]) -> Any:
+    def _outline(self, hint: Any, enclosing: tuple[TypeHint, ...]) -> Any:
         """Return a type for msgspec that accepts no encoding of `hint` with unknown fields.
 
         `Raw` accepts a part that cannot hold a record. `NoneType` refuses a part that needs the slower check.
