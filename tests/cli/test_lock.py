@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -176,6 +177,25 @@ async def test_timeout_holds_if_a_program_keeps_the_directory_open(tmp_path: Pat
 
         times = ("--timeout", "0", "--session-timeout", "3", "--kill-after", "1")
         assert (await run(tmp_path, "invoices", *times, "--", "true"))[0] == 124
+
+
+@pytest.mark.long
+async def test_refusal_for_lack_of_space_does_not_look_like_a_held_lock(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with open_copycat(tmp_path, id="a", members=f"a={address}") as cc:
+        await cc.create("invoices", DistributedLock)
+    reserve = ("--free-space-min", str(shutil.disk_usage(tmp_path).free * 3 // 2 >> 20))
+    server = start("server", "--id", "a", "--members", f"a={address}", "--data", str(tmp_path), *reserve)
+    try:
+        assert await asyncio.to_thread(first_line, server)
+        done = await asyncio.to_thread(
+            copycat, "lock", "invoices", "--members", address, "--timeout", "2", "--", "true"
+        )
+    finally:
+        finish(server)
+
+    assert done.returncode == 125
+    assert "disk" in done.stderr
 
 
 async def written(path: Path, word: str, count: int = 1) -> None:

@@ -211,6 +211,30 @@ async def test_ignored_signal_stays_ignored_as_under_nohup() -> None:
         signal.signal(signal.SIGHUP, previous)
 
 
+REPORT_SENDER = """
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.kill(os.getppid(), signal.SIGSTOP)  # so that a signal from the watchdog would arrive first
+with open(sys.argv[1], "w", buffering=1) as noted:
+    print(os.getppid(), file=noted)
+    print(signal.sigwaitinfo([signal.SIGTERM]).si_pid, file=noted)
+"""
+
+
+@pytest.mark.slow
+@linux_only
+@pytest.mark.parametrize("form", ["timeout 600 {}; true", "exec timeout 600 {}"])
+async def test_step_under_timeout_gets_sigterm_only_from_timeout(tmp_path: Path, form: str) -> None:
+    noted = tmp_path / "pids"
+    with running(form.format(f"{sys.executable} -S -c '{REPORT_SENDER}' {noted}")) as program:
+        await pids_in(noted, 1)
+        program.send_signal(signal.SIGTERM)
+        program.send_signal(signal.SIGCONT)
+        await program.wait()
+    parent, sender = await pids_in(noted, 2)
+    assert sender == parent
+
+
 async def test_program_starts_after_the_installation_was_removed(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(sys, "executable", f"{tmp_path}/python")
     monkeypatch.setattr("copycat.util.system.watchdog.__file__", f"{tmp_path}/watchdog.py")

@@ -61,6 +61,14 @@ def find_descendants() -> dict[int, int]:
     return dict(found)
 
 
+def signals_own_group(leader: int) -> bool:
+    """Return whether the leader of a process group is `timeout`, which passes SIGTERM on to that whole group."""
+    with suppress(OSError), open(f"/proc/{leader}/cmdline", "rb") as file:
+        name, *arguments = file.read().split(b"\0")
+        return os.path.basename(name) == b"timeout" and {b"--foreground", b"-f"}.isdisjoint(arguments)
+    return False
+
+
 class Job:
     """A program and its descendants. The constructor starts the program in a new process group, or raises OSError."""
 
@@ -104,9 +112,16 @@ class Job:
         now = receiver_times[number] = time.monotonic()
         is_duplicate = number in other_times and now < other_times[number] + FORWARDING_SECONDS
         if self._status is None and not is_duplicate:
+            if number == signal.SIGTERM and number not in self._forwarded_at:
+                self._send_sigterm(self._pid)
+            else:
+                # SIGUSR1 and SIGUSR2 would kill any subprocess that has no handler for them.
+                send(self._pid if number in (signal.SIGUSR1, signal.SIGUSR2) else -self._pid, number)
             self._forwarded_at[number] = now
-            # SIGUSR1 and SIGUSR2 would kill any subprocess that has no handler for them.
-            send(self._pid if number in (signal.SIGUSR1, signal.SIGUSR2) else -self._pid, number)
+
+    def _send_sigterm(self, group: int) -> None:
+        """Send SIGTERM to a group of the job only once, because many programs skip their clean-up at a second one."""
+        send(group if self._is_subreaper and signals_own_group(group) else -group, signal.SIGTERM)
 
     def _may_service_be_stopping(self) -> bool:
         """Return whether both processes have got SIGTERM, or may yet get it. The program must have exited."""
@@ -128,11 +143,12 @@ class Job:
 
     def _terminate(self) -> None:
         deadline = time.monotonic() + self._grace_seconds
-        # Many programs skip their clean-up at a second SIGTERM.
         is_group_stopping = self._status is not None and signal.SIGTERM in self._forwarded_at
         for target in self._targets():
-            if target > 0 or not is_group_stopping:
+            if target > 0:
                 send(target, signal.SIGTERM)
+            elif target != -self._pid or not is_group_stopping:
+                self._send_sigterm(-target)
             send(target, signal.SIGCONT)  # it may be stopped
         is_killed = False
         while self._reap() or (not self._is_subreaper and not is_killed and send(-self._pid, 0)):
@@ -143,13 +159,15 @@ class Job:
             time.sleep(POLL_SECONDS if time.monotonic() < deadline + 1 else 1)
 
     def _targets(self) -> list[int]:
-        """Return the negated id of the program's group, and the ids of the descendants outside that group."""
+        """Return the negated ids of the job's own process groups, and the ids of the descendants outside them."""
         if not self._is_subreaper:
             return [-self._pid]
         groups = find_descendants()
-        others = [pid for pid, group in groups.items() if group != self._pid]
-        is_group_id_in_use = self._status is None or self._pid in groups.values()  # otherwise anyone may reuse it
-        return [-self._pid, *others] if is_group_id_in_use else others
+        # A descendant may have joined a stranger's group, so a group counts only if its leader is a descendant.
+        own_groups = {group for group in groups.values() if group in groups or group == self._pid}
+        if self._status is None:  # otherwise anyone may reuse the id of an empty group
+            own_groups.add(self._pid)
+        return [-group for group in own_groups] + [pid for pid, group in groups.items() if group not in own_groups]
 
     def _reap(self) -> bool:
         """Collect the children that have exited, report stops of the program, and return whether children remain."""
