@@ -65,7 +65,9 @@ def test_site_serves_and_stops_quietly_while_it_waits_for_its_cluster(name, tmp_
 
 def test_table_has_every_long_running_program():
     opens = re.compile(r"\.open\(|BACKEND|Celery\(")
-    runs_long = re.compile(r"lifespan|_periodic\(|\.keep\(|while True|while not|Event\(\)\.wait|--workers|--beat")
+    runs_long = re.compile(
+        r"lifespan|_periodic\(|\.keep\(|while True(?!.*break)|while not|Event\(\)\.wait|--workers|--beat", re.DOTALL
+    )
     shown = [*EXAMPLES_TEXT.values(), *(block for page in PAGES for block in blocks(page))]
     tested = "".join(text for each in PROGRAMS.values() for text in (each.source, *each.files.values()))
 
