@@ -237,3 +237,36 @@ def test_unknown_field_of_a_class_that_is_registered_late_is_found_in_an_untyped
     serializer.register(Leaf, id=2000)
 
     assert serializer._track_unknown_fields(Any, stored, serializer.decode_value(stored))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_values_keep_their_own_fields_when_a_transaction_moves_them_to_other_keys(kind):
+    cc, (ann, bob, _), old_class, new_class, old, new = await releases(kind, holder=lambda cls: cls)
+    await old.put(0, old_class())
+    await new.put(1, ann)
+    await new.put(2, bob)
+
+    async def shift(t):
+        for key, member in enumerate([await t.use(old).get(key) for key in range(3)]):
+            t.use(old).put(key + 1, member)
+        t.use(old).put(3, await t.use(old).get(3))
+
+    await cc.transaction(shift)
+
+    assert await new.get_many([1, 2, 3]) == {1: new_class(), 2: ann, 3: bob}
+
+
+async def test_item_keeps_its_field_when_a_transaction_moves_it_to_the_list_of_another_key():
+    cc, team, _, _, old, new = await releases()
+    team *= 4  # more reads of one key than a transaction keeps
+    await new.put(1, team)
+
+    async def move(t):
+        for _ in team:
+            waiting = await t.use(old).get(1)
+            t.use(old).put(2, [*await t.use(old).get(2, []), waiting.pop()])
+            t.use(old).put(1, waiting)
+
+    await cc.transaction(move)
+
+    assert await new.get_many([1, 2]) == {1: [], 2: team[::-1]}

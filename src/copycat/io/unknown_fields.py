@@ -11,11 +11,11 @@ The first rule needs the identities of the decoded objects, so a read records th
 
 import logging
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
+from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
@@ -28,6 +28,12 @@ from copycat.util.typedefs import TypeHint
 _log = logging.getLogger("copycat.io.values")  # the name by which programs filter warnings about values
 
 _Trees = dict[Any, "ValueTree"]
+
+FindMoved = Callable[["ValueTree"], _Trees]
+"""Takes a new value, and returns the trees of the objects in it that were read elsewhere, by the objects' ids."""
+
+_READS_PER_KEY_MAX: Final = 8
+"""How many recent reads of one key `ReadObjects` keeps, so that a loop of reads does not fill the memory."""
 
 
 class ValueTree:
@@ -53,12 +59,13 @@ class ValueTree:
         for child in self._children.values():
             yield from child
 
-    def merge(self, earlier: list["ValueTree"]) -> bytes:
+    def merge(self, earlier: list["ValueTree"], find_moved: FindMoved | None) -> bytes:
         """Return the encoding with the unknown fields of the `earlier` value that it comes from, or of the last one."""
-        source = earlier[-1]
+        source = earlier[-1] if earlier else None
         if len(earlier) > 1:  # a transaction has read or written the key several times
             source = max(reversed(earlier), key=lambda each: len(each._object_ids & self._object_ids))
-        return self._merge(source, {id(each._value): each for tree in earlier for each in tree})
+        moved = find_moved(self) if find_moved else {}
+        return self._merge(source, moved | {id(each._value): each for tree in earlier for each in tree})
 
     def _merge(self, old: "ValueTree | None", received: _Trees) -> bytes:
         """Return the encoding with unknown fields.
@@ -98,6 +105,39 @@ class ValueTree:
     def _object_ids(self) -> set[int]:
         """The ids of all parts, which even an edited copy shares with its original. Unrelated values share ints."""
         return {id(part) for each in self for part in each._parts.values() if not isinstance(part, int | None)}
+
+
+class ReadObjects:
+    """The objects that a transaction has read from a map, so that they keep their own fields under another key."""
+
+    def __init__(self) -> None:
+        self._recent_reads: dict[bytes, list[Iterable[int]]] = {}  # for each key, the ids of each read's objects
+        self.has_unknown_fields = False
+        # The key and the tree of each object, by its id. A value without unknown fields has no tree, and is kept as is.
+        self._origins: dict[int, tuple[bytes, object]] = {}
+
+    def add(self, key: bytes, value: object, trees: list[ValueTree]) -> None:
+        """Record a value that was read from `key`, with the result of `UnknownFieldFinder.track`."""
+        origins = {id(value): (key, value)}
+        for tree in trees:
+            self.has_unknown_fields = True
+            origins |= {id(each._value): (key, each) for each in tree}
+        reads = self._recent_reads.setdefault(key, [])
+        if len(reads) == _READS_PER_KEY_MAX:
+            for object_id in reads.pop(0):
+                self._origins.pop(object_id, None)
+        reads.append(origins)
+        self._origins |= origins
+
+    def find_moved(self, key: bytes, written: ValueTree) -> _Trees:
+        """Return the trees of the objects in `written` that were read from other keys than `key`, by their ids."""
+        moved = {}
+        for part in written:
+            origin_key, origin = self._origins.get(id(part._value), (key, None))
+            if origin_key != key:
+                # A part of `written` has no unknown fields, so as its own origin it inherits none.
+                moved[id(part._value)] = origin if isinstance(origin, ValueTree) else part
+        return moved
 
 
 class UnknownFieldFinder:
