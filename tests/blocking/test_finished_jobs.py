@@ -70,7 +70,7 @@ def test_job_that_finishes_during_a_stop_is_done_and_a_failure_counts(tmp_path, 
     with blocking.open(tmp_path) as cc:
         left = {each.item: each.attempts for each in cc.get("jobs", blocking.DistributedQueue).waiting()}
     assert left == {"fails": 1, "later": 0}, log
-    assert ("there is no shutdown_timeout" in log) == (seconds == 0)
+    assert ("shutdown_timeout is 0" in log) == (seconds == 0)
     assert "should return once" not in log
 
 

@@ -83,3 +83,21 @@ def test_changed_schedule_warns_that_it_drops_missed_runs(caplog, every, runs):
 
     simulate(scenario, 1)
     assert caplog.text.count("are dropped") == (every != 10)
+
+
+@pytest.mark.parametrize("has_outage", [False, True])
+def test_stopping_worker_warns_if_it_cannot_mark_its_item_as_done(caplog, has_outage):
+    async def scenario(cluster):
+        async def work(_):
+            if has_outage:
+                cluster.isolate("w")
+            worker.cancel()
+            await asyncio.sleep(0.1)
+
+        jobs = await (await cluster.client("w")).create("jobs", DistributedQueue[int])
+        await jobs.put(1)
+        worker = cluster.run_on("w", jobs.run(work, shutdown_timeout=20))
+        await asyncio.wait([worker])
+
+    simulate(scenario, 1)
+    assert ("may be repeated" in caplog.text) == has_outage

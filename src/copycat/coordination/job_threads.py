@@ -106,7 +106,7 @@ def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
         if grant._holder is not None:
             path = grant._owner.path
             advice = (
-                "which may finish, because there is no shutdown_timeout: set one, so that the job sees `lost` after it"
+                "which may finish, because shutdown_timeout is 0: set a timeout, after which the job sees `lost`"
                 if grant._loss_reason is None
                 else "which should return once `lost`"
             )
