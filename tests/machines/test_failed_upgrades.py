@@ -90,6 +90,7 @@ async def stored(tmp_path, no_early_snapshots):
         pytest.param(edited(FURTHER, {"[-1]": "[2]"}), 1, FAILURE, id="both raise"),
         pytest.param(edited(FURTHER, {"[-1]": "[2]", "[1]": "[0]"}), 1, "upgrade(3) of 'bank'", id="second raises"),
         pytest.param(edited(BROKEN, {"owner.split()[1]": "__import__(owner)"}), 1, "Bank.upgrade of", id="halts"),
+        pytest.param(edited(BROKEN, {"owner.split()[1]": "map(str, owner)"}), 1, "cannot be stored", id="unstorable"),
     ],
 )
 async def test_replay_runs_pending_upgrades_and_changes_no_file(stored, capsys, place, source, status, said):
@@ -111,6 +112,18 @@ def test_replay_compares_with_the_old_release_before_it_upgrades(stored, capsys,
 
     difference = json.loads(capsys.readouterr().out)["difference"]
     assert difference.endswith(FAILURE) if status else difference is None
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"upgrades=1": "upgrades=2", "version == 3": "not self.surnames"}, "write upgrades=1"),
+        ({"owners: list[str] = []": ""}, "the attributes that they use$"),
+    ],
+)
+async def test_upgrade_that_fails_on_an_empty_resource_names_the_likely_cause(tmp_path, changes, advice):
+    with pytest.raises(AttributeError, match=advice):
+        await copycat.open(tmp_path, resources=[load(edited(FURTHER, changes)).Bank])
 
 
 async def test_restore_succeeds_although_a_pending_upgrade_raises(stored):
