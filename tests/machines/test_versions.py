@@ -183,7 +183,7 @@ def test_unlisted_class_that_has_a_resource_is_not_new():
 @pytest.mark.nightly_after(2)
 @pytest.mark.usefixtures("no_early_snapshots")
 @pytest.mark.parametrize(("members", "mistake"), [(3, "call"), (1, "kill"), (3, "kill"), (1, None), (3, None)])
-def test_return_to_release_1_after_calls_with_a_new_parameter(members, mistake):
+def test_return_to_release_1_after_calls_with_a_new_parameter(members, mistake, caplog):
     first, second = bank_class(1), bank_class(2, NEW_PARAMETER)
 
     async def scenario(cluster):
@@ -193,12 +193,14 @@ def test_return_to_release_1_after_calls_with_a_new_parameter(members, mistake):
         new = await client.create("bank", second)
         balance = await new.deposit(500)
         if mistake:
+            caplog.clear()
             await deploy(cluster, first, names="a", gracefully=mistake == "call")
             if mistake == "call":
                 balance = await new.deposit(500)
                 await asyncio.sleep(1)
             assert cluster.problems
             assert all(ROLLBACK_ADVICE in each for each in cluster.problems)
+            assert "SIGKILL" not in caplog.text
             cluster.problems.clear()
             await deploy(cluster, second, names="a")
         for name in cluster.nodes:
