@@ -118,7 +118,7 @@ def fill_summary_tables(page: str, directory: Path) -> str:
     Raises:
         FileNotFoundError: If a table refers to a benchmark that has no result file.
     """
-    formatters = {"machines": format_machines_tables, "cache": format_cache_table, "calls": format_calls_table}
+    formatters = {"machines": format_machines_table, "cache": format_cache_table, "calls": format_calls_table}
 
     def format_result(found: re.Match[str]) -> str:
         benchmark, case, key, form = found.groups()
@@ -188,20 +188,18 @@ def format_calls_table(report: Report) -> str:
     )
 
 
-def format_machines_tables(report: Report) -> str:
-    """Format a report of `machines` as a table for each size, with a column for each system."""
+def format_machines_table(report: Report) -> str:
+    """Format the largest size in a report of `machines` as a table, with a column for each system."""
     results = results_by_case(report)
     systems = [calls.COPYCAT, *(peer.name for peer in machines.PEERS)]
-    tables = []
-    for size in machines.SIZES:
-        table = f"| {size:,} orders | {' | '.join(systems)} |\n|---|{'---:|' * len(systems)}\n"
-        for label, column, unit, variant in MACHINES_ROWS:
-            of_peers = (INDEXED,) if INDEXED in variant else ()  # the other variants are options of Copycat
-            cases = [machines.case_name(calls.COPYCAT, size, variant)]
-            cases += [machines.case_name(peer.name, size, of_peers) for peer in machines.PEERS]
-            table += format_row(label, unit, [results.get(case, {}).get(column.key) for case in cases])
-        tables.append(table)
-    return "\n".join(tables)
+    size = max(machines.SIZES)
+    table = f"| {size:,} orders | {' | '.join(systems)} |\n|---|{'---:|' * len(systems)}\n"
+    for label, column, unit, variant in MACHINES_ROWS:
+        of_peers = (INDEXED,) if INDEXED in variant else ()  # the other variants are options of Copycat
+        cases = [machines.case_name(calls.COPYCAT, size, variant)]
+        cases += [machines.case_name(peer.name, size, of_peers) for peer in machines.PEERS]
+        table += format_row(label, unit, [results.get(case, {}).get(column.key) for case in cases])
+    return table
 
 
 def format_comparison(report: Report, workload: str, column: Column, system: str, peers: Sequence[str]) -> str:
