@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from copycat.blocking import DistributedMap
-from copycat.errors import ConfigurationError, NoLeaderError
+from copycat.errors import ConfigurationError, NoLeaderError, OverloadedError, PermissionDeniedError
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
 from tests.releases.released import released
@@ -252,6 +252,20 @@ def test_missing_zone_is_no_change_and_a_removed_entry_loses_its_zone(site, plac
     assert dict(zones.items()) == {"invoices": "Asia/Tokyo"}
     site.deploy()
     assert zones.size() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("refusal", [PermissionDeniedError, OverloadedError])
+def test_beat_sends_entries_if_the_map_of_zones_is_refused(site, monkeypatch, caplog, refusal):
+    def refuse(_):
+        raise refusal("not at celery/zones")
+
+    monkeypatch.setattr(schedule.Scheduler, "_entry_zones", property(refuse))
+    site.deploy("invoices", "removed", hour=3)
+    site.advance(1)
+
+    assert site.deploy("invoices", hour=3) == ["invoices"]
+    assert "cannot record time zones" in caplog.text
 
 
 OLD_BEAT = """

@@ -6,8 +6,8 @@ celery --app shop worker --beat --scheduler copycat
 import logging
 import os
 import re
-from collections.abc import Hashable
-from contextlib import AbstractContextManager
+from collections.abc import Hashable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,7 +16,14 @@ from celery import Celery, beat
 from celery.schedules import crontab
 
 from copycat.blocking import DistributedLock, DistributedMap
-from copycat.errors import ConfigurationError, CopycatError, LockTimeoutError, NoAnswerError
+from copycat.errors import (
+    ConfigurationError,
+    CopycatError,
+    LockTimeoutError,
+    NoAnswerError,
+    OverloadedError,
+    PermissionDeniedError,
+)
 from copycat.plugins import FrameworkLocation, key_text, stored_key
 from copycat.util.interruptions import is_interruption
 
@@ -165,7 +172,11 @@ class Scheduler(beat.Scheduler):
         Otherwise the same hour of the new zone would count as missed, and the entry would be sent again at once. An
         entry without a stored zone is new, or comes from an earlier release, and counts as unchanged.
         """
-        stored_zones = self._entry_zones.get_many(entries) if entries else {}
+        stored_zones = None
+        with _tolerating_refused_zones():
+            stored_zones = self._entry_zones.get_many(entries) if entries else {}
+        if stored_zones is None:
+            return
         for key, entry in entries.items():
             zone = str(entry.schedule.tz).partition(" at 0x")[0]  # a default `repr` differs in each process
             previous = stored_zones.get(key)
@@ -177,7 +188,8 @@ class Scheduler(beat.Scheduler):
                 )
                 self._last_sent_times.put(key, entry.default_now().astimezone(UTC), guard=self._lock_grant)
             # Store the zone last, so that the next beat still sees the change if this beat is interrupted.
-            self._entry_zones.put(key, zone, guard=self._lock_grant)
+            with _tolerating_refused_zones():
+                self._entry_zones.put(key, zone, guard=self._lock_grant)
 
     def _remove_entry_ownership(self, key: str, others: list[str]) -> None:
         """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
@@ -186,7 +198,8 @@ class Scheduler(beat.Scheduler):
         if not others and (when := self._last_sent_times.get(key)) is not None:
             self._last_sent_times.put(key, when, ttl=REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
         if not others:
-            self._entry_zones.remove(key, guard=self._lock_grant)
+            with _tolerating_refused_zones():
+                self._entry_zones.remove(key, guard=self._lock_grant)
         self._entry_owners.put(key, others, ttl=None if others else REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
 
     def _warn_about_unsent_entries(self) -> None:
@@ -234,6 +247,15 @@ class Scheduler(beat.Scheduler):
             super().close()
         finally:
             self._release_lock()
+
+
+@contextmanager
+def _tolerating_refused_zones() -> Iterator[None]:
+    """Keep beat working under rights or a quota that were chosen for a release without the map of zones."""
+    try:
+        yield
+    except (PermissionDeniedError, OverloadedError) as error:
+        _log.warning("beat cannot record time zones, so a change of `timezone` may repeat tasks: %s", error)
 
 
 def _path_suffix_for(name: object) -> str:
