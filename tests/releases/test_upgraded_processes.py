@@ -65,7 +65,8 @@ class BankCluster(MixedCluster):
     def environment(self, name: str) -> dict[str, str]:
         folder = self.directory / ("new" if self.releases[name] is HERE else "old")
         folder.mkdir(exist_ok=True)
-        (folder / "bank.py").write_text(NEW_BANK if folder.name == "new" else OLD_BANK)
+        if not (folder / "bank.py").exists():  # another server may be importing it
+            (folder / "bank.py").write_text(NEW_BANK if folder.name == "new" else OLD_BANK)
         environment = super().environment(name)
         return {**environment, "PYTHONPATH": f"{environment['PYTHONPATH']}:{folder}"}
 
