@@ -67,7 +67,7 @@ async def test_missing_peer_is_left_out_with_a_note(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(machines, "PEERS", [replace(machines.PEERS[0], library="no_such_library")])
 
     async with machines.prepare(Options(directory=tmp_path, tiny=True)) as plan:
-        assert [case.name.partition(",")[0] for case in plan.cases] == ["Copycat: 20 orders"] * 5
+        assert [case.name.partition(":")[0] for case in plan.cases] == ["Copycat"] * 6
         assert plan.notes[-1].startswith("PySyncObj was left out")
 
 

@@ -50,7 +50,7 @@ PALETTE: Final = [
 """The colour schemes. The default follows the reader's system, and each toggle is labelled with the next scheme."""
 
 LINK: Final = re.compile(r"(?<=\]\()(?!https?:|#)([^)#\s]+)(#[^)\s]*)?(?=\))")
-REFERENCE_ENTRY: Final = re.compile(r"(?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)")
+REFERENCE_ENTRY: Final = re.compile(r"(?<!\[)(?P<title>\*\*`(?P<name>\w+)[^`]*`\*\*)")
 CODE_BLOCK_OR_TABLE_ROW: Final = re.compile(r"^ *```(?s:.*?)^ *```|^(?P<row> *\|.*)", re.MULTILINE)
 CODE_SPAN: Final = re.compile(r"(`+).+?\1")
 IMAGE_SUFFIXES: Final = {".png", ".svg"}
