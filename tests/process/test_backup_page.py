@@ -53,7 +53,7 @@ async def test_documented_backup_and_restore_commands_work_in_sequence(tmp_path:
             if servers:
                 async with client_of(cluster) as client:
                     assert await (await client.get("users", DistributedMap[str, int])).get("ann") == 41
-        assert done == ["backup", "inspect", "restore", "server", "repair"]
+        assert done == ["backup", "inspect", "restore", "restore", "server", "repair"]
     finally:
         cluster.kill()
         for server in servers:

@@ -222,8 +222,8 @@ async def answers() -> list[tuple[str, Any]]:
 
 def measured(server: Any) -> Iterator[tuple[str, Any]]:
     """What monitoring goes by: metrics with their labels, and the names of problems."""
-    for _, module in modules(["copycat.web.metrics"]):
-        for each in module.Meter(server).read():
+    for _, module in modules(["copycat.web.metrics", "copycat.meter"]):  # the private class has moved in 0.15
+        for each in module.Meter(server).read() if hasattr(module, "Meter") else ():
             yield f"metric copycat_{each.name}", sorted(getattr(each, "labels", ()))
     for _, module in modules(["copycat.raft.server.problems"]):
         yield from ((f"problem {name}", True) for name in getattr(module, "KINDS", ()))

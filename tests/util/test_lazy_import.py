@@ -70,11 +70,11 @@ def loaded(program: str, *rooms: str) -> set[str]:
 @pytest.mark.long
 def test_short_lived_shared_directory_client_imports_no_server_modules() -> None:
     """Importing them would double the start-up time. `ReplicaHost.schedule_server_import` loads them later."""
-    # A command reads the metadata, to keep the options of the last serving process.
-    for program, extra in ((SHORT, ()), (GET, ("io.storage.metadata",))):
+    # The metadata says whether the directory has other voters, and has the options of the last serving process.
+    for program in (SHORT, GET):
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}
         assert loaded(program, "io.storage") == {
-            *("io.storage", "io.storage.storage", "io.storage.disk", "io.storage.locks", *extra),
+            *("io.storage", "io.storage.storage", "io.storage.disk", "io.storage.locks", "io.storage.metadata"),
         }
 
 
@@ -82,7 +82,7 @@ def test_short_lived_shared_directory_client_imports_no_server_modules() -> None
 def test_map_command_imports_no_other_resource_types() -> None:
     assert loaded(GET, *KINDS) == {
         *("collections", "collections.map", "collections.map_machine", "collections.watching"),
-        *("collections.reading", "collections.recording_dict"),
+        *("collections.reading", "collections.recording_dict", "adapters.key_argument"),
         *("collections.watched_machine", "adapters", "adapters.base", "adapters.map", "adapters.json_form"),
     }
 
