@@ -101,6 +101,7 @@ def restore(release: Release, backup: Path, cluster: MixedCluster, name: str) ->
     forked.run(command, env=release.environment(), check=True, capture_output=True)
 
 
+@pytest.mark.mixed_cluster
 async def test_backup_of_earlier_release_restores_into_mixed_cluster(old: Release, tmp_path: Path) -> None:
     """Both releases can run the restored directories, although each is restored at a different time."""
     await create_backup(old, tmp_path)

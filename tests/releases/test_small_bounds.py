@@ -55,6 +55,7 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.nightly_after(2)
 def test_maps_and_caches_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -111,6 +111,7 @@ def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
 
 @pytest.mark.long
 @parametrize_resource_types(SHIPPED)
+@pytest.mark.mixed_cluster
 def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Release) -> None:
     assert_same(kinds, old, {})
 

@@ -159,6 +159,7 @@ async def calls_behind_refused_writes(cluster: SimulatedCluster, seed: int) -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(int(os.environ.get("FULL_DISK_SEEDS", len(CASES)))))
+@pytest.mark.nightly_after(7)
 def test_reads_and_removals_succeed_behind_writes_refused_for_lack_of_space(seed: int) -> None:
     members = 1 if seed % 3 == 2 else 3
     scenario = partial(calls_behind_refused_writes, seed=seed)

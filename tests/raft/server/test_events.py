@@ -181,6 +181,7 @@ async def break_the_members_links(cluster: Cluster, leader: str, chooser: random
     ],
     ids=lambda fault: fault.__name__,
 )
+@pytest.mark.nightly_after(6)
 async def test_events_are_delivered_once_and_in_order_despite_faults(fault: Fault, seed: int) -> None:
     chooser = random.Random(seed)
     async with Cluster(3, faulty=True, make=make) as cluster:

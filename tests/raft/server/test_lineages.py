@@ -125,6 +125,7 @@ def balances(cluster):
 @pytest.mark.parametrize("kind", ["plain", "cycle", "attribute"])
 @pytest.mark.parametrize(("place", "is_orderly"), [*itertools.product((0, 2), (True, False))])
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
+@pytest.mark.nightly_after(7)
 def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(seed, kind, place, is_orderly):
     old, new = bank_class(kind), bank_class(kind, "fee")
 
@@ -214,6 +215,7 @@ def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
 @pytest.mark.parametrize("kind", ["plain", "record"])
 @pytest.mark.parametrize(("members", "is_orderly"), [(3, True), (3, False), (2, True)])
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
+@pytest.mark.nightly_after(7)
 def test_repairs_that_an_edit_explains_log_no_error(seed, members, is_orderly, kind, caplog):
     old, new = bank_class(kind), bank_class(kind, "fee")
 

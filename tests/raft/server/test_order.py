@@ -108,6 +108,7 @@ FAULTS = pytest.mark.parametrize("fault", [stop, lose_power, lose_power_and_retu
 @pytest.mark.slow
 @SEEDS
 @FAULTS
+@pytest.mark.nightly_after(6)
 async def test_command_order_is_preserved_when_leader_fails(fault: Fault, seed: int) -> None:
     async with Cluster(3, faulty=True) as cluster:
         await write_across(cluster, await cluster.client(session_timeout=30.0), seed, fault)

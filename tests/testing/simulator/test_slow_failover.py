@@ -28,6 +28,7 @@ class Indexer(StateMachine):
 
 @pytest.mark.parametrize("leader_factor", [0.7, 1.0, 1.2])  # a slower leader would fall an election timeout behind
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.nightly_after(4)
 def test_concurrent_slow_commands_cause_no_election(seed: int, leader_factor: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         handles = [await (await cluster.client(timeout=60)).create("indexer", Indexer) for _ in range(4)]
@@ -59,6 +60,7 @@ def test_grace_period_does_not_delay_an_election_once_the_leader_has_been_heard(
 @pytest.mark.parametrize("fault", ["crash", "pause", "stop", "crash before the restart"])
 @pytest.mark.parametrize("seconds", [0.1, 0.3])
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.nightly_after(5)
 def test_ready_member_succeeds_the_leader_while_another_replays(seed: int, seconds: float, fault: str) -> None:
     rng = Random(f"{seed}/{seconds}")
 

@@ -34,6 +34,7 @@ def term(cluster: SimulatedCluster) -> int:
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
+@pytest.mark.nightly_after(3)
 def test_commands_slower_than_the_election_timeout_cause_no_election(members: int, seconds: float) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         work = await (await cluster.client()).create("work", Work)
@@ -50,6 +51,7 @@ def test_commands_slower_than_the_election_timeout_cause_no_election(members: in
 @pytest.mark.simulation
 @pytest.mark.parametrize("seconds", [0.6, 2.0])
 @pytest.mark.parametrize("members", [1, 2, 3, 5])
+@pytest.mark.nightly_after(3)
 def test_cluster_serves_and_fails_over_with_disks_slower_than_the_election_timeout(
     members: int, seconds: float
 ) -> None:
