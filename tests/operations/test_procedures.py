@@ -70,7 +70,7 @@ def test_export_and_import(site):
 
 
 @pytest.mark.parametrize(("commit", "level"), [("8ba5934e", 19), ("9cfc85f5", 22)], ids=["0.9", "0.10"])
-@pytest.mark.mixed_cluster
+@pytest.mark.nightly_after(3)
 def test_upgrade_and_going_back(site, commit, level):
     old = released(commit)
     fill(site, old, NOT_DURABLE if level > 19 else {})
