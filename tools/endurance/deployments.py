@@ -93,6 +93,7 @@ class Servers(LocalCluster):
 
     release = Path()
     source = SHOP
+    further_flags: tuple[str, ...] = ()
 
     def write_release(self, folder: Path, fee: int) -> None:
         folder.mkdir()
@@ -100,7 +101,7 @@ class Servers(LocalCluster):
         self.release = folder
 
     def command(self, name: str) -> list[str]:
-        return [*super().command(name), "--resources", "shop:Shop"]
+        return [*super().command(name), "--resources", "shop:Shop", *self.further_flags]
 
     def environment(self, name: str) -> dict[str, str]:
         return super().environment(name) | {"PYTHONPATH": str(self.release)}
@@ -192,7 +193,8 @@ async def run(servers: Servers, directory: Path, megabytes: int, deployments: in
                     f"the longest call took {customers.longest_seconds:.1f} s",
                     flush=True,
                 )
-            # Restarts without an edit cause further checks, which must find nothing to repair.
+            # Further checks must find nothing to repair. With a large state, a restart without an edit causes none.
+            servers.further_flags = ("--check-interval", "5")
             repairs = read_logs(servers).count(REPAIR_MESSAGE)
             await deploy(servers, 0)
             late_repairs = read_logs(servers).count(REPAIR_MESSAGE) - repairs
