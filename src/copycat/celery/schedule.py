@@ -172,11 +172,9 @@ class Scheduler(beat.Scheduler):
         Otherwise the same hour of the new zone would count as missed, and the entry would be sent again at once. An
         entry without a stored zone is new, or comes from an earlier release, and counts as unchanged.
         """
-        stored_zones = None
+        stored_zones: dict[str, str] = {}
         with _tolerating_refused_zones():
             stored_zones = self._entry_zones.get_many(entries) if entries else {}
-        if stored_zones is None:
-            return
         for key, entry in entries.items():
             zone = str(entry.schedule.tz).partition(" at 0x")[0]  # a default `repr` differs in each process
             previous = stored_zones.get(key)
