@@ -1,4 +1,4 @@
-"""Counts the processor instructions of calls on a user's state machine, in this checkout and in another.
+"""Counts the processor instructions of calls on a user's state machine and a map, in this checkout and in another.
 
     python -m benchmarks.instructions ../release
 
@@ -17,12 +17,15 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from pydantic import BaseModel
 from tests.machines.members import Members
 
 import copycat
+from copycat.collections import DistributedMap
 from copycat.io.transport import LocalTransport
 from copycat.raft import RaftConfig
 from copycat.raft.protocol.operations import Operation, TypedOperations
@@ -34,6 +37,8 @@ WARM_UP = 150
 ROUNDS = 7  # the cheapest of several short rounds has no heartbeat and no snapshot
 CALLS_PER_ROUND = 10
 CLOCK_DIVISOR = 100  # about the factor by which valgrind slows a program down
+
+Cases = dict[str, Callable[[], Awaitable[object]]]
 
 
 class Status(enum.Enum):
@@ -114,6 +119,25 @@ class SlowClockLoop(asyncio.SelectorEventLoop):
         return super().time() / CLOCK_DIVISOR
 
 
+async def map_cases(cc: copycat.Copycat, name: str, kind: Any, value: object) -> Cases:
+    """Return the cases of an update and of transactions, on a map that holds `value`."""
+    values = await cc.create(name, DistributedMap[str, kind])
+    await values.put("key", value)
+
+    async def read(transaction: copycat.Transaction) -> None:
+        await transaction.use(values).get("key")
+
+    async def write(transaction: copycat.Transaction) -> None:
+        view = transaction.use(values)
+        view.put("key", await view.get("key"))
+
+    return {
+        f"update, {name}": partial(values.update, "key", lambda found: found),
+        f"transaction that reads, {name}": partial(cc.transaction, read),
+        f"transaction that writes, {name}": partial(cc.transaction, write),
+    }
+
+
 async def run_cases(directory: str) -> None:
     """Print the name of each case, and run it. Valgrind writes its count at each call of `getpgrp`."""
     # Under valgrind, the member would at random times take the dearer paths for slow disks and slow commands.
@@ -141,7 +165,7 @@ async def run_cases(directory: str) -> None:
     ) as cc:
         shop = await cc.create("shop", Shop)
         invoice = Invoice(status=Status.OPEN, lines=[Line(item="tea", amount=1), Line(item="milk", amount=2)])
-        cases: dict[str, Callable[[], Awaitable[object]]] = {
+        cases: Cases = {
             "applied, scalars": lambda: apply(Shop.scalars("tea", 1)),
             "applied, record": lambda: apply(Shop.record(Order("tea", 1))),
             "query, scalars": lambda: shop.count("tea"),
@@ -150,6 +174,9 @@ async def run_cases(directory: str) -> None:
             "command, record": lambda: shop.record(Order("tea", 1)),
             "10 pipelined commands, model": lambda: asyncio.gather(*(shop.model(invoice) for _ in range(10))),
         }
+        cases |= await map_cases(cc, "int", int, 1)
+        cases |= await map_cases(cc, "record", Order, Order("tea", 1))
+        cases |= await map_cases(cc, "100 records", list[Order], [Order("tea", amount) for amount in range(100)])
         for name, run in cases.items():
             print(name)
             for calls in (WARM_UP, *[CALLS_PER_ROUND] * ROUNDS):

@@ -19,6 +19,7 @@ Source: protocol §7.1.
 import logging
 import struct
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -127,6 +128,8 @@ _ITEM_SIZE_BY_FIRST_BYTE: Final = (
     *(0 for _ in range(0xD4, 0xE0)),  # extensions, strings, arrays, maps
     *(1 for _ in range(0xE0, 0x100)),  # small negative ints
 )
+# The number of items in a small map or array, by first byte. A map's keys and values both count.
+_ITEM_COUNT_BY_FIRST_BYTE: Final = (*(0 for _ in range(0x80)), *range(0, 32, 2), *range(16))
 # The size of the length field, by first byte. Extensions of 1, 2, 4, 8 and 16 bytes have no length field.
 _LENGTH_FIELD_SIZES: Final = {
     0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4,
@@ -199,39 +202,38 @@ def _scan_exceeds_depth(data: bytes, depth: int) -> bool:
     data. The decoder reads in the same order, so it fails at the malformed byte and never reaches the rest.
     """
     position = 0
-    end = len(data)
     outer: list[int] = []  # the number of items left in each enclosing container
     left = 1  # the number of items left in the current container
-    while position < end:
-        head = data[position]
-        size = _ITEM_SIZE_BY_FIRST_BYTE[head]
-        if size:
-            position += size
-            left -= 1
-        elif head < 0xA0:
-            outer.append(left - 1)
-            left = (head & 0x0F) * (2 if head < 0x90 else 1)
-            position += 1
-        else:
-            width = _LENGTH_FIELD_SIZES.get(head, 0)
-            body = position + 1 + width
-            count = int.from_bytes(data[position + 1 : body], "big") if width else 1 << max(head - 0xD4, 0)
-            if head >= 0xDC:
+    with suppress(IndexError):  # the data is truncated; testing for that at each item would be slower
+        while True:
+            if size := _ITEM_SIZE_BY_FIRST_BYTE[data[position]]:
+                position += size
+                if left := left - 1:  # most items neither begin nor end a container
+                    continue
+            elif (head := data[position]) < 0xA0:
                 outer.append(left - 1)
-                left = count * (2 if head >= 0xDE else 1)
-                position = body
-            elif not (0xC7 <= head <= 0xC9 or 0xD4 <= head <= 0xD8):
-                position = body + count
-                left -= 1
-            elif data[body : body + 1] in _ARRAY_EXTENSION_CODES:
-                position = body + 1  # the payload is one array, which counts as the item
+                left = _ITEM_COUNT_BY_FIRST_BYTE[head]
+                position += 1
             else:
-                position = body + 1 + count
-                left -= 1
-        if len(outer) > depth:
-            return True
-        while left <= 0:
-            if not outer:
-                return False
-            left = outer.pop()
+                width = _LENGTH_FIELD_SIZES.get(head, 0)
+                body = position + 1 + width
+                count = int.from_bytes(data[position + 1 : body], "big") if width else 1 << max(head - 0xD4, 0)
+                if head >= 0xDC:
+                    outer.append(left - 1)
+                    left = count * (2 if head >= 0xDE else 1)
+                    position = body
+                elif not (0xC7 <= head <= 0xC9 or 0xD4 <= head <= 0xD8):
+                    position = body + count
+                    left -= 1
+                elif data[body : body + 1] in _ARRAY_EXTENSION_CODES:
+                    position = body + 1  # the payload is one array, which counts as the item
+                else:
+                    position = body + 1 + count
+                    left -= 1
+            if len(outer) > depth:
+                return True
+            while left <= 0:
+                if not outer:
+                    return False
+                left = outer.pop()
     return False

@@ -202,7 +202,7 @@ class UnknownFieldFinder:
         names = {f"field_{number}": name for number, name in enumerate(parts)}  # a stored name may be no identifier
         fields = [(attribute, parts[name], None) for attribute, name in names.items()]
         return msgspec.defstruct(
-            "Outline", fields, rename=names, array_like=layout.is_array, forbid_unknown_fields=True
+            "Outline", fields, rename=names, array_like=layout.is_array, forbid_unknown_fields=True, gc=False
         )
 
 
