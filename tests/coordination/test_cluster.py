@@ -17,6 +17,7 @@ from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.resource import Resource
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
 
 R = TypeVar("R", bound=Resource)
@@ -71,6 +72,7 @@ async def hold_next(lock: DistributedLock, diary: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.long
+@virtual
 async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> None:
     async with Cluster(3, make=make_server) as cluster:
         await cluster.elected()
@@ -95,6 +97,7 @@ async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> 
 
 
 @pytest.mark.long
+@virtual
 async def test_lock_considered_lost_is_released_if_session_survives() -> None:
     async with Cluster(3, make=make_server) as cluster:
         holding = await handle(cluster, "holder", "lock", DistributedLock, SESSION_SECONDS)
@@ -117,6 +120,7 @@ async def test_lock_considered_lost_is_released_if_session_survives() -> None:
             holding.unlock()
 
 
+@virtual
 async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "holder", "lock", DistributedLock)
@@ -136,6 +140,7 @@ async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None
 
 
 @pytest.mark.long
+@virtual
 async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() -> None:
     async with Cluster(3, faulty=True, make=make_server) as cluster:
         leader = await cluster.elected()
@@ -167,6 +172,7 @@ async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() ->
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
+@virtual
 async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_links(seed: int) -> None:
     """Each holder reads the last number of a topic and publishes the next, so two holders would repeat a number."""
     async with Cluster(3, faulty=True, make=make_server) as cluster:
@@ -209,6 +215,7 @@ async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_lin
 
 
 @pytest.mark.long
+@virtual
 async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
     async with Cluster(3, make=make_server) as cluster:
         first = await handle(cluster, "one", "election", DistributedLeaderElection)
@@ -226,6 +233,7 @@ async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_closing_client_fails_all_pending_waits_with_closed_error() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
@@ -251,6 +259,7 @@ async def test_closing_client_fails_all_pending_waits_with_closed_error() -> Non
 
 
 @pytest.mark.long
+@virtual
 async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> None:
     async with Cluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)

@@ -33,6 +33,7 @@ from copycat.resource import StateMachine, command
 from copycat.web.console import CONTENT_SECURITY_POLICY, Console
 from copycat.web.overview import PROBLEM_TITLES
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.users import ClusterOfUsers
 from tests.web.support import HOST, Response, ask
 
@@ -227,6 +228,7 @@ async def test_console_works_in_every_process_sharing_a_directory(tmp_path: Path
             assert (await read(console, "cluster"))["leader"] == "node-1"
 
 
+@virtual
 async def test_client_console_shows_resources_when_there_is_no_leader() -> None:
     async with ClusterOfUsers(2) as cluster:
         leader = await cluster.elected()
@@ -491,6 +493,7 @@ async def test_invalid_pagination_cursor_is_refused_with_400(console: Console, c
 # -- permissions -------------------------------------------------------------------------------------------------------
 
 
+@virtual
 async def test_client_console_is_limited_by_the_permissions_of_its_certificate() -> None:
     async with ClusterOfUsers(1) as cluster:
         admin, ann = await cluster.user("admin"), await cluster.user("ann")
@@ -510,6 +513,7 @@ async def test_client_console_is_limited_by_the_permissions_of_its_certificate()
         assert (refused.status, "user/ann may not do this" in refused.text) == (403, True)
 
 
+@virtual
 async def test_member_console_shows_all_resources_and_unprivileged_client_reports_them_hidden() -> None:
     async with ClusterOfUsers(1) as cluster:
         admin, eve = await cluster.user("admin"), await cluster.user("eve")

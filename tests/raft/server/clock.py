@@ -1,6 +1,21 @@
-"""The clock of a cluster, that a test can stop: what is due stays due, and what is fresh stays fresh."""
+"""The clocks of a test cluster: one that follows its event loop, and one that a test can stop."""
+
+import asyncio
 
 from copycat.util.clock import SystemClock
+
+
+class LoopClock(SystemClock):
+    """Follows the event loop, whose time may be virtual."""
+
+    def monotonic(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    def boottime_ms(self) -> int:
+        return int(self.monotonic() * 1000)
+
+    def wall_ms(self) -> int:
+        return 1_800_000_000_000 + self.boottime_ms()
 
 
 class StoppableClock(SystemClock):

@@ -21,9 +21,12 @@ from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import Status
 from copycat.testing.processes import free_ports
 from copycat.testing.simulator.disk import FaultyDisk
+from copycat.testing.simulator.loop import VirtualLoop
 from copycat.util.address import Address
+from copycat.util.clock import running_loop
 from tests.io.transport.support import wait_until
-from tests.raft.server.disks import SpoiltDisk
+from tests.raft.server.clock import LoopClock
+from tests.raft.server.disks import InlineWorker, SpoiltDisk
 from tests.raft.server.network import NamedTransport, Network
 
 QUICK = RaftConfig(election_timeout_ms=300, heartbeat_ms=40, lease_ms=120)
@@ -93,6 +96,8 @@ class Cluster:
     directory: where members keep their data, on real files; `faulty` instead on a FaultyDisk each; neither: in memory.
     tcp: over real sockets. make: makes a server of its own kind from a member, the list and options.
     options: for every server.
+
+    Prefer a `@virtual` test. In real time, a busy host that stalls the event loop for 300 ms causes an election.
     """
 
     def __init__(
@@ -122,6 +127,8 @@ class Cluster:
         self._faulty = faulty
         self.storage_options: dict[str, Any] = {}  # for whoever is opened from now on
         self._options = options
+        self._is_virtual = isinstance(running_loop(), VirtualLoop)
+        self._seeds = random.Random(0)
         self._make = make if make is not None else RaftServer
 
     # -- life --------------------------------------------------------------------------------------------------------
@@ -148,6 +155,7 @@ class Cluster:
             "transport": transport,
             "config": self.config,
             "on_fatal": self.fatal[name].append,
+            **self._virtual_options(worker=InlineWorker),
             **self._options,
             **options,
         }
@@ -156,6 +164,12 @@ class Cluster:
         server = self._make(name, options.pop("members"), **options)
         self.servers[name], self.transports[name] = server, transport
         return server
+
+    def _virtual_options(self, **others: Any) -> dict[str, Any]:
+        """Return the options that make a server or a client deterministic in virtual time, or none in real time."""
+        return (
+            {"clock": LoopClock(), "random": random.Random(self._seeds.random()), **others} if self._is_virtual else {}
+        )
 
     def storage(self, name: str) -> Storage:
         """Where the member keeps its data: the same place at every start."""
@@ -270,7 +284,7 @@ class Cluster:
     def new_client(self, name: str = "client", *, to: Iterable[str] | None = None, **options: Any) -> RaftClient:
         """A client by that name on the network, not open yet, that talks to some members or to any."""
         members = [self.members[each] for each in to] if to is not None else list(self.members.values())
-        options = {"session_timeout": 5.0, "discover": to is None, **options}
+        options = {"session_timeout": 5.0, "discover": to is None, **self._virtual_options(), **options}
         client = RaftClient(members, transport=self.network.transport(name), **options)
         self.clients.append(client)
         return client

@@ -9,11 +9,29 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from copycat.io.storage.disk import DirectoryLock, Disk, File, LockHandle, OsDisk
+from copycat.raft.server.disk import NothingToReport
 from copycat.testing.simulator.disk import FaultyDisk
 
 T = TypeVar("T")
 
 GATE_SECONDS_MAX = 30.0  # a test that forgets to open the gate must not hang for ever
+
+
+class InlineWorker:
+    """A `DiskWorker` without a thread, for virtual time."""
+
+    def __init__(self, _name, loop):
+        self._loop = loop
+
+    def submit(self, job, done):
+        try:
+            if job() is not NothingToReport:
+                self._loop.call_soon(done, None)
+        except Exception as error:
+            self._loop.call_soon(done, error)
+
+    def close(self):
+        pass
 
 
 class SpoiltDisk:

@@ -33,6 +33,7 @@ from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, 
 from copycat.raft.protocol.wire import HEADER_SESSION_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server import caller
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.test_reads import stop_while_fresh
@@ -248,6 +249,7 @@ async def test_metrics_right_grants_no_access_to_resources_or_administration(clu
 
 
 @pytest.mark.parametrize("right", REQUIRED_LEVEL_BY_RIGHT)
+@virtual
 async def test_newer_right_cannot_be_granted_until_all_members_support_it(right: Right) -> None:
     for level, may in ((REQUIRED_LEVEL_BY_RIGHT[right] - 1, False), (REQUIRED_LEVEL_BY_RIGHT[right], True)):
         assert (
@@ -299,6 +301,7 @@ async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: st
 
 
 @pytest.mark.long
+@virtual
 async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
     async with ClusterOfUsers(1, level_max=Level.SESSION_LEVEL_UPGRADES) as cluster:
         admin = await cluster.user("admin")
@@ -374,6 +377,7 @@ async def test_new_leader_logs_only_denials_since_its_election(
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [1, 3], ids=["closes", "steps down"])
+@virtual
 async def test_leader_logs_its_last_denials_when_it_stops_leading(size: int, caplog: pytest.LogCaptureFixture) -> None:
     async with ClusterOfUsers(size) as cluster:
         await (await cluster.user("admin")).access.set_mode("on")
@@ -429,6 +433,7 @@ async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the
 
 
 @pytest.mark.long
+@virtual
 async def test_grant_is_refused_until_all_members_support_permissions() -> None:
     async with ClusterOfUsers(level_max=6) as cluster:
         admin = await cluster.user("admin")

@@ -21,6 +21,7 @@ from copycat.raft.server.connections import Origin
 from copycat.raft.server.driver import APPLIES_UNTIL_ASSUMED_FAST, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, put
 
 PUTS = 20
@@ -94,6 +95,7 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
 
 
 @pytest.mark.long
+@virtual
 async def test_leader_processes_own_flush_together_with_first_follower_response() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
@@ -107,6 +109,7 @@ async def test_leader_processes_own_flush_together_with_first_follower_response(
 
 
 @pytest.mark.long
+@virtual
 async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() -> None:
     async with Cluster(faulty=True) as cluster:
         leader = await cluster.elected()
@@ -135,6 +138,7 @@ async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() ->
 
 
 @pytest.mark.long
+@virtual
 async def test_follower_acknowledges_append_before_applying_committed_entries() -> None:
     async with Cluster(faulty=True, config=PATIENT) as cluster:
         _, follower = await watched(cluster)
@@ -145,6 +149,7 @@ async def test_follower_acknowledges_append_before_applying_committed_entries() 
 
 
 @pytest.mark.long
+@virtual
 async def test_leader_replies_to_clients_in_same_loop_iteration_as_apply() -> None:
     async with Cluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)

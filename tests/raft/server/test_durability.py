@@ -14,6 +14,7 @@ import pytest
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.wire import Tag
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, get, put
 from tests.raft.server.disks import SpoiltDisk
 from tests.seeds import seeds
@@ -139,6 +140,7 @@ def fill(disk: SpoiltDisk) -> None:
     [(fail_syncs, errno.EIO, "leader"), (fail_syncs, errno.EIO, "follower")],
     ids=["leader-EIO", "follower-EIO"],
 )
+@virtual
 async def test_member_halts_on_disk_failure_and_recovers_after_restart(
     spoil: Callable[[SpoiltDisk], None], number: int, hurt: str
 ) -> None:
@@ -177,6 +179,7 @@ def open_nothing(disk: SpoiltDisk) -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize("trouble", [fill, open_nothing])
+@virtual
 async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without_restart(
     trouble: Callable[[SpoiltDisk], None],
 ) -> None:
@@ -200,6 +203,7 @@ async def test_leader_with_transient_disk_error_is_replaced_and_recovers_without
 
 
 @pytest.mark.slow
+@virtual
 async def test_leader_catches_up_follower_after_transient_log_read_error() -> None:
     async with Cluster(3, faulty=True) as cluster:
         await cluster.stop()
@@ -224,6 +228,7 @@ async def test_leader_catches_up_follower_after_transient_log_read_error() -> No
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOENT])
+@virtual
 async def test_single_member_survives_being_temporarily_unable_to_open_files(
     number: int,
 ) -> None:
@@ -281,6 +286,7 @@ async def test_follower_with_externally_filled_disk_catches_up_when_space_is_fre
 
 
 @pytest.mark.slow
+@virtual
 async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
     async with Cluster(3, faulty=True, config=PATIENT) as cluster:  # whose votes would find no room either
         client = await cluster.client(session_timeout=60.0)
@@ -299,6 +305,7 @@ async def test_no_write_is_acknowledged_while_all_disks_are_full() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_no_write_is_acknowledged_while_all_disks_fail_to_sync() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
@@ -321,6 +328,7 @@ async def test_no_write_is_acknowledged_while_all_disks_fail_to_sync() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_member_grants_no_vote_if_it_cannot_persist_the_vote() -> None:
     async with Cluster(3, faulty=True) as cluster:
         leader, hurt, whole = await followers_of(cluster)
@@ -345,6 +353,7 @@ PUTS = 300
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(8, quick=2))
+@virtual
 async def test_cluster_wide_power_loss_neither_loses_nor_repeats_acknowledged_writes(seed: int) -> None:
     """Each put of the one key returns the previous value, so a lost or repeated write breaks the chain."""
     chooser = random.Random(seed)

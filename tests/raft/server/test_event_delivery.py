@@ -557,6 +557,7 @@ async def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
 
 
 @pytest.mark.slow
+@virtual
 async def test_keep_alives_and_their_responses_are_batched_between_follower_and_leader() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()

@@ -17,6 +17,7 @@ from copycat.raft.protocol.state_machine import Commit, Executor, Session, State
 from copycat.raft.protocol.wire import HEADER_EVENTS_AFTER, Tag
 from copycat.raft.server.server import RaftServer
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call, keep_alive
 from tests.raft.server.cluster import Cluster
 from tests.seeds import seeds
@@ -99,6 +100,7 @@ async def ears(cluster: Cluster, *names: str, **options: Any) -> list[Ear]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("disk_is_never_slow")
+@virtual
 async def test_events_and_responses_are_sent_together_before_disk_flush() -> None:
     async with Cluster(3, make=make) as cluster:
         leader = await cluster.elected()
@@ -182,6 +184,7 @@ async def break_the_members_links(cluster: Cluster, leader: str, chooser: random
     ids=lambda fault: fault.__name__,
 )
 @pytest.mark.nightly_after(6)
+@virtual
 async def test_events_are_delivered_once_and_in_order_despite_faults(fault: Fault, seed: int) -> None:
     chooser = random.Random(seed)
     async with Cluster(3, faulty=True, make=make) as cluster:
@@ -210,6 +213,7 @@ async def test_events_are_delivered_once_and_in_order_despite_faults(fault: Faul
 
 
 @pytest.mark.long
+@virtual
 async def test_members_retain_events_until_client_acknowledgement_is_logged() -> None:
     async with Cluster(3, make=make) as cluster:
         (ear,) = await ears(cluster, "ear", session_timeout=0.9)  # a keep-alive every 0.3 s
@@ -225,6 +229,7 @@ async def test_members_retain_events_until_client_acknowledgement_is_logged() ->
 
 
 @pytest.mark.long
+@virtual
 async def test_requested_events_are_resent_on_the_requesting_connection() -> None:
     async with Cluster(3, make=make) as cluster:
         leader = await cluster.elected()
@@ -242,6 +247,7 @@ async def test_requested_events_are_resent_on_the_requesting_connection() -> Non
             assert not caller.connection.is_closed
 
 
+@virtual
 async def test_client_acknowledges_early_when_many_events_are_unacknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 20)
     async with Cluster(3, make=make) as cluster:
@@ -254,6 +260,7 @@ async def test_client_acknowledges_early_when_many_events_are_unacknowledged(mon
 
 
 @pytest.mark.long
+@virtual
 async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_events() -> None:
     async with Cluster(3, make=make) as cluster:
         await cluster.elected()
@@ -278,6 +285,7 @@ async def test_slow_reader_blocks_no_other_client_and_eventually_receives_all_ev
 
 
 @pytest.mark.long
+@virtual
 async def test_event_queue_overflow_evicts_session_at_same_index_on_all_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -315,6 +323,7 @@ async def test_event_queue_overflow_evicts_session_at_same_index_on_all_members(
 
 
 @pytest.mark.long
+@virtual
 async def test_oversized_event_batch_ends_session_without_halting_any_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -335,6 +344,7 @@ async def test_oversized_event_batch_ends_session_without_halting_any_server(
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_closed", [True, False])
+@virtual
 async def test_large_event_batch_is_delivered_completely_despite_connection_faults(
     is_closed: bool,
 ) -> None:

@@ -33,6 +33,7 @@ from copycat.testing.local import ResourceReplica
 from copycat.testing.replicas import ReplicatedLog
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.disk import FaultyDisk
+from tests.raft.client.loops import virtual
 from tests.raft.server.caller import batch, call
 from tests.raft.server.cluster import Cluster
 
@@ -188,6 +189,7 @@ def test_adding_member_is_refused_if_configuration_would_outgrow_metadata() -> N
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", [[], [0], [[], 0, 0], [0, 0, {}]], ids=str)
+@virtual
 async def test_malformed_command_in_slow_block_halts_no_member(
     operation: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
 from copycat.util.clock import SystemClock
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook
 
 MEMBERS = parse_members("a=h:1,b=h:2,c=h:3")
@@ -190,6 +191,7 @@ def test_copycat_feature_level_is_raised_before_resource_type_levels() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_new_cluster_reaches_highest_feature_level_before_first_session() -> None:
     async with Cluster(faulty=True, **knowing(2)) as cluster:
         client = await cluster.client()
@@ -216,6 +218,7 @@ async def test_member_below_feature_level_of_its_directory_refuses_to_start() ->
         assert cluster.status("c").levels == {CORE_LEVEL_NAME: 2}
 
 
+@virtual
 async def test_joining_member_below_cluster_feature_level_is_refused() -> None:
     async with Cluster(2, faulty=True, **knowing(2)) as cluster:
         await wait_until(lambda: cluster.status("a").levels[CORE_LEVEL_NAME] == 2)

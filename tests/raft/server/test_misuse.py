@@ -13,6 +13,7 @@ from copycat.errors import ClosedError, ConfigurationError, InvariantError, Stor
 from copycat.raft.server import disk
 from copycat.raft.server.server import RaftServer
 from copycat.util.address import Address
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook
 
 MEMBERS = "a=127.0.0.1:5001,b=127.0.0.1:5002"
@@ -51,6 +52,7 @@ def test_listen_address_defaults_to_advertised_address_unless_that_is_a_hostname
     assert server._listen_address == expected
 
 
+@virtual
 async def test_server_cannot_be_opened_twice() -> None:
     async with Cluster(1) as cluster:
         server = cluster.servers["a"]
@@ -81,6 +83,7 @@ def test_unopened_server_raises_closed_error_for_status_and_address() -> None:
         (UnknownResourceTypeError("started without Bank"), UnknownResourceTypeError, r"started without Bank"),
     ],
 )
+@virtual
 async def test_wait_for_leader_raises_after_member_has_halted(
     error: Exception, raised: type[Exception], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -18,6 +18,7 @@ from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server.options import ServerLimits
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, add, put
 from tests.seeds import seeds
 
@@ -126,6 +127,7 @@ async def test_command_order_via_follower_is_preserved_when_leader_fails(fault: 
 
 
 @pytest.mark.long
+@virtual
 async def test_command_order_is_preserved_when_leader_is_partitioned_with_its_client() -> None:
     async with Cluster(3, faulty=True) as cluster:
         leader = await cluster.elected()
@@ -144,6 +146,7 @@ async def test_command_order_is_preserved_when_leader_is_partitioned_with_its_cl
 
 @pytest.mark.long
 @SEEDS
+@virtual
 async def test_command_order_is_preserved_when_connected_server_crashes(seed: int) -> None:
     async with Cluster(3, faulty=True) as cluster:
         follower, other = cluster.others(await cluster.elected())
@@ -162,6 +165,7 @@ async def test_command_order_is_preserved_when_connected_server_crashes(seed: in
 @pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6, quick=1))
+@virtual
 async def test_command_order_is_preserved_while_links_break_at_random(seed: int) -> None:
     chooser = random.Random(seed)
     async with Cluster(3) as cluster:
@@ -199,6 +203,7 @@ async def test_unanswered_commands_are_resent_to_next_leader() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_commands_beyond_session_window_are_sent_as_results_arrive() -> None:
     async with Cluster(3) as cluster:
         chain = Chain(await cluster.client())
@@ -207,6 +212,7 @@ async def test_commands_beyond_session_window_are_sent_as_results_arrive() -> No
 
 
 @pytest.mark.long
+@virtual
 async def test_command_order_is_preserved_when_leader_rejects_batches_as_overloaded() -> None:
     async with Cluster(3, faulty=True, limits=ServerLimits(max_pending_bytes=1000)) as cluster:
         client = await cluster.client()
@@ -231,6 +237,7 @@ async def test_command_order_is_preserved_when_new_leader_cannot_buffer_requests
 
 
 @pytest.mark.long
+@virtual
 async def test_commands_of_many_clients_execute_exactly_once_across_leader_change() -> None:
     async with Cluster(3, faulty=True) as cluster:
         clients = [await cluster.client(name, session_timeout=30.0) for name in ("one", "two", "three")]

@@ -9,6 +9,7 @@ from copycat.raft.core.leader import Leader, leader_lease_deadline
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Tag
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.cluster import Cluster, get, put
 
@@ -38,6 +39,7 @@ async def polls(cluster: Cluster, name: str, count: int = 2) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "deaths"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
+@virtual
 async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: int, deaths: int) -> None:
     async with Cluster(size, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
@@ -68,6 +70,7 @@ async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
+@virtual
 async def test_partitioned_leader_serves_no_stale_read(
     level: ConsistencyLevel,
 ) -> None:
@@ -148,6 +151,7 @@ def skipping(method, skipped):
 
 
 @pytest.mark.long
+@virtual
 async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new_leader() -> None:
     async with Cluster(3, faulty=True) as cluster:
         old = await cluster.elected()
@@ -176,6 +180,7 @@ async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -195,6 +200,7 @@ async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_leader_in_majority_partition_keeps_its_term() -> None:
     async with Cluster(5) as cluster:
         client = await cluster.client()
@@ -213,6 +219,7 @@ async def test_leader_in_majority_partition_keeps_its_term() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(to=[await cluster.elected()])
@@ -232,6 +239,7 @@ async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term(
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
     async with Cluster(3) as cluster:
         old = await cluster.elected()
@@ -250,6 +258,7 @@ async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
     async with Cluster(3) as cluster:
         old = await cluster.elected()
@@ -268,6 +277,7 @@ async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_reset_links_reconnect_without_an_election() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()

@@ -29,6 +29,7 @@ from copycat.resource import StateMachine, command
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.users import ClusterOfUsers
 from tests.resource.rights import Users
 
@@ -254,6 +255,7 @@ async def test_quota_for_overlong_path_is_refused_by_cluster(cluster: ClusterOfU
 
 
 @pytest.mark.long
+@virtual
 async def test_quotas_are_refused_until_all_members_support_them() -> None:
     async with ClusterOfUsers(1, level_max=Level.BACKUP_RIGHT) as cluster:
         admin = await cluster.user("admin")

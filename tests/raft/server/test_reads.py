@@ -54,6 +54,7 @@ from copycat.raft.server.incoming import IncomingFrames
 from copycat.raft.server.options import ServerLimits
 from copycat.raft.server.reads import ReadIndexQueue, WaitingQuery
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.cluster import Cluster, get, put
 from tests.raft.server.test_admission import Wire
@@ -240,6 +241,7 @@ async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -
 
 @pytest.mark.long
 @pytest.mark.parametrize("level", [ConsistencyLevel.LINEARIZABLE, ConsistencyLevel.LINEARIZABLE_LEASE])
+@virtual
 async def test_read_via_any_member_sees_write_acknowledged_to_another_client(
     level: ConsistencyLevel,
 ) -> None:
@@ -262,6 +264,7 @@ class Steps(Observer):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("size", "is_asked"), [(1, False), (2, True), (3, True)])
+@virtual
 async def test_only_single_member_leader_skips_read_index_round(size: int, is_asked: bool) -> None:
     async with Cluster(size) as cluster:
         leader = await cluster.elected()
@@ -276,6 +279,7 @@ async def test_only_single_member_leader_skips_read_index_round(size: int, is_as
     assert (steps.reads >= 20) is is_asked
 
 
+@virtual
 async def test_single_member_leader_answers_query_after_earlier_commands() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
@@ -346,6 +350,7 @@ def move_on(cluster: Cluster, client: RaftClient, name: str) -> None:
 
 @pytest.mark.long
 @LEVELS
+@virtual
 async def test_client_reads_its_own_writes_after_switching_servers(level: ConsistencyLevel) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -379,6 +384,7 @@ async def test_reads_are_monotonic_when_client_switches_servers(level: Consisten
 
 @pytest.mark.slow
 @LEVELS
+@virtual
 async def test_query_sees_earlier_commands_even_if_leader_crashes(level: ConsistencyLevel) -> None:
     chooser = random.Random(int(level))
     async with Cluster(3, faulty=True) as cluster:
@@ -400,6 +406,7 @@ async def test_query_sees_earlier_commands_even_if_leader_crashes(level: Consist
 
 
 @LEVELS
+@virtual
 async def test_client_retries_queries_refused_by_waiting_limit(level: ConsistencyLevel) -> None:
     async with Cluster(1, limits=ServerLimits(max_waiting_queries=1)) as cluster:
         clients = [await cluster.client(f"client {number}") for number in range(5)]
@@ -408,6 +415,7 @@ async def test_client_retries_queries_refused_by_waiting_limit(level: Consistenc
 
 
 @pytest.mark.long
+@virtual
 async def test_slow_client_retries_queries_whose_responses_were_dropped() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
@@ -438,6 +446,7 @@ def reader(cluster: Cluster, *names: str, caller: str = "reader") -> StaleClient
 
 
 @pytest.mark.long
+@virtual
 async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
@@ -490,6 +499,7 @@ async def test_stale_read_from_member_restarted_alone_returns_snapshot_state(tmp
             await never_open.open()
 
 
+@virtual
 async def test_batched_stale_reads_are_split_if_response_is_too_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -505,6 +515,7 @@ async def test_batched_stale_reads_are_split_if_response_is_too_large(
     assert isinstance(found[9], TooLargeError)
 
 
+@virtual
 async def test_stale_read_error_names_member_running_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IncomingFrames, "_answer_stale_reads", lambda *_: None)
     async with Cluster(1) as cluster:
@@ -513,6 +524,7 @@ async def test_stale_read_error_names_member_running_earlier_release(monkeypatch
 
 
 @pytest.mark.long
+@virtual
 async def test_stale_reads_enforce_permissions_and_report_denials_to_leader() -> None:
     async with ClusterOfUsers() as cluster:
         leader = await cluster.elected()

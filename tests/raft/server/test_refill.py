@@ -11,6 +11,7 @@ from copycat.errors import CorruptionError, NoLeaderError
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, put
 
 # A snapshot starts a new segment, whose first block may be the last one written. Damage there looks like a torn write.
@@ -48,6 +49,7 @@ async def start_alone(cluster: Cluster, name: str) -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_member_with_corrupt_log_is_not_a_voter_until_it_has_caught_up() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
@@ -65,6 +67,7 @@ async def test_member_with_corrupt_log_is_not_a_voter_until_it_has_caught_up() -
 
 
 @pytest.mark.long
+@virtual
 async def test_no_leader_error_names_member_that_cannot_vote_due_to_corrupt_log() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
@@ -97,6 +100,7 @@ async def test_member_stays_non_voting_after_power_loss_during_catch_up() -> Non
 
 
 @pytest.mark.long
+@virtual
 async def test_repaired_member_restarts_as_voter() -> None:
     async with Cluster(3, faulty=True) as cluster:
         hurt = await damaged(cluster)
@@ -107,6 +111,7 @@ async def test_repaired_member_restarts_as_voter() -> None:
         assert cluster.status(hurt).role in ("follower", "candidate")
 
 
+@virtual
 async def test_single_member_with_corrupt_log_refuses_to_start() -> None:
     async with Cluster(1, faulty=True) as cluster:
         client = await cluster.client()

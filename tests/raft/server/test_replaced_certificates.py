@@ -20,33 +20,12 @@ from copycat.raft.inquiry import CLIENT_HELLO, change_members
 from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import REMOVED_IDS_MAX, Change, ChangeRequest, Configuration, Member, encode_hello
-from copycat.raft.server.disk import NothingToReport
 from copycat.raft.server.server import RaftServer
-from copycat.util.clock import SystemClock
 from tests.raft.client.loops import virtual
 from tests.raft.server.behind import fill_disk
+from tests.raft.server.clock import LoopClock
 from tests.raft.server.network import Link
 from tests.raft.server.users import ClusterOfUsers
-
-
-class LoopClock(SystemClock):
-    def boottime_ms(self):
-        return int(asyncio.get_running_loop().time() * 1000)
-
-    def wall_ms(self):
-        return 1_800_000_000_000 + self.boottime_ms()
-
-
-class InlineWorker:
-    def __init__(self, _name, loop):
-        self.loop = loop
-
-    def submit(self, job, done):
-        if job() is not NothingToReport:
-            self.loop.call_soon(done, None)
-
-    def close(self):
-        pass
 
 
 def issue(name):
@@ -63,9 +42,7 @@ def _servers_know_their_certificates(monkeypatch):
 
 class Cluster(ClusterOfUsers):
     def __init__(self, size=3, **options):
-        super().__init__(
-            size, faulty=True, clock=LoopClock(), worker=InlineWorker, level_after=0, random=Random(1), **options
-        )
+        super().__init__(size, faulty=True, level_after=0, random=Random(1), **options)
 
     async def remove(self, name):
         await asyncio.sleep(1)

@@ -35,6 +35,7 @@ from copycat.raft.server.reads import WaitingQuery
 from copycat.raft.server.server import RaftServer
 from copycat.web.application import ServerMonitor
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.behind import fill_disk, stop_applying
 from tests.raft.server.test_access import access_of, call_as
 from tests.raft.server.users import ClusterOfUsers
@@ -110,6 +111,7 @@ async def test_response_from_earlier_release_confirms_rules_only_if_member_is_ca
 
 
 @pytest.mark.long
+@virtual
 async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
     async with ClusterOfUsers(1, faulty=True) as cluster:
         admin = await cluster.user("admin")
@@ -168,6 +170,7 @@ async def scrape(server: RaftServer, user: str, serial: str = "01") -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize("has_grant", [False, True])
+@virtual
 async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
     has_grant: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +189,7 @@ async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("has_snapshot", "statuses"), [(False, [503, 503]), (True, [200, 403])])
+@virtual
 async def test_restarted_member_authorizes_locally_unless_its_log_has_unapplied_restriction(
     has_snapshot: bool, statuses: list[int]
 ) -> None:
@@ -202,6 +206,7 @@ async def test_restarted_member_authorizes_locally_unless_its_log_has_unapplied_
 
 
 @pytest.mark.slow
+@virtual
 async def test_restarted_member_is_unavailable_while_its_log_has_unapplied_member_removal() -> None:
     async with ClusterOfUsers(4, faulty=True) as cluster:
         admin = await cluster.user("admin")
@@ -217,6 +222,7 @@ async def test_restarted_member_is_unavailable_while_its_log_has_unapplied_membe
 
 
 @pytest.mark.slow
+@virtual
 async def test_restarted_member_is_unavailable_once_known_to_have_lost_data() -> None:
     async with ClusterOfUsers(faulty=True) as cluster:
         await cluster.level()
@@ -230,6 +236,7 @@ async def test_restarted_member_is_unavailable_once_known_to_have_lost_data() ->
 
 @pytest.mark.long
 @pytest.mark.parametrize(("has_caught_up", "status"), [(False, 503), (True, 200)])
+@virtual
 async def test_restarted_learner_is_unavailable_unless_it_caught_up_after_joining(
     has_caught_up: bool, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,6 +255,7 @@ async def test_restarted_learner_is_unavailable_unless_it_caught_up_after_joinin
 
 
 @pytest.mark.slow
+@virtual
 async def test_restarted_follower_is_unavailable_until_new_leader_commits_an_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -306,6 +314,7 @@ async def test_revoked_certificate_gets_no_session_through_lagging_member(cluste
 
 
 @pytest.mark.slow
+@virtual
 async def test_removed_member_has_no_rights_through_lagging_member() -> None:
     async with ClusterOfUsers(5) as cluster:
         leader = await cluster.elected()
@@ -363,6 +372,7 @@ def test_second_revocation_of_certificate_serial_replaces_first_at_older_feature
 
 
 @pytest.mark.slow
+@virtual
 async def test_revoking_certificate_serial_for_second_user_is_refused_at_older_feature_level() -> None:
     async with ClusterOfUsers(level_max=Level.REVOCATIONS_KEPT - 1) as cluster:
         leader = await cluster.elected()

@@ -18,6 +18,7 @@ from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.protocol.wire import HEADER_STATUS, Tag
 from copycat.util.address import Address
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call, keep_alive
 from tests.raft.server.cluster import Cluster, get, put
 
@@ -26,6 +27,7 @@ MOMENT = 0.3  # how long to wait for a leader that cannot come
 
 @pytest.mark.long
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
+@virtual
 async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
     async with Cluster(size) as cluster:
         leader = await cluster.elected()
@@ -39,6 +41,7 @@ async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
 
 
 @pytest.mark.slow
+@virtual
 async def test_open_timeout_error_lists_reached_and_unreachable_members() -> None:
     cluster = Cluster(3)
     a, b = cluster.new_server("a"), cluster.new_server("b")
@@ -60,6 +63,7 @@ async def test_open_timeout_error_lists_reached_and_unreachable_members() -> Non
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later() -> None:
     cluster = Cluster(3)
     for name in ("a", "b"):
@@ -72,6 +76,7 @@ async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later()
     await cluster.close()
 
 
+@virtual
 async def test_failed_context_manager_entry_closes_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
     server = Cluster(3).new_server("a")
     monkeypatch.setattr(server, "open", partial(server.open, MOMENT))
@@ -83,6 +88,7 @@ async def test_failed_context_manager_entry_closes_the_server(monkeypatch: pytes
 
 
 @pytest.mark.slow
+@virtual
 async def test_clients_that_connect_before_cluster_forms_are_served_afterwards() -> None:
     cluster = Cluster(3)
     with pytest.raises(NoLeaderError):
@@ -104,6 +110,7 @@ async def test_clients_that_connect_before_cluster_forms_are_served_afterwards()
 
 
 @pytest.mark.slow
+@virtual
 async def test_members_with_different_member_lists_refuse_each_other_and_name_both_lists() -> None:
     cluster = Cluster(3)
     a = cluster.new_server("a")
@@ -123,6 +130,7 @@ async def test_members_with_different_member_lists_refuse_each_other_and_name_bo
 
 
 @pytest.mark.slow
+@virtual
 async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_member() -> None:
     cluster = Cluster(3)
     a, b, c = cluster.members.values()
@@ -173,6 +181,7 @@ async def test_restarted_member_catches_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -267,6 +276,7 @@ async def test_changed_member_address_is_used_after_restart(tmp_path: Path, capl
 
 
 @pytest.mark.slow
+@virtual
 async def test_client_that_is_not_open_gets_the_status_of_a_member() -> None:
     async with Cluster(1) as cluster:
         status = await cluster.new_client().status_of(cluster.members["a"])
@@ -275,6 +285,7 @@ async def test_client_that_is_not_open_gets_the_status_of_a_member() -> None:
 
 
 @pytest.mark.slow
+@virtual
 async def test_only_the_leader_reports_the_member_to_which_a_session_is_connected() -> None:
     async with Cluster() as cluster:
         leader = await cluster.elected()
@@ -289,6 +300,7 @@ async def test_only_the_leader_reports_the_member_to_which_a_session_is_connecte
 
 
 @pytest.mark.slow
+@virtual
 async def test_server_has_a_transport_only_once_it_is_open() -> None:
     async with Cluster(1) as cluster:
         assert cluster.servers["a"].transport is cluster.transports["a"]

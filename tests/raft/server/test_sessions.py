@@ -15,6 +15,7 @@ from copycat.raft.protocol.wire import HEADER_RESULTS, HEADER_SESSION_ENDED, HEA
 from copycat.raft.server.options import ServerLimits
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.io.transport.support import wait_until
+from tests.raft.client.loops import virtual
 from tests.raft.server.caller import batch, call, keep_alive
 from tests.raft.server.cluster import Cluster, add, get, put, set_timer
 
@@ -35,6 +36,7 @@ def ended(cluster: Cluster) -> list[list[tuple[int, int, bool]]]:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_idle_client_keeps_its_session_alive() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
@@ -49,6 +51,7 @@ async def test_idle_client_keeps_its_session_alive() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_session_of_lost_client_expires_after_timeout_at_same_index_on_all_members() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
@@ -67,6 +70,7 @@ async def test_session_of_lost_client_expires_after_timeout_at_same_index_on_all
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_leader_change_does_not_expire_sessions_early() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
@@ -84,6 +88,7 @@ async def test_leader_change_does_not_expire_sessions_early() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
+@virtual
 async def test_reconnecting_client_keeps_its_session_unless_it_has_expired() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=SHORT)
@@ -113,6 +118,7 @@ async def test_reconnecting_client_keeps_its_session_unless_it_has_expired() -> 
 
 
 @pytest.mark.slow
+@virtual
 async def test_closing_client_ends_its_session_without_expiry() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -124,6 +130,7 @@ async def test_closing_client_ends_its_session_without_expiry() -> None:
 
 
 @pytest.mark.parametrize("seconds", [0.001, 4000.0])
+@virtual
 async def test_out_of_range_session_timeout_raises_configuration_error(seconds: float) -> None:
     async with Cluster(1) as cluster:
         with pytest.raises(ConfigurationError, match=r"outside this server's limits, 100 to 3600000 ms"):
@@ -138,6 +145,7 @@ async def test_invalid_server_limits_are_refused() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_repeated_registration_returns_same_session_via_any_member() -> None:
     async with Cluster(3) as cluster:
         leader = await cluster.elected()
@@ -150,6 +158,7 @@ async def test_repeated_registration_returns_same_session_via_any_member() -> No
 
 
 @pytest.mark.long
+@virtual
 async def test_using_a_session_requires_its_secret() -> None:
     async with Cluster(3) as cluster:
         member = cluster.others(await cluster.elected())[0]
@@ -180,6 +189,7 @@ async def test_using_a_session_requires_its_secret() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_timer_fires_after_its_delay_at_same_index_on_all_idle_members() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -195,6 +205,7 @@ async def test_timer_fires_after_its_delay_at_same_index_on_all_idle_members() -
 
 
 @pytest.mark.long
+@virtual
 async def test_idle_cluster_without_timers_appends_no_entries() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(session_timeout=30.0)
@@ -207,6 +218,7 @@ async def test_idle_cluster_without_timers_appends_no_entries() -> None:
 
 
 @pytest.mark.long
+@virtual
 async def test_timer_survives_full_cluster_restart_and_fires_identically_on_all_members() -> None:
     async with Cluster(3, faulty=True) as cluster:
         client = await cluster.client(session_timeout=30.0)
