@@ -256,6 +256,28 @@ async def test_values_keep_their_own_fields_when_a_transaction_moves_them_to_oth
     assert await new.get_many([1, 2, 3]) == {1: new_class(), 2: ann, 3: bob}
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_value_keeps_its_fields_when_a_transaction_removes_it_and_puts_it_back(kind, is_replaced):
+    cc, (ann, bob, _), old_class, new_class, old, new = await releases(kind, holder=lambda cls: cls)
+    await new.put(1, ann)
+    await new.put(2, bob)
+
+    async def renew(t):
+        view = t.use(old)
+        first, _ = await view.get(1), await view.get(2)
+        view.remove(1)
+        view.remove(2)
+        if is_replaced:
+            view.put(1, old_class())
+        view.put(1, first)
+        view.put(2, old_class())
+
+    await cc.transaction(renew)
+
+    assert await new.get_many([1, 2]) == {1: ann, 2: new_class()}
+
+
 async def test_item_keeps_its_field_when_a_transaction_moves_it_to_the_list_of_another_key():
     cc, team, _, _, old, new = await releases()
     team *= 4  # more reads of one key than a transaction keeps

@@ -130,13 +130,18 @@ class ReadObjects:
         self._origins |= origins
 
     def find_moved(self, key: bytes, written: ValueTree) -> _Trees:
-        """Return the trees of the objects in `written` that were read from other keys than `key`, by their ids."""
+        """Return the trees of the objects in `written` that were read, by their ids.
+
+        Objects from `key` itself count too, because the transaction may have removed that key meanwhile.
+        """
         moved = {}
         for part in written:
             origin_key, origin = self._origins.get(id(part._value), (key, None))
-            if origin_key != key:
+            if isinstance(origin, ValueTree):
+                moved[id(part._value)] = origin
+            elif origin_key != key:
                 # A part of `written` has no unknown fields, so as its own origin it inherits none.
-                moved[id(part._value)] = origin if isinstance(origin, ValueTree) else part
+                moved[id(part._value)] = part
         return moved
 
 
