@@ -8,17 +8,20 @@ from typing import Any
 
 import pytest
 
+from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Hello, parse_members
+from copycat.raft.server.directory import Directory
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
 from copycat.util.clock import SystemClock
 from tests.io.transport.support import wait_until
 from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook
+from tests.raft.server.users import ClusterOfUsers
 
 MEMBERS = parse_members("a=h:1,b=h:2,c=h:3")
 OLD = QUIET_MS  # the log time of a cluster that is no new one
@@ -199,6 +202,25 @@ async def test_new_cluster_reaches_highest_feature_level_before_first_session() 
 
         assert {cluster.status(name).levels[CORE_LEVEL_NAME] for name in "abc"} == {2}
         assert client.session_id > 2  # its index: behind the first leader's entry, and the level
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
+@virtual
+async def test_cluster_is_still_new_after_a_start_that_ended_before_the_first_election(size, monkeypatch) -> None:
+    def interrupt(*_, **__):
+        raise InterruptedError
+
+    cluster = ClusterOfUsers(size, faulty=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(Directory, "require_not_diverged", interrupt)  # right after the start is recorded
+        with pytest.raises(InterruptedError):
+            await cluster.new_server("a").open()
+    await cluster.stop("a")
+
+    async with cluster:
+        client = await cluster.user("ann")
+        assert await (await client.create("hits", DistributedMap[str, int])).add("ann") == 1
 
 
 @pytest.mark.long
