@@ -13,6 +13,7 @@ from tests import forked
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a process takes")
 async def test_large_state_benchmark_reports_memory_restart_time_and_latency_for_each_case(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

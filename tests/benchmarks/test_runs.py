@@ -84,7 +84,7 @@ def tiny(directory: Path, **more: Any) -> Options:
     return Options(directory=directory, rounds=1, seconds=0.05, tiny=True, **more)
 
 
-@pytest.mark.nightly_after(4)
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(
     "benchmark",
     [
@@ -200,6 +200,7 @@ async def test_ceiling_program_reports_throughput_and_latency_and_leaves_no_file
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.nightly
 def test_command_line_writes_result_files_and_prints_the_report(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

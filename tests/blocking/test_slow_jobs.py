@@ -122,6 +122,7 @@ except KeyboardInterrupt:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(5)
 @pytest.mark.posix
 @pytest.mark.parametrize(
     ("shape", "kind"),
@@ -210,6 +211,7 @@ asyncio.run(main())
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(("kind", "repeats"), [("periodic", 0), ("queue", 1), ("keep", 2), ("started", 2)])
 def test_thread_keeps_its_job_after_all_tasks_were_cancelled(tmp_path: Path, kind: str, repeats: int) -> None:
     def take_over(seconds: float) -> None:

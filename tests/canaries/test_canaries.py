@@ -57,7 +57,7 @@ def test_canary_names_are_unique() -> None:
     assert len({canary.name for canary in CANARIES}) == len(CANARIES)
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize(

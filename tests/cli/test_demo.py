@@ -30,6 +30,7 @@ def test_demo_loses_no_writes_and_leaves_no_files_or_servers_behind(
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_demo_detects_a_sabotaged_value_and_keeps_its_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

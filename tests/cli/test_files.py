@@ -80,6 +80,7 @@ def through_pipe(place: Path, work: Callable[[str], Any]) -> tuple[Any, bytes]:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("command", WRITING)
 def test_output_path_may_be_stdout_a_pipe_or_a_symlink(command: str, folder: Path) -> None:
     line, begins = WRITING[command], BEGINNINGS[command]
@@ -109,6 +110,7 @@ def test_output_path_may_be_stdout_a_pipe_or_a_symlink(command: str, folder: Pat
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("command", READING)
 def test_input_may_come_from_a_file_or_stdin(command: str, folder: Path) -> None:
     name = WANTED.get(command, "script" if command == "simulate" else "text")

@@ -111,6 +111,7 @@ async def test_program_is_terminated_when_the_lock_is_lost(cc: Copycat, tmp_path
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut off", "killed"])
 async def test_program_is_terminated_before_another_host_acquires_the_lock(tmp_path: Path, fault: str) -> None:

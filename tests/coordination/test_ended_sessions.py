@@ -47,7 +47,7 @@ async def end_session(administrator: CopycatClient, session_id: int) -> None:
     await administrator._session.administer(AdminCommand.END_SESSION, session_id, timeout=None)
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.simulation
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])

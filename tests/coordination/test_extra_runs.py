@@ -48,6 +48,8 @@ def test_request_with_a_slow_clock_repeats_no_finished_run():
     assert START < record.with_extra_run(START - timedelta(days=1)).next_run < record.next_run
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_runs_match_the_schedule_and_the_requests_under_kills(seed):

@@ -45,6 +45,7 @@ def test_no_update_is_lost_wherever_the_session_expires(first):
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, SEEDS_PER_CASE), marks=pytest.mark.nightly)])
 def test_body_is_fenced_without_strict_locks(monkeypatch, seeds):
     monkeypatch.setattr(FencesWorkload, "strict_locks", None)

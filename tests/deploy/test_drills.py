@@ -262,6 +262,7 @@ QUICK = {"no_leader", "etcd_open", "low_space", "wrong_clock", "no_snapshot"}
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(4)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in DRILLS]
 )

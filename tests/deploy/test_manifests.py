@@ -272,6 +272,7 @@ def answers(url: str) -> int:
 
 @pytest.mark.process
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("members", [of_compose, of_kubernetes])
 def test_three_members_form_a_cluster_using_their_container_environment_variables(
     members: Callable[[], dict[str, dict[str, str]]], tmp_path: Path

@@ -27,6 +27,7 @@ async def test_all_endpoints_enforce_same_permissions_and_explain_denials(
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 @pytest.mark.process
 @pytest.mark.timeout(300)
 async def test_lagging_member_rejects_revoked_certificate_except_on_health_endpoint(tmp_path: Path) -> None:

@@ -95,6 +95,7 @@ def test_in_flight_ranges_share_equal_records_only_while_in_use() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_slow_clients_share_one_copy_of_a_range_and_do_not_block_other_clients(order: str) -> None:
     async def scenario(etcd: Caller) -> None:

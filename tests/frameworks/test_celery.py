@@ -286,6 +286,7 @@ def parts(place: Location, path: str) -> int:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("size", [(1 << 20) - 2000, 1 << 20, 16 << 20])
 def test_large_arguments_and_results_round_trip_without_leaking_parts(app: Any, place: Location, size: int) -> None:
     text = "x" * (size - 1)

@@ -315,6 +315,7 @@ def worker_commands(app: Any) -> dict[str, Any]:
     return results
 
 
+@pytest.mark.nightly
 def test_worker_control_commands_give_same_results_as_redis(
     url: str, redis_server: RedisServer, tmp_path: Path
 ) -> None:

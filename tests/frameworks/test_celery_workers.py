@@ -101,6 +101,7 @@ def test_all_tasks_complete_when_a_worker_is_killed(folder: Path, workers: list[
     assert reported(other)
 
 
+@pytest.mark.nightly
 def test_killing_worker_repeats_at_most_one_task(folder: Path) -> None:
     (folder / "marks.py").write_text(MARKS, encoding="utf-8")
     environment = {**clean_environment(), "PYTHONPATH": str(folder)}
@@ -133,6 +134,7 @@ def test_killing_worker_repeats_at_most_one_task(folder: Path) -> None:
     assert sum(runs.values()) - TASKS <= KILLS  # each worker had one that was being done, or was not known to be done
 
 
+@pytest.mark.nightly
 def test_worker_runs_tasks_against_three_server_cluster(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     addresses = ",".join(str(member.address) for member in cluster.members.values())

@@ -298,6 +298,7 @@ def generate(seed):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_call_sequence_gives_same_results_as_redis(compare, seed):
     both = await compare(capacity=1000)

@@ -63,6 +63,7 @@ app.backend.set("result", b"x" * (1 << 20), 0)
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("release", [None, "9cfc85f5"])
 def test_data_without_an_expiry_survives_sixty_years_of_downtime(place, url, monkeypatch, release):
     if release is None:

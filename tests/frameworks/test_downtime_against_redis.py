@@ -174,6 +174,7 @@ def results_on_copycat(run, url):
         return results_of(run, url)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_calls_and_stops_give_same_results_as_redis(redis_server, tmp_path, seed):
     with running_server(tmp_path) as server:

@@ -38,6 +38,8 @@ def assert_intact(cluster, count):
         assert type(shop).show.function(shop) == EXPECTED
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(13)
 @pytest.mark.slow
 @pytest.mark.parametrize("spelling", ["typed", "member"])
 @pytest.mark.parametrize("snapshots", [False, True])

@@ -11,6 +11,7 @@ from tests.releases.released import released
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 async def test_directory_that_is_only_open_briefly_reaches_the_level(tmp_path, monkeypatch):
     old = released("9cfc85f5")
 

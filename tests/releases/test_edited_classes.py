@@ -13,6 +13,7 @@ from tests.releases.released import HERE, released
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 async def test_declared_renames_work_beside_0_11_and_a_harmful_edit_stops_one_member(tmp_path):
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     old = released("b7900290")

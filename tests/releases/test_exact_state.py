@@ -76,6 +76,7 @@ def test_results_snapshots_restores_and_hashes_are_those_of_0_10_below_the_level
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 async def test_rolling_upgrade_with_staggered_snapshots_of_whole_numbers_in_float_fields(tmp_path):
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     old = released("9cfc85f5")

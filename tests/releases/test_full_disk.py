@@ -12,6 +12,7 @@ from tests.releases.simulated import MixedCluster
 
 @pytest.mark.mixed_cluster
 @pytest.mark.long
+@pytest.mark.nightly
 def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(old: Release) -> None:
     async def main() -> None:
         async with MixedCluster(old, 1, storage={"free_space_min": FREE_SPACE_MIN}) as cluster:

@@ -155,6 +155,7 @@ def read_history(folder: Path) -> tuple[History, Counter[str]]:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("commit", "resources", "kinds"),
     [

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 VALUE_BYTES, VALUES = 1 << 16, 16
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.mixed_cluster
 @pytest.mark.parametrize("old_members", [1, 2])
 async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int, old: Release, tmp_path: Path) -> None:

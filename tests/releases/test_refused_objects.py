@@ -62,6 +62,7 @@ def source(release):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("operation_id", [1, 2, 3, 4])
 def test_results_are_those_of_0_12_below_the_level(operation_id, monkeypatch):
     monkeypatch.setattr(large_results, "amplifier", source)

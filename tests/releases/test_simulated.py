@@ -35,7 +35,7 @@ def settings_of(seed: int) -> Settings:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 4), 103, 104))]
 )
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 def test_mixed_cluster_keeps_guarantees_under_faults(seed: int, old: Release, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "SimulatedCluster", partial(MixedCluster, old))
 
@@ -59,7 +59,7 @@ SINCE_0_2 = [
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 def test_mixed_cluster_keeps_guarantees_for_workloads_added_in_0_2(
     works: tuple[str, ...], commit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,7 +42,7 @@ BOUNDS_SINCE_0_9 = {"PACKED_VALUE_BYTES_MAX", "PRUNE_INTERVAL_KEYS", "PRUNE_RADI
 ENTRY_TYPES = ["copycat.map", "copycat.cache", "copycat.set", "copycat.value", "copycat.counter"]
 
 
-@pytest.mark.nightly_after(4)
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [4, 5, 6, *(pytest.param(each, marks=pytest.mark.long) for each in range(7, 16))])
 def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
@@ -55,7 +55,7 @@ def test_queues_and_locks_agree_with_0_9_and_each_reads_the_snapshots_of_the_oth
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly
 def test_maps_and_caches_agree_with_0_9_and_each_reads_the_snapshots_of_the_other(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:

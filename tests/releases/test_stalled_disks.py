@@ -14,6 +14,7 @@ from tests.releases.simulated import MixedCluster
 pytestmark = [pytest.mark.long, pytest.mark.simulation]
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("leader", "stalled"), [("b", "b"), ("b", "a"), ("a", "b")], ids=["new leader", "old follower", "new follower"]
 )

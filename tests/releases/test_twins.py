@@ -103,9 +103,9 @@ def _plain(value: Any) -> Any:
 def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
     """Parametrize a test with each resource type alone, which is slow, and with all types in one log.
 
-    The combined log finds the same bugs, except those of grants at the same index.
+    The combined log finds the same bugs, except those of grants at the same index, so CI runs only locks alone.
     """
-    alone = [pytest.param([kind], marks=pytest.mark.mixed_cluster, id=kind) for kind in kinds]
+    alone = [pytest.param([kind], marks=[pytest.mark.nightly] * (kind != "lock"), id=kind) for kind in kinds]
     return pytest.mark.parametrize("kinds", [pytest.param(kinds, id="all"), *alone])
 
 
@@ -119,6 +119,7 @@ def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Re
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @parametrize_resource_types(SHIPPED + SINCE_0_2)
+@pytest.mark.mixed_cluster
 def test_replicas_agree_at_highest_levels_of_earlier_release(kinds: list[str], commit: str) -> None:
     old = released(commit)
     assert_same(kinds, old, Twin(old).levels)

@@ -129,6 +129,7 @@ def replicate(processes, client, leader, call):
     return new[0], [dict(each[index].hashes)[target] != NOT_HASHED for each in (old_reports, new_reports)]
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize(
     "code",
     [
@@ -159,6 +160,7 @@ def test_old_leader_accepts_the_subclass_that_a_new_client_sends(processes):
     assert replicate(processes, new, old, "Shop.define(Percent(5))")[0] == "[Percent(percent=5)]"
 
 
+@pytest.mark.nightly
 def test_graph_that_only_the_old_member_hashes_is_no_difference(processes):
     _, new = processes
 

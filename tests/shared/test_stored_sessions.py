@@ -41,6 +41,7 @@ def check_locked(folder, expected):
     run(folder, USE + f"assert lock.is_locked() is {expected}; os._exit(0)")
 
 
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("program", [USE + "cc.close()", USE, ASYNC_USE.format("")], ids=["close", "exit", "asyncio"])
 def test_short_run_outlasts_a_killed_holder(tmp_path, program):

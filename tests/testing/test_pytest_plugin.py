@@ -48,6 +48,7 @@ def told(pytester: pytest.Pytester, text: str, *arguments: str) -> str:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_cluster_fixture_provides_a_started_cluster_in_virtual_time(way: str, pytester: pytest.Pytester) -> None:
     result = run(
@@ -155,6 +156,7 @@ class TestIt:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("way", WAYS)
 def test_failure_reports_the_seed_and_the_command_to_rerun(way: str, pytester: pytest.Pytester) -> None:
     text = """
@@ -206,6 +208,7 @@ async def test_it(copycat_cluster):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize(
     ("marker", "message"),
     [
@@ -303,6 +306,7 @@ import {MODULE}
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("module", [MODULE, "copycat.testing.pytest_plugin"])
 def test_plugin_can_be_loaded_explicitly_when_autoload_is_disabled(module: str, tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("async def test_it(copycat_cluster): pass")

@@ -158,6 +158,7 @@ def lives(kept: float | None) -> Iterator[tuple[int, random.Random]]:
         yield number, random.Random(f"{number}/{kept}")
 
 
+@pytest.mark.nightly_after(2)
 @pytest.mark.slow
 @pytest.mark.parametrize("kept", [0.0, 1.0, None], ids=["nothing unsynced is kept", "all is", "some is"])
 def test_acknowledged_state_survives_power_loss_at_any_disk_operation(kept: float | None) -> None:

@@ -284,6 +284,7 @@ def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(7)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in FAULTS]
 )
@@ -320,6 +321,7 @@ def test_problem_start_and_end_are_each_reported_once(
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_flapping_link_logs_only_a_few_warnings(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
@@ -463,6 +465,7 @@ def test_both_members_of_a_pair_report_clock_skew_until_it_is_corrected() -> Non
     simulate(scenario, 2)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_high_latency_problem_recommends_longer_election_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> str:

@@ -125,7 +125,7 @@ def balances(cluster):
 @pytest.mark.parametrize("kind", ["plain", "cycle", "attribute"])
 @pytest.mark.parametrize(("place", "is_orderly"), [*itertools.product((0, 2), (True, False))])
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
-@pytest.mark.nightly_after(7)
+@pytest.mark.nightly_after(3)
 def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(seed, kind, place, is_orderly):
     old, new = bank_class(kind), bank_class(kind, "fee")
 
@@ -150,6 +150,8 @@ def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(see
     simulate(scenario, resources=[old], options=OPTIONS, seed=seed)
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("case", ["timer", "transaction", "first resource", "leads", "goes back"])
 def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
     old, new = bank_class("plain"), bank_class("plain", "fee")
@@ -215,7 +217,7 @@ def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
 @pytest.mark.parametrize("kind", ["plain", "record"])
 @pytest.mark.parametrize(("members", "is_orderly"), [(3, True), (3, False), (2, True)])
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
-@pytest.mark.nightly_after(7)
+@pytest.mark.nightly_after(2)
 def test_repairs_that_an_edit_explains_log_no_error(seed, members, is_orderly, kind, caplog):
     old, new = bank_class(kind), bank_class(kind, "fee")
 
@@ -252,6 +254,8 @@ def test_repair_without_an_edit_is_an_error_that_names_the_usual_cause(caplog):
     assert "sorted(the_set)" in record.message
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("leads_again", [False, True])
 def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(leads_again):
     old, new = bank_class("plain"), bank_class("plain", "fee")
@@ -277,6 +281,8 @@ def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(lea
     simulate(scenario, resources=[old], options=OPTIONS)
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("kind", "edit", "call"),
     [("plain", "", "deposit"), ("plain", "fee", "withdraw"), ("record", "harmless", "deposit")],
@@ -297,6 +303,8 @@ def test_no_repair_without_an_edited_call_on_skipped_data(kind, edit, call):
     simulate(scenario, resources=[old], options=OPTIONS)
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("caching_members", [1, 3])
 def test_lineages_of_a_past_edit_do_not_help_a_damaged_leader(caching_members):
     old, new = bank_class("record"), bank_class("record", "harmless")
@@ -345,6 +353,8 @@ def test_lineages_of_deleted_resources_do_not_help_a_bad_release():
     simulate(scenario, resources=[old], options={"check_interval": 600})
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("new_kind", ["unsafe", "plain"])  # "plain" corrects the class, with `pickle=True`
 @pytest.mark.parametrize("order", [1, -1])
 def test_harmless_edit_keeps_the_state_that_a_snapshot_would_lose(new_kind, order):

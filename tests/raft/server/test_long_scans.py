@@ -41,6 +41,8 @@ class Shop(StateMachine):
         self.orders |= {len(self.orders) + number: [number] for number in range(count)}
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["snapshot", "state check", "quota"])
 def test_copy_of_a_large_state_costs_no_lock_and_is_logged_with_its_resource(cause, monkeypatch, caplog):
@@ -122,6 +124,8 @@ def test_user_with_permissions_keeps_its_lock_through_a_scanning_follower():
     simulate(scenario)
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "is_relayed"), [(1, False), (3, False), (3, True)])
 def test_holder_keeps_its_lock_and_the_order_of_its_commands(members, is_relayed):
@@ -176,6 +180,8 @@ def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_session
         simulate(scenario, options={"level_max": Level.EARLY_KEEP_ALIVES - 1})
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "trouble"),
@@ -235,7 +241,7 @@ def test_client_of_a_follower_gets_a_grant_only_after_the_client_of_the_leader_h
     assert steps == ["first", "first", "second", "second"]
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_invariants_hold_through_scans_partitions_and_overflows(seed):

@@ -122,6 +122,8 @@ async def opened(cluster):
     return (await (await cluster.client(session_timeout=30)).create("store", OLD)).with_timeout(None)
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(5)
 @pytest.mark.parametrize("case", CASES)
 def test_rolling_edit_of_an_ignored_detail_ends_with_one_state_and_logs_no_error(case, caplog):
     async def scenario(cluster):

@@ -307,6 +307,7 @@ def test_client_over_rate_quota_causes_only_a_few_refusals_per_second() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("refusals", [0, 300], ids=["told at once", "held back"])
 @pytest.mark.parametrize("later", ["removal", "put"])
 def test_quota_refusal_does_not_fail_other_pipelined_commands(later: str, refusals: int) -> None:

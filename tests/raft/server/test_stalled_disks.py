@@ -46,6 +46,7 @@ def test_leader_commits_at_the_pace_of_its_followers_and_then_transfers_leadersh
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("leader", ["a", "b"], ids=["leader", "follower"])
 @pytest.mark.parametrize("call", ["open", "sync", "remove"])
 def test_client_that_can_use_only_an_embedded_member_keeps_its_lock(leader, call):
@@ -82,6 +83,7 @@ def test_leader_stays_if_no_quorum_exists_without_it(members):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(("seconds", "elections_max"), [((4.0, 12.0), 0), ((0.001, 8.0), 3)])
 def test_slow_disks_everywhere_cause_no_endless_elections(seconds, elections_max):
     async def scenario(cluster):

@@ -138,7 +138,7 @@ class Customers:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(("place", "pause", "is_orderly"), [*itertools.product((0, 1, 2), (1.5, 8), (True, False))])
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(seed, place, pause, is_orderly):
@@ -349,7 +349,7 @@ def test_repair_names_the_attribute_and_keeps_few_files(age_ms, kept, caplog, mo
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("outvotes_leader", [False, True])
 def test_class_that_always_differs_is_repaired_ever_less_often(outvotes_leader):
     async def scenario(cluster):

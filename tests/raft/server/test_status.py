@@ -220,6 +220,7 @@ def test_brief_leader_loss_is_not_reported_as_problem() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_flapping_problem_logs_only_a_few_lines_per_day() -> None:
     """The link fails for three of every six seconds."""
     leader = Watched("no_leader")

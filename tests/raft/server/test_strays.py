@@ -51,6 +51,7 @@ def assert_works(cluster: SimulatedCluster, names: str) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(
     ("founders", "joined", "strays"),
     [("abc", "d", "d"), ("abc", "de", "de"), ("ab", "cde", "c"), ("ab", "cde", "cd")],
@@ -143,7 +144,7 @@ async def fork(cluster: SimulatedCluster, joining: str, *, vote: bool = True) ->
     await asyncio.sleep(1)
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("vote", [True, False], ids=["voter", "learner"])
 @pytest.mark.parametrize("event", ["nothing", "an election", "a rolling restart"])

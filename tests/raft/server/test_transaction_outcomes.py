@@ -128,6 +128,8 @@ def test_worker_continues_if_the_leader_is_lost_before_it_has_recorded_the_outco
     simulate(scenario, resources=[OLD])
 
 
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("level", [Level.STATE_REPAIRS - 1, Level.STATE_REPAIRS])
 def test_members_that_agree_keep_their_outcomes_through_snapshots(level):
     async def scenario(cluster):

@@ -71,6 +71,7 @@ async def use_up_estimate(client: CopycatClient, maps: Maps) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("limits", [ServerLimits(), ServerLimits(max_held_bytes=1)], ids=["held", "no room to hold"])
 def test_overwrites_within_quota_are_never_refused(members: int, limits: ServerLimits) -> None:
@@ -382,6 +383,7 @@ def test_entry_quota_counts_all_entries_added_by_a_transaction() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("limit", [{"entries": 60}, {"size_bytes": 40_000}], ids=["entries", "bytes"])
 @pytest.mark.parametrize("end", ["keys expire", "items expire", "session ends"])
 def test_entries_awaiting_removal_cause_no_quota_refusal(end: str, limit: dict[str, Any]) -> None:

@@ -46,7 +46,7 @@ def form(steps: list[str], *, seed: int) -> None:
         runner.run(main())
 
 
-@pytest.mark.nightly_after(5)
+@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("end", ["-", "!"])
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.simulation
 SECONDS = 15.0
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(6, quick=1))
 def test_state_checks_report_no_divergence_under_random_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,7 @@ for seed in (2, 8, 67):
 @pytest.mark.simulation
 @pytest.mark.slow
 @pytest.mark.long
+@pytest.mark.nightly
 def test_seed_produces_the_same_trace_in_every_process() -> None:
     runs = [
         subprocess.Popen(

@@ -13,7 +13,7 @@ SECONDS, EVERY = 60.0, 0.2
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(4))
 def test_flapping_follower_link_causes_no_election(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -114,7 +114,7 @@ async def writes_over_slow_links(cluster: SimulatedCluster, megabits: int, size:
     return max(map(cluster.term, names)) - term, cluster.loop.now - began
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("size", [20_000, 200_000])
 @pytest.mark.parametrize(("megabits", "members"), [(200, 3), (100, 3), (100, 5), (50, 3), (50, 2), (20, 3), (10, 3)])
 def test_large_writes_over_slow_links_cause_no_election(megabits: int, members: int, size: int) -> None:

@@ -12,7 +12,7 @@ from tests.seeds import seeds
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 
 
-@pytest.mark.nightly_after(4)
+@pytest.mark.nightly_after(2)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 @pytest.mark.parametrize("name", SCHEDULES)
@@ -39,7 +39,7 @@ def test_injected_bug_is_found_within_thirty_seeds(canary: Canary) -> None:
     assert search(canary, FOUND.get(canary.name, 0), seeds=30).seed is not None
 
 
-@pytest.mark.nightly_after(1)
+@pytest.mark.nightly
 @pytest.mark.long
 @pytest.mark.parametrize("canary", [each for each in CANARIES if each.simulation == "masses"], ids=lambda it: it.name)
 def test_unbounded_work_per_loop_iteration_is_found_by_the_first_seed(canary: Canary) -> None:

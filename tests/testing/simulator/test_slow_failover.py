@@ -60,7 +60,7 @@ def test_grace_period_does_not_delay_an_election_once_the_leader_has_been_heard(
 @pytest.mark.parametrize("fault", ["crash", "pause", "stop", "crash before the restart"])
 @pytest.mark.parametrize("seconds", [0.1, 0.3])
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.nightly_after(5)
+@pytest.mark.nightly_after(2)
 def test_ready_member_succeeds_the_leader_while_another_replays(seed: int, seconds: float, fault: str) -> None:
     rng = Random(f"{seed}/{seconds}")
 

@@ -16,7 +16,7 @@ work map
 """
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("hindrance", Hindrance)
 def test_cluster_passes_its_checks_with_a_permanently_failed_minority(hindrance: Hindrance) -> None:
@@ -82,6 +82,7 @@ def test_membership_change_without_a_live_quorum_is_refused_harmlessly() -> None
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("kind", ["paused", "dead"])
 def test_unresponsive_leadership_transferee_causes_no_lost_client_responses(kind: str) -> None:
     report = run_script(f"{START}seconds 6\n\n2 silent-heir member=b kind={kind} until 4")
@@ -90,6 +91,7 @@ def test_unresponsive_leadership_transferee_causes_no_lost_client_responses(kind
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("settings", "mark"),
     [
