@@ -9,7 +9,7 @@ REPAIRS = (
         before="raft.effects.append(InstallSnapshot(snapshot, event.state, keeps_log=True))",
         after="raft.effects.append(InstallSnapshot(snapshot, event.state))",
         danger="a follower loses entries that it has acknowledged",
-        judges=("7",),
+        judges=("7", "a log is never reset to below what is committed"),
         simulation="repairs",
     ),
     Canary(

@@ -34,8 +34,8 @@ FOUND = {
     "An overflow ends a session at once": 0,
     "A state check ignores the lineages": 0,
     "A repair discards the entries after its snapshot": 0,
-    "A repair ignores a snapshot whose entries are committed": 1,
-    "A leader that needs a repair after a transaction evicts no session": 7,
+    "A repair ignores a snapshot whose entries are committed": 0,
+    "A leader that needs a repair after a transaction evicts no session": 73,
 }
 """Of each kind one that its seed finds within a few seconds."""
 
