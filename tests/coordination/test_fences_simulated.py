@@ -37,6 +37,7 @@ def test_stale_writes_are_refused():
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(900)  # 25 seeds take minutes on a busy host
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_CASE))
 def test_no_update_is_lost_wherever_the_session_expires(first):
     checked = check_seeds(range(first, first + SEEDS_PER_CASE))

@@ -128,12 +128,20 @@ class Service:
     def has_exited(self):
         return self._process.poll() is not None
 
+    @property
+    def has_started_all_workers(self):
+        """Whether no worker of uvicorn is still in its first start, which the next outage would make fail."""
+        workers = re.search(r"-m uvicorn .*--workers (\d+)", self.program.command)
+        output = self.log.read_bytes()[self._start_offset :]
+        return workers is None or output.count(b"Application startup complete") >= int(workers[1])
+
     def request(self, path, body=None):
         return request(self.port, path, body)[0]
 
     def start(self):
         self.kill()
         self.forget_news()
+        self._start_offset = self._news_offset
         folder = self.log.parent
         command = [sys.executable, *self.program.command.format(port=self.port).split()]
         environment = clean_environment() | {"HOME": str(folder), "PORT": str(self.port), "PYTHONUNBUFFERED": "1"}
@@ -212,7 +220,7 @@ class Service:
 
         def works():
             with suppress(CopycatError):  # for example, the program has not created its resources yet
-                return self.program.works(self)
+                return self.has_started_all_workers and self.program.works(self)
 
         if self.has_exited:
             self.start()
