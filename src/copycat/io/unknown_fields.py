@@ -130,7 +130,7 @@ class ReadObjects:
         self._origins |= origins
 
     def find_moved(self, key: bytes, written: ValueTree) -> _Trees:
-        """Return the trees of the objects in `written` that were read, by their ids.
+        """Return, by object id, the tree of each object in `written` that the transaction has read earlier.
 
         Objects from `key` itself count too, because the transaction may have removed that key meanwhile.
         """
