@@ -17,7 +17,7 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedLock, DistributedMap
 from copycat.blocking import bridge as surroundings
-from copycat.errors import ClosedError, ForkedError, IndeterminateError, SerializationError, UsageError
+from copycat.errors import ClosedError, ForkedError, IndeterminateError, Outcome, SerializationError, UsageError
 
 BLOCKS = (
     r"this would block the event loop of thread 'MainThread': await copycat\.open\(\) here, or .*asyncio\.to_thread"
@@ -82,9 +82,11 @@ def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handl
                 cc.close()
                 with pytest.raises(ForkedError) as refused:
                     users.size()
+                assert refused.value.outcome is Outcome.NOT_APPLIED
                 for wait in (held.wait, never.get):
-                    with pytest.raises(ForkedError, match="would wait for an event that occurs only in its parent"):
+                    with pytest.raises(ForkedError, match="an event that occurs only in its parent") as waiting:
                         wait()
+                    assert waiting.value.outcome is Outcome.UNKNOWN
                 with blocking.open() as own:
                     assert own.paths() == []
                 os.write(writer, str(refused.value).encode())
