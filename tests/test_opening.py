@@ -269,7 +269,7 @@ MEMBERS = "a=h:1,b=h:2"
         ("copycat://h:1", {"id": "a", "members": MEMBERS}, "id, members= is for a replica; a URL opens a client of"),
         ("copycat://h:1", {"listen": "h:1"}, "listen= is for a replica; a URL opens a client of servers elsewhere"),
         ("copycat://h:1", {"join": True}, "join= is for a replica"),
-        ("copycat://h:1", {"resources": [DistributedMap]}, "resources= is for a replica"),
+        ("copycat://h:1", {"resources": [DistributedMap]}, "resources= is for a replica.*copycat server --resources"),
         (
             "copycat://h:1/orders",
             {"namespace": "bills"},
