@@ -1,6 +1,7 @@
 """Tests that blocking calls fail with advice where they would hang or use another process's session."""
 
 import asyncio
+import gc
 import os
 import pickle
 import queue
@@ -44,6 +45,35 @@ def test_close_is_idempotent_and_later_calls_raise_closed_error() -> None:
     for call in (users.size, lambda: users.start.size(), cc.open, lambda: cc.create("users", DistributedMap)):
         with pytest.raises(ClosedError, match="the Copycat is closed: open another"):
             call()
+
+
+@pytest.mark.long
+def test_calls_that_arrive_as_the_loop_stops_are_not_applied_and_not_logged(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cc = blocking.open()
+    users, bridge = cc.create("users", DistributedMap), cc._bridge
+    close_tasks, stop_loop = bridge.tasks.close, bridge._thread.close_and_wait
+    queued = []
+
+    async def close_tasks_then_call() -> None:
+        await close_tasks()
+        queued.append(await asyncio.to_thread(users.start.put, "ann", 1))
+
+    def stop_loop_then_call(*arguments: object) -> None:
+        stop_loop(*arguments)
+        with pytest.raises(ClosedError, match="open another"):
+            users.start.put("bob", 1)
+
+    monkeypatch.setattr(bridge.tasks, "close", close_tasks_then_call)
+    monkeypatch.setattr(bridge._thread, "close_and_wait", stop_loop_then_call)
+    gc.collect()
+    caplog.clear()
+    cc.close()
+    gc.collect()
+
+    assert queued[0].exception().outcome is Outcome.NOT_APPLIED
+    assert "was not asked for" not in caplog.text
 
 
 def test_close_aborts_pending_calls_on_all_threads() -> None:
