@@ -1,5 +1,6 @@
 """A stop waits for the thread of a job, in both APIs, until a second Ctrl-C."""
 
+import asyncio
 import signal
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import pytest
 
 from copycat import blocking
 from copycat.coordination import Term
-from copycat.errors import CopycatError, LockTimeoutError
+from copycat.errors import ClosedError, CopycatError, LockLostError, LockTimeoutError
 from tests.forked import Popen, run
 
 
@@ -68,6 +69,60 @@ def test_close_stops_waiting_for_a_leader(monkeypatch: pytest.MonkeyPatch, reaso
         threads.submit(cc.close).result(20)
         assert not leader.done()
         may_return.set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("iterations", range(4))
+@pytest.mark.parametrize("step", ["create", "begin", "commit", "lock", "unlock", "hold_all", "release_all", "iterate"])
+def test_call_of_a_late_job_that_races_with_close_does_not_block_the_job(
+    monkeypatch: pytest.MonkeyPatch, step: str, iterations: int
+) -> None:
+    """The job submits `step` a few event-loop iterations before `close` cancels all calls and waits for the job."""
+    monkeypatch.setattr("copycat.blocking.bridge.LATE_RUN_WAIT_SECONDS", 20.0)
+    cc = blocking.open()
+    bridge, wait_for_late_runs = cc._bridge, cc._bridge._wait_for_late_runs
+    lock, users = cc.create("lock", blocking.DistributedLock), cc.create("users", blocking.DistributedMap)
+    is_paused, may_continue, is_queued, has_returned = Event(), Event(), Event(), Event()
+    submit_to_loop, returned_in_time = bridge._submit_to_loop, []
+
+    def pause_before(next_step: str) -> None:
+        if next_step == step:
+            is_paused.set()
+            may_continue.wait()
+
+    def job(term: Term) -> None:
+        with suppress(ClosedError, LockLostError):
+            pause_before("create")
+            cc.create("counter", blocking.DistributedCounter)
+            pause_before("begin")
+            cc.transaction(lambda t: (t.use(users).put("ann", 1), pause_before("commit")))
+            pause_before("lock")
+            with lock:
+                pause_before("unlock")
+            pause_before("hold_all")
+            with blocking.hold_all(lock.hold()):
+                pause_before("release_all")
+            pause_before("iterate")
+            list(users.keys())
+        has_returned.set()
+        is_queued.set()
+
+    async def race() -> None:
+        monkeypatch.setattr(bridge, "_submit_to_loop", lambda call: (submit_to_loop(call), is_queued.set()))
+        may_continue.set()
+        is_queued.wait()  # this blocks the loop, so that the call cannot start yet
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await wait_for_late_runs()
+        returned_in_time.append(has_returned.is_set())
+
+    monkeypatch.setattr(bridge, "_wait_for_late_runs", race)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(cc.create("job", blocking.DistributedLeaderElection).run, job)
+        assert is_paused.wait(20)
+        cc.close()
+
+    assert returned_in_time == [True]
 
 
 PROGRAM = """
