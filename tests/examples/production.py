@@ -113,7 +113,7 @@ class Service:
         arguments = repr(self._url) + ("" if timeout is None else f", timeout={timeout}")
         text = re.sub(r"\b(copycat|blocking)\.open\([^)]*\)", rf"\1.open({arguments})", text)
         text = re.sub(r'(BASE_DIR|Path\.cwd\(\)) / "data"|"data/"|f"copycat://{DATA}"', repr(self._url), text)
-        return text.replace("127.0.0.1:2379", f"127.0.0.1:{self.port}")
+        return re.sub(r"127\.0\.0\.1:2379\b", f"127.0.0.1:{self.port}", text)  # the URL may have port 23790
 
     @property
     def news(self):

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.examples.production import ASKS_FOR_RESTART, EXITS, RECOVERS, STOPS, Cluster, Service, run_events
-from tests.examples.programs import PROGRAMS, printed
+from tests.examples.programs import PROGRAMS, Program, printed
 from tests.test_docs import EXAMPLES_TEXT, PAGES, blocks
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.timeout(1800)]
@@ -61,6 +61,17 @@ def test_site_serves_and_stops_quietly_while_it_waits_for_its_cluster(name, tmp_
         assert service.terminate() == STOPS, service.news
     finally:
         service.kill()
+
+
+@pytest.mark.parametrize("port", [23790, 23799])
+def test_program_gets_a_cluster_port_that_begins_like_the_port_of_etcd(port, tmp_path):
+    url = f"copycat://127.0.0.1:{port}"
+    program = Program(source='copycat.open("data/")\nserve("127.0.0.1:2379")', works=None)
+
+    service = Service(program, tmp_path / "service", url)
+
+    written = (tmp_path / "service" / "program.py").read_text(encoding="utf-8")
+    assert written == f'copycat.open({url!r})\nserve("127.0.0.1:{service.port}")'
 
 
 def test_table_has_every_long_running_program():
