@@ -2,7 +2,7 @@
 
 Use `Popen` and `run` like those of `subprocess`. From the second start on, they fork the template, which takes a
 hundredth of a second of CPU instead of half a second. The child gets the requested arguments, environment, working
-directory and standard streams. Other programs, interpreter flags and systems without `pidfd_open` use `subprocess`.
+directory and standard streams. Other programs, interpreter flags and systems other than Linux use `subprocess`.
 
 A forked child differs in four ways: its parent is the template, `ps` shows the template's arguments, all children share
 one hash seed, and `sys.modules` has more entries. A test that depends on any of these must use `subprocess`.
@@ -15,6 +15,7 @@ import os
 import pickle
 import runpy
 import select
+import signal
 import socket
 import subprocess
 import sys
@@ -52,7 +53,7 @@ def Popen(command: Sequence[str], **options: Any) -> "subprocess.Popen[Any]":  #
     """Start a program, by forking the template if possible."""
     settings = _startup_settings(options.get("env") or os.environ)
     can_fork = (
-        hasattr(os, "pidfd_open")
+        sys.platform == "linux"
         and command[0] == sys.executable
         and (command[1] in ("-m", "-c") or not command[1].startswith("-"))
         and options.keys() <= SUPPORTED_OPTIONS
@@ -166,18 +167,19 @@ _template = cache(_Template)
 
 def _serve_fork_requests(requests: socket.socket) -> tuple[list[str], dict[str, str], str, bool]:
     """Fork for each request. Only the children return, each with its request."""
+    # SIGCHLD announces the exits, because portable builds of Python, such as conda-forge's, lack `os.pidfd_open`.
+    wakeup_reader, wakeup_writer = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(wakeup_writer)
+    signal.signal(signal.SIGCHLD, lambda *_: None)
     poll = select.poll()
     poll.register(requests, select.POLLIN)
-    running: dict[int, tuple[int, int]] = {}  # the pid and the report pipe, by pidfd
+    poll.register(wakeup_reader, select.POLLIN)
+    running: dict[int, int] = {}  # the report pipes, by pid
     while True:
         for ready, _ in poll.poll():
-            if ready in running:
-                process, reports = running.pop(ready)
-                poll.unregister(ready)
-                os.close(ready)
-                _, status = os.waitpid(process, 0)
-                _write_report(reports, status)
-                os.close(reports)
+            if ready == wakeup_reader:
+                os.read(wakeup_reader, select.PIPE_BUF)
+                _report_exits(running)
                 continue
             data, files, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 4)
             if not data:
@@ -185,7 +187,9 @@ def _serve_fork_requests(requests: socket.socket) -> tuple[list[str], dict[str, 
             *streams, reports = files
             process = os.fork()
             if not process:
-                for file in (reports, *running, *(each for _, each in running.values())):
+                signal.set_wakeup_fd(-1)
+                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                for file in (wakeup_reader, wakeup_writer, reports, *running.values()):
                     os.close(file)
                 for number, file in enumerate(streams):
                     os.dup2(file, number)
@@ -194,9 +198,17 @@ def _serve_fork_requests(requests: socket.socket) -> tuple[list[str], dict[str, 
             for file in streams:
                 os.close(file)
             _write_report(reports, process)
-            descriptor = os.pidfd_open(process)
-            poll.register(descriptor, select.POLLIN)
-            running[descriptor] = process, reports
+            running[process] = reports
+
+
+def _report_exits(running: dict[int, int]) -> None:
+    """Report the status of each child that has exited, and remove it from `running`. Exits may share one signal."""
+    for process in [*running]:
+        has_exited, status = os.waitpid(process, os.WNOHANG)
+        if has_exited:
+            reports = running.pop(process)
+            _write_report(reports, status)
+            os.close(reports)
 
 
 def _write_report(reports: int, number: int) -> None:

@@ -56,3 +56,27 @@ def test_forked_process_supports_poll_wait_and_kill() -> None:
         assert process.wait() == -signal.SIGKILL
         with pytest.raises(ProcessLookupError):
             os.kill(process.pid, 0)
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_processes_that_exit_together_each_report_their_status():
+    program = "import sys; sys.stdin.read(); sys.exit(int(sys.argv[1]))"
+    reader, writer = os.pipe()
+    processes = [forked.Popen([sys.executable, "-c", program, str(status)], stdin=reader) for status in range(10)]
+    os.close(reader)
+    os.close(writer)
+
+    assert [each.wait() for each in processes] == [*range(10)]
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_process_is_forked_on_linux_and_inherits_no_signal_handling():
+    program = "import os, signal as s; print(os.getppid(), s.getsignal(s.SIGCHLD) is s.SIG_DFL, s.set_wakeup_fd(-1))"
+    _, second = (forked.run([sys.executable, "-c", program], capture_output=True, text=True) for _ in range(2))
+    parent, *signal_handling = second.stdout.split()
+
+    is_forked = int(parent) != os.getpid()
+    assert is_forked == (sys.platform == "linux")
+    assert signal_handling == ["True", "-1"]
