@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, cast
 from copycat.coordination.claims import Grant
 from copycat.coordination.databases import close_all_connections
 from copycat.coordination.job_checks import check_may_run_on_thread, not_plain_error
+from copycat.coordination.scope import acknowledge_cancellation
 from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, is_exit_forced, worker_of_thread
 from copycat.util.threads import run_in_new_thread
 
@@ -58,6 +59,7 @@ class JobThread:
                 if self._is_abandoned:
                     raise
                 first = first or cancellation
+                acknowledge_cancellation()
                 on_cancelled()
                 self.warn_if_slow()
         return first

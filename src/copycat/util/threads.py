@@ -158,6 +158,10 @@ class ManagedThread(threading.Thread):
         lock.acquire()
 
 
+class ServingThread(ManagedThread):
+    """A thread that calls depend on: an event loop, or a writer of the disk."""
+
+
 def wait_for_thread_at_exit(thread: int) -> None:
     """Make the process wait at exit until the application thread with this id has ended.
 

@@ -1,0 +1,145 @@
+"""Notices that a block has dropped the CancelledError of its loss, and cancels it again.
+
+Ordinary code drops it by accident if something else happens in the same iteration of the event loop, as is likely after
+a pause: `asyncio.wait_for` on Python 3.11 returns a result instead, and aiohttp raises its own timeout. An error in a
+`finally` clause replaces it, too. Only another cancellation stops such code, but none may interrupt a cleanup.
+`Task.cancelling` cannot tell them apart, and aiohttp even resets it.
+
+A suspended coroutine refers to the error for as long as an `except` clause, a `finally` clause or `__aexit__` handles
+it. Python shows that reference only through `gc.get_referents`, and what a task awaits only in private attributes.
+A task that cannot be examined completely is never cancelled again.
+"""
+
+import gc
+import logging
+from asyncio import CancelledError, Task, TaskGroup, gather
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
+from contextvars import Context
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
+
+from copycat.coordination.claims import Grant, enclosing_grants
+from copycat.util.tasks import error_with_causes
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+GRACE_SECONDS: Final = 10
+"""How long cancelled code may run before it is logged, and outside its handlers before it is cancelled again."""
+
+
+class LossWatch:
+    """Checks once a second on the lost blocks of one task, and on the tasks that they have started and awaited."""
+
+    def __init__(self, task: Task[Any], why: str) -> None:
+        self._task = task
+        self._why = why
+        self._loop = task.get_loop()
+        self._open_blocks: set[Grant] = set()
+        self._repeating_blocks: set[Grant] = set()  # even after their exit, which the tasks of a `gather` outlive
+        self._seconds_without_error = dict.fromkeys(_with_awaited_tasks(task), 0)
+        self._is_gather_visible = hasattr(gather(self._loop.create_future()), "_children")
+        # A variable may keep an old TimeoutError, whose cause is a CancelledError.
+        self._earlier_errors = {
+            id(error): error for each in self._seconds_without_error for error in _only(Exception, _references(each))
+        }
+        self._timer = self._loop.call_later(1, self._check, 1)
+
+    @staticmethod
+    def add(task: Task[Any], grant: Grant, why: str) -> "LossWatch":
+        """Watch the block in which `task` has lost `grant`. Call this just before cancelling the task."""
+        watch = _watches.get(id(task))  # a task may lose thousands of locks or items together
+        if watch is None or not watch._open_blocks:
+            watch = _watches[id(task)] = LossWatch(task, why)
+        watch._open_blocks.add(grant)
+        if grant._repeats_cancellation or grant._owner.session.holders.strict_locks:
+            watch._repeating_blocks.add(grant)
+        return watch
+
+    def discard(self, grant: Grant) -> None:
+        """Record that the block of `grant` needs no further cancellation."""
+        self._open_blocks.discard(grant)
+        if not self._open_blocks:
+            self._forget(self._task)
+
+    def _forget(self, task: Task[Any]) -> None:
+        self._seconds_without_error.pop(task, None)
+        if not self._seconds_without_error:
+            self._timer.cancel()
+
+    def _check(self, seconds: int) -> None:
+        self._timer = self._loop.call_later(1, self._check, seconds + 1)
+        for task in list(self._seconds_without_error):
+            blocks = self._open_blocks if task is self._task else _inherited_grants(task)
+            if task.done() or not blocks:
+                self._forget(task)
+            elif self._is_gather_visible and not self._repeating_blocks.isdisjoint(blocks):
+                self._cancel_again_if_dropped(task)
+        if seconds == GRACE_SECONDS and self._seconds_without_error:
+            _log.warning("%s, but its code still runs after %d s: let CancelledError pass", self._why, seconds)
+
+    def _cancel_again_if_dropped(self, task: Task[Any]) -> None:
+        reached = _with_awaited_tasks(task)
+        for group in (group for each in reached for group in _only(TaskGroup, _references(each))):
+            if getattr(group, "_aborting", False):  # it has cancelled its tasks, and never does so again
+                for child in getattr(group, "_tasks", ()):
+                    self._seconds_without_error.setdefault(child, 0)
+        if any(map(self._may_be_cleaning_up, reached)):
+            return
+        self._seconds_without_error[task] += 1
+        if self._seconds_without_error[task] >= GRACE_SECONDS:  # a repetition can be dropped too
+            task.uncancel()  # the repetition replaces the first request
+            task.cancel(self._why)
+
+    def _may_be_cleaning_up(self, task: Task[Any]) -> bool:
+        references = _references(task)
+        awaited = getattr(task, "_fut_waiter", object())
+        if awaited is not None and not any(each is awaited for each in references):
+            return True  # some of its coroutines are hidden, as behind a tracer's wrapper
+        errors = [error for error in _only(BaseException, references) if id(error) not in self._earlier_errors]
+        return any(_only(CancelledError, error_with_causes(error)) for error in errors)
+
+
+_watches: Final[WeakValueDictionary[int, LossWatch]] = WeakValueDictionary()  # by the task's id
+
+
+def _inherited_grants(task: Task[Any]) -> tuple[Grant, ...]:
+    """Return the grants of the blocks in which `task` was started, and of its own blocks."""
+    # Python 3.11 has no `get_context`, but lists that context before those of the callbacks.
+    contexts = [task.get_context()] if hasattr(task, "get_context") else _only(Context, gc.get_referents(task))
+    return contexts[0].get(enclosing_grants, ()) if contexts else ()
+
+
+def _with_awaited_tasks(task: Task[Any]) -> list[Task[Any]]:
+    """Return the tasks that `task.cancel()` reaches at once: itself, and those that it awaits, even in `gather`."""
+    futures: list[object] = [task]
+    seen: set[object] = {None}
+    for future in futures:
+        if future not in seen:
+            seen.add(future)
+            futures += getattr(future, "_children", [getattr(future, "_fut_waiter", None)])
+    return [task, *(each for each in futures[1:] if isinstance(each, Task) and not each.done())]
+
+
+def _references(task: Task[Any]) -> list[object]:
+    """Return the suspended coroutines of `task`, and the objects that they refer to."""
+    parts: list[object] = [task.get_coro()]
+    seen: set[int] = set()
+    for part in parts:
+        part_type: type = type(part)
+        if _is_resumable(part_type) and id(part) not in seen:
+            seen.add(id(part))
+            parts += gc.get_referents(part)
+    return parts
+
+
+def _only(kind: type[T], objects: Iterable[Any]) -> list[T]:
+    # `isinstance` would evaluate a lazy proxy, such as Django's `request.user`.
+    return [each for each in objects if issubclass(type(each), kind)]
+
+
+@lru_cache
+def _is_resumable(kind: type) -> bool:
+    return issubclass(kind, Coroutine | Generator | AsyncGenerator)

@@ -1,0 +1,185 @@
+"""Code that drops the CancelledError of a loss is cancelled again, and a cleanup is not."""
+# ruff: noqa: PT012  # the exit of a block raises the error
+
+import asyncio
+from asyncio import CancelledError, TaskGroup, create_task, gather, sleep
+from contextlib import suppress
+
+import pytest
+
+from copycat.coordination import DistributedLeaderElection, DistributedLocks, hold_all, loss_watch
+from copycat.errors import LeadershipLostError, LockLostError
+from copycat.testing import Replicas, VirtualLoop, connect, local_client
+
+
+def run(scenario, **options):
+    async def main():
+        async with await connect(Replicas(DistributedLeaderElection, DistributedLocks), **options) as cc:
+            await scenario(cc)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(main())
+
+
+def lose_soon(cc):
+    asyncio.get_running_loop().call_later(0.5, local_client(cc).expire)
+
+
+async def drop(finished):
+    with suppress(CancelledError):
+        await sleep(1000)
+    await sleep(60)
+    finished.append(True)
+
+
+async def clean_up(finished):
+    try:
+        await sleep(1000)
+    finally:
+        await sleep(60)
+        finished.append(True)
+
+
+async def clean_up_after_another_error(finished):
+    with suppress(OSError):
+        try:
+            try:
+                await sleep(1000)
+            finally:
+                raise OSError
+        finally:
+            await sleep(60)
+            finished.append(True)
+
+
+async def directly(work):
+    await work
+
+
+async def in_group(work):
+    async with TaskGroup() as tasks:
+        tasks.create_task(work)
+
+
+async def in_gather(work):
+    await gather(work, sleep(1000))
+
+
+async def in_generator(work):
+    async def generate():
+        yield await work
+
+    async for _ in generate():
+        pass
+
+
+async def beside_an_old_error(work):
+    try:
+        await asyncio.wait_for(sleep(1), 0.1)
+    except TimeoutError as error:
+        last_error = error
+    await work
+    return last_error
+
+
+@pytest.mark.parametrize("wrap", [directly, create_task, in_group, in_gather, in_generator, beside_an_old_error])
+@pytest.mark.parametrize("work", [drop, clean_up, clean_up_after_another_error])
+def test_leader_is_cancelled_again_only_if_it_has_dropped_the_error(work, wrap):
+    async def scenario(cc):
+        finished = []
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead():
+                lose_soon(cc)
+                await wrap(work(finished))
+        await sleep(100)  # no cancellation follows the block
+        assert bool(finished) == (work is not drop)
+        assert asyncio.current_task().cancelling() == 0
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("is_strict", [True, None])
+def test_block_of_several_locks_is_logged_once_and_cancelled_again_if_strict(is_strict, caplog):
+    async def scenario(cc):
+        finished = []
+        locks = await cc.create("locks", DistributedLocks[int])
+        with pytest.raises(LockLostError):
+            async with hold_all(*map(locks.hold, range(3))):
+                lose_soon(cc)
+                await drop(finished)
+        assert bool(finished) != bool(is_strict)
+        assert caplog.text.count("still runs") == 1
+
+    run(scenario, strict_locks=is_strict)
+
+
+@pytest.mark.parametrize("closes_client", [False, True])
+def test_closed_leader_may_finish(closes_client):
+    async def scenario(cc):
+        finished = []
+        election = await cc.create("election", DistributedLeaderElection)
+        task = create_task(election.keep(lambda: drop(finished)))
+        await sleep(1)
+        await (cc if closes_client else election).close()
+        await task
+        assert finished
+
+    run(scenario, strict_locks=True)
+
+
+def test_task_from_outside_the_block_is_cancelled_only_once():
+    async def scenario(cc):
+        finished = []
+        other = create_task(drop(finished))
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead():
+                lose_soon(cc)
+                await in_gather(other)
+        await asyncio.wait([other])
+        assert finished
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("work", [drop, clean_up])
+@pytest.mark.parametrize(
+    ("missing", "wrap"),
+    [
+        ("_fut_waiter", create_task),
+        ("_children", lambda work: gather(work, return_exceptions=True)),
+        ("_tasks", in_group),
+        ("_aborting", in_group),
+        ("get_referents", directly),
+    ],
+)
+def test_leader_that_cannot_be_examined_is_only_logged(work, missing, wrap, monkeypatch, caplog):
+    def hide(function):
+        return lambda owner, name, *default: function(owner, "absent" if name == missing else name, *default)
+
+    for function in getattr, hasattr:
+        monkeypatch.setattr(loss_watch, function.__name__, hide(function), raising=False)
+    if missing == "get_referents":
+        monkeypatch.setattr("gc.get_referents", lambda _: [])
+
+    async def scenario(cc):
+        finished = []
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead():
+                lose_soon(cc)
+                await wrap(work(finished))
+        assert finished
+        assert caplog.text.count("still runs") == 1
+
+    run(scenario)
+
+
+def test_loss_does_not_hide_a_cancellation_that_the_leader_has_absorbed():
+    async def scenario(cc):
+        task = create_task((await cc.create("election", DistributedLeaderElection)).run(lambda: drop([])))
+        await sleep(1)
+        task.cancel()
+        lose_soon(cc)
+        await sleep(1)
+        assert task.cancelled()
+
+    run(scenario)
