@@ -24,6 +24,14 @@ async def keeps(election: DistributedLeaderElection, diary: list[str]) -> None:
     await election.keep(lead)
 
 
+async def leads(election: DistributedLeaderElection, diary: list[str]) -> None:
+    async def lead(_: object) -> None:
+        diary.append("led")
+        await asyncio.sleep(100)
+
+    await election.run(lead)
+
+
 async def stands(election: DistributedLeaderElection, diary: list[str]) -> None:
     await election.on_election(lambda epoch: diary.append("led"))
     await asyncio.sleep(100)
@@ -45,6 +53,7 @@ async def stays(workers: DistributedGroup[str], diary: list[str]) -> None:
     ("kind", "work", "refused"),
     [
         (DistributedLeaderElection, keeps, ACQUIRE),
+        (DistributedLeaderElection, leads, ACQUIRE),
         (DistributedLeaderElection, stands, ACQUIRE),
         (DistributedQueue, runs, ACQUIRE),
         (DistributedGroup, stays, PUT_IF_ABSENT),

@@ -1,5 +1,6 @@
 """Detects whether this process is a Celery worker or beat. Those wait through outages; other programs fail fast."""
 
+from mmap import mmap
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -16,6 +17,9 @@ _permanent_roles: set[str] = set()
 _has_queues_option_by_worker: Final["WeakKeyDictionary[WorkController, bool | None]"] = WeakKeyDictionary()
 """The workers of this process, and whether each was started with `--queues`."""
 
+_shutdown_flag = mmap(-1, 1)
+"""A byte that a worker sets at its shutdown. Its forked processes share it, because Celery does not tell them."""
+
 
 def is_worker_or_beat() -> bool:
     """Return whether this process runs a Celery worker, belongs to a worker's pool, or is a beat.
@@ -24,6 +28,16 @@ def is_worker_or_beat() -> bool:
     """
     # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
     return bool(_permanent_roles) or any(_is_running(worker()) for worker in _has_queues_option_by_worker.keyrefs())
+
+
+def is_beat() -> bool:
+    """Return whether this process is a beat."""
+    return "beat" in _permanent_roles
+
+
+def is_worker_stopping() -> bool:
+    """Return whether this process's worker has received a signal to shut down."""
+    return bool(_shutdown_flag[0])
 
 
 def has_queues_option(worker: "WorkController") -> bool | None:
@@ -45,7 +59,14 @@ def _on_worker_command_started(instance: "WorkController | None" = None, options
 
 @signals.worker_init.connect
 def _on_worker_started(sender: "WorkController", **options: object) -> None:
+    global _shutdown_flag  # workers that one program has forked must not share it
+    _shutdown_flag = mmap(-1, 1)
     _has_queues_option_by_worker.setdefault(sender, None)
+
+
+@signals.worker_shutting_down.connect
+def _on_worker_stopping(**options: object) -> None:
+    _shutdown_flag[0] = 1
 
 
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
