@@ -13,13 +13,14 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 import enum
+import gc
 import logging
 import pickle
 import sys
 import threading
 from ast import literal_eval
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from copy import deepcopy
 from functools import lru_cache, partial
@@ -67,6 +68,7 @@ from copycat.io.values import encode_plain
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, Effect, Finding
 from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
+from copycat.util.long_steps import LongStep, without_long_steps
 from copycat.util.loss_rules import FindHookEffect
 from copycat.util.typedefs import TypeHint
 from copycat.util.users_code import is_in_site_packages, is_users_module
@@ -77,6 +79,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _PROTOCOL: Final = 5  # fixed, because members may run different versions of Python
+_IDS_PER_STEP: Final = 10_000
 _SAMPLE_SIZE: Final = 16
 _SAMPLE_OBJECTS: Final = 200
 _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sample ends with the first frame
@@ -133,7 +136,7 @@ class PickleFallback:
         verifies: bool,
         guard: Any,
         allows_guesses: bool,
-    ) -> Generator[None, None, tuple[_Pieces, list[str]]]:
+    ) -> Generator[LongStep | None, None, tuple[_Pieces, list[str]]]:
         # A capture has three phases: it divides the attributes between the pickler and the exact writer, describes the
         # pickled classes, and loads the pickle as a trial. Commands wait until it returns, but not for its pieces.
         if verifies:
@@ -141,6 +144,7 @@ class PickleFallback:
                 raise SnapshotError(problem)
         pickler = _Pickler(self._named, self._scopes, output := _Output())
         pickled: list[str] = []
+        large_values: list[object] = []  # those that the consumer of these steps has pickled on another thread
         pieces: _Pieces = {}
         guessed_pieces: _Pieces = {}  # of the whole state, if only wrong guesses cause a pickle
         # The set of pickled attributes grows in rounds. Each round pickles the attributes that are known to be inexact,
@@ -152,9 +156,24 @@ class PickleFallback:
             # In the order of `__init__`, because a key function may read an earlier attribute during a restore.
             ordered = [each for each in vars(self._machine) if each in inexact]
             for name in ordered + sorted(inexact.difference(ordered)):
-                self._dump(pickler, name)
+                dump = LongStep(partial(self._dump, pickler, name), getattr(self._machine, name))
+                yield dump
+                if dump.has_failed:  # an object may refuse other threads, as SQLite does, so start again in this thread
+                    del dump, pickler, output
+                    again = self.capture(
+                        attributes,
+                        undeclared,
+                        stored_name,
+                        verifies=verifies,
+                        guard=guard,
+                        allows_guesses=allows_guesses,
+                    )
+                    return (yield from without_long_steps(again))
+                if dump.has_run:
+                    large_values.append(dump.data)
+                dump.result()
                 pickled.append(name)
-                yield
+                yield None
             rest = [Attribute(*each) for each in attributes if each[0] not in pickled]
             writer = self._writer()
             pieces, inexact = yield from _write_beside_pickle(writer, rest, pickler)
@@ -178,6 +197,10 @@ class PickleFallback:
             trial: Iterator[None] = iter(())
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
+                if large_values:  # loading takes as long as pickling, and pieces cannot hand a step to a thread
+                    whole_trial = LongStep(partial(_finish_trial, trial), large_values)
+                    yield whole_trial
+                    trial = map(LongStep.result, [whole_trial])  # raises its error when the steps would have
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
                 part = msgspec.structs.replace(
                     part, fields={}, optional={}, private={}, defaulted=None, enums=[], schema=""
@@ -429,6 +452,12 @@ class _Output(BytesIO):
         return super().write(view)
 
 
+class _Input(BytesIO):
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Run Python code for each frame of 64 KiB. Otherwise an unpickler could keep the GIL until it has finished."""
+        return super().read(size)
+
+
 class _Pickler(pickle.Pickler):
     """The standard pickler, except that records keep their stored names, and some objects are stored by name."""
 
@@ -561,7 +590,7 @@ class _Pickler(pickle.Pickler):
 
 class _Unpickler(pickle.Unpickler):
     def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader) -> None:
-        super().__init__(BytesIO(part.data))
+        super().__init__(_Input(part.data))
         self.part = part
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)
@@ -712,13 +741,34 @@ def _write_beside_pickle(
 ) -> Generator[None, None, tuple[_Pieces, set[str]]]:
     """Capture attributes in the exact encoding. Return their pieces, and the attributes that must be pickled, too."""
     if any(type(each.value) not in SCALAR_OR_NONE_TYPES for each in attributes):  # scalars share no objects
-        with paused_collector():
-            writer.pickled_ids = pickler.memo.copy().keys()  # the memo has each pickled object, by id
+        writer.pickled_ids = yield from _find_pickled_ids(pickler)
     try:
         pieces = yield from writer.write(attributes)
     except Exception:  # users' serializers and properties may raise anything
         return {}, {writer.attribute}
     return pieces, {*writer.losses, *writer.doubts}
+
+
+def _find_pickled_ids(pickler: _Pickler) -> Generator[None, None, Set[int]]:
+    """Return the ids of the objects in a pickler's memo, and perhaps of the pickler's own attributes."""
+    if not _is_memo_among_referents():
+        with paused_collector():
+            return pickler.memo.copy().keys()  # this keeps the GIL for about as long as the pickling has taken
+    objects = gc.get_referents(pickler)
+    ids = set[int]()
+    while objects:
+        ids.update(map(id, objects[-_IDS_PER_STEP:]))
+        del objects[-_IDS_PER_STEP:]
+        yield
+    return ids
+
+
+@lru_cache(maxsize=1)
+def _is_memo_among_referents() -> bool:
+    """Return whether the garbage collector sees a pickler's memo, which Python does not promise."""
+    pickler = pickle.Pickler(BytesIO(), _PROTOCOL)
+    pickler.dump([untracked := bytearray()])
+    return any(each is untracked for each in gc.get_referents(pickler))
 
 
 @lru_cache(maxsize=1024)
@@ -749,6 +799,11 @@ def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:
                 found += islice(each.values() if isinstance(each, dict) else each, _SAMPLE_SIZE)
             elif not (_package(module) in sys.stdlib_module_names or is_in_site_packages(module)):
                 found += attributes_of(each).values()
+
+
+def _finish_trial(trial: Iterator[None]) -> None:
+    with paused_collector():  # a collection would stop all threads, to visit copies that are about to be freed
+        deque(trial, maxlen=0)
 
 
 def _finds_its_keys(value: object) -> bool:

@@ -85,7 +85,7 @@ class Forks:
                 if state is not None and not state.is_small_state(host.machine) and has_automatic_snapshot(host):
                     hosts.append(host)
                 yield None
-            if not _is_worth_a_fork(hosts):
+            if not is_large(value for host in hosts for value in vars(host.machine).values()):
                 return None
             if (obstacle := self._find_obstacle(purpose, hosts)) is None:
                 child = ForkedCapture(hosts)
@@ -211,13 +211,13 @@ def _copies_for_child(hosts: list[MachineHost]) -> int:
     return MEMORY_COPIES_PER_PICKLING_CHILD if may_pickle else MEMORY_COPIES_PER_CHILD
 
 
-def _is_worth_a_fork(hosts: list[MachineHost]) -> bool:
-    """Return whether the states take at least `STATE_BYTES_MIN` of memory.
+def is_large(values: Iterable[object]) -> bool:
+    """Return whether these attributes take at least `STATE_BYTES_MIN` of memory, and are worth a fork or a thread.
 
     This adds up the sizes of the reachable objects, because entry counts would miss nested containers. It stops at the
     threshold, so it is fast for a state of any size.
     """
-    pending: list[object] = [value for host in hosts for value in vars(host.machine).values()]
+    pending = [*values]
     seen = set[int]()
     size = 0
     while pending:

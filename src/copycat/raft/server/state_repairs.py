@@ -73,7 +73,7 @@ class StateRepairs:
             that callers have seen.
         equal_indices: On the leader, the latest index at which each member is known to have had the leader's state.
         waiting_members: On the leader, the followers whose repairs are in progress.
-        last_step_ms: On the leader, when a follower last reported a step of its repair.
+        last_step_ms: On the leader, when a follower last reported a step of its repair, or waited for a snapshot.
         failed_members: On the leader, the followers whose latest repair has failed.
     """
 
@@ -295,6 +295,8 @@ class StateRepairs:
         admission = driver.requests.admission
         if admission is None or not driver.is_running:
             return
+        if self._is_taking_snapshot:  # a check in the meantime would order the next snapshot without a pause
+            self.last_step_ms = driver.now_ms()
         for member, (index, step) in [*self._requests.items()]:
             if index < driver.snapshots.taker.newest_snapshot_index:
                 del self._requests[member]
