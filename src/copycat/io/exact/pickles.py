@@ -564,6 +564,10 @@ class _Pickler(pickle.Pickler):
 
     def reduce_record(self, record: Any) -> Any:
         kind = record_class(type(record))
+        if kind.simple_names and tuple(state := getattr(record, "__dict__", {})) == kind.simple_names:
+            # The record's own keys may only be equal to the names, and pickle would store each of them again.
+            fields = dict(zip(kind.simple_names, state.values(), strict=True))
+            return _load_record, (kind.cls,), (fields, None), None, None, _load_fields
         fields = {}
         for name, key in kind.stored_names.items():
             if (value := getattr(record, name, ABSENT)) is not ABSENT:
@@ -927,6 +931,11 @@ def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], 
     """Give a record its attributes. Its hooks need not run, because all that they have derived is stored."""
     fields, others = state
     kind = record_class(type(record))
+    if kind.simple_names and others is None and tuple(fields) == kind.simple_names:  # nothing to rename, drop or add
+        for name, each in zip(kind.simple_names, fields.values(), strict=True):
+            object.__setattr__(record, name, each)
+        fields.clear()
+        return
     warn_of_dropped_fields(kind, tuple(fields))
     attributes = {name: each for name, each in others.items() if _can_hold(record, name)} if others else {}
     for name in kind.stored_names:
