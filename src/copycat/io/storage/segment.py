@@ -13,7 +13,6 @@ Source: protocol §1.3, §1.5, §1.7, §10.2; docs/decisions/0008-flushing-besid
 
 import re
 import struct
-import threading
 import zlib
 
 import msgspec
@@ -21,6 +20,7 @@ import msgspec
 from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantError, check
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk, File, disk_failure_error, is_disk_full_error, is_transient_error
+from copycat.util.gate import get_unpatched_attribute
 
 MAGIC = b"COPYCATL"
 FORMAT_VERSION = 1
@@ -146,7 +146,7 @@ class Segment:
         self._file: File | None = None
         # Zeros are written only from this offset on, under the lock, so they never overwrite a record.
         self._written_end_offset = 0
-        self._lock = threading.Lock()
+        self._lock = get_unpatched_attribute("_thread", "allocate_lock")()  # that of gevent can lose a thread's wakeup
 
     def create(self, records: bytes = b"") -> None:
         """Create the file atomically and durably, with its header and `records`."""
