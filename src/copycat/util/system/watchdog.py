@@ -31,6 +31,8 @@ SERVICE_STOP_SECONDS = 0.5
 FORWARDING_SECONDS = 2.0
 """How long `copycat lock` may take, on a busy host, to pass on a signal that was sent to both processes."""
 
+SURVIVABLE_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGHUP", "SIGQUIT")]
+
 POLL_SECONDS = 0.02
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
 
@@ -69,6 +71,14 @@ def signals_own_group(leader: int) -> bool:
     return False
 
 
+def heeds(pid: int, number: int) -> bool:
+    """Return whether a process exists and does not ignore a signal. A shell's steps after `&` ignore SIGINT."""
+    with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+        ignored_mask = int(file.read().rpartition(b")")[2].split()[30])
+        return not ignored_mask & (1 << (number - 1))
+    return False
+
+
 class Job:
     """A program and its descendants. The constructor starts the program in a new process group, or raises OSError."""
 
@@ -101,7 +111,7 @@ class Job:
             for number in os.read(own_signals, 4096) if ready else ():
                 if number != signal.SIGCHLD:
                     self._forward(number, self._watchdog_signalled_at, self._command_signalled_at)
-            if self._status is not None and not self._may_service_be_stopping():
+            if self._status is not None and not (self._may_service_be_stopping() or self._is_group_cleaning_up()):
                 break
         if not self._has_ended_normally():
             self._terminate()
@@ -130,14 +140,26 @@ class Job:
             return signal.SIGTERM in self._command_signalled_at or now < signalled_at + FORWARDING_SECONDS
         return not self._has_ended_normally() and now < self._exited_at + SERVICE_STOP_SECONDS
 
+    def _is_group_cleaning_up(self) -> bool:
+        """Return whether the exited program's group still handles a signal like SIGINT. SIGTERM would interrupt it."""
+        received = self._watchdog_signalled_at | self._command_signalled_at
+        if not self._is_subreaper or signal.SIGTERM in received or received.get(signal.SIGINT, 0) > self._exited_at:
+            return False
+        since = time.monotonic() - self._grace_seconds
+        return any(
+            group == self._pid and heeds(pid, number)
+            for number in SURVIVABLE_SIGNALS
+            if self._forwarded_at.get(number, since) > since
+            for pid, group in find_descendants().items()
+        )
+
     def _has_ended_normally(self) -> bool:
         if self._status is None or signal.SIGTERM in self._command_signalled_at | self._watchdog_signalled_at:
             return False
         if os.WIFSIGNALED(self._status) and os.WTERMSIG(self._status) != signal.SIGPIPE:  # as after `| head`
             return False
         # A program may survive these signals, for example to reload its settings, and succeed much later.
-        survivable = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-        if times := [at for number, at in self._forwarded_at.items() if number in survivable]:
+        if times := [at for number, at in self._forwarded_at.items() if number in SURVIVABLE_SIGNALS]:
             return self._status == 0 and self._exited_at > max(times) + self._grace_seconds
         return os.WEXITSTATUS(self._status) != 128 + signal.SIGINT  # Ctrl-C goes directly to the terminal's owner
 
