@@ -46,6 +46,7 @@ from copycat.plugins import (
     stored_ttl,
 )
 from copycat.util.clock import SystemClock
+from copycat.util.gate import new_lock
 from copycat.util.tasks import shielded
 from copycat.util.threads import to_thread
 from copycat.util.waiting import Backoff
@@ -122,7 +123,7 @@ class Router:
         self._layer = layer
         self.loop = listen_for_replacement(location, layer)
         self.generation = get_generation(location)
-        self._lock = threading.RLock()  # reentrant, because the garbage collector may finalize a `receive` at any time
+        self._lock = new_lock()  # reentrant, because the garbage collector may finalize a `receive` at any time
         self._inboxes: dict[str, ChannelInbox] = {}
         self._consumers: WeakSet[asyncio.Task[Any]] = WeakSet()  # the tasks that have called `new_channel`
         self._waker = ReceiverWaker(self._lock)

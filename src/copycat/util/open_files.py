@@ -17,6 +17,7 @@ Source: fork(2), proc(5).
 import logging  # noqa: F401  # its fork hook takes a lock, and must be registered first to run after ours
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -28,6 +29,7 @@ from typing import Final
 
 from copycat.util import system
 from copycat.util.clock import SystemClock
+from copycat.util.gate import close_descriptor, gevent_hub, is_gevent_patched, new_lock
 
 # uvloop imports this module. If that happened while a fork waits, its fork hook would release a lock that is not held.
 # It cannot be imported after the main thread has ended.
@@ -43,6 +45,9 @@ Without a reserve, incoming connections could use up all descriptors, and a memb
 Refusing an excess connection also needs a spare descriptor, because the connection must first be accepted.
 """
 
+DESCRIPTORS_PER_HUB: Final = 8
+"""The free descriptors that a new gevent hub requires. It opens fewer, but other threads may open files meanwhile."""
+
 IMPORT_WAIT_SECONDS: Final = 10.0
 """The longest time that a fork waits for imports."""
 
@@ -54,7 +59,7 @@ APPLICATION_THREAD_PREFIXES: Final = ("copycat-listeners", "copycat-function")
 
 _timed_out_imports: set[str] = set()  # imports that timed out during a fork; later forks do not wait for them
 _protected_descriptors: set[int] = set()
-_fork_lock = threading.RLock()
+_fork_lock = new_lock()
 
 
 def open_protected_from_forks(opening: Callable[[], int]) -> int:
@@ -134,7 +139,7 @@ def _redirect_descriptors_to_devnull() -> None:
         nowhere
     }:  # uvloop closes a broken connection one iteration before reporting it
         os.dup2(nowhere, descriptor, inheritable=False)
-    os.close(nowhere)
+    close_descriptor(nowhere)
     _protected_descriptors.clear()
 
 
@@ -205,7 +210,20 @@ def ensure_free_descriptors(count: int) -> None:
     finally:
         for descriptor in opened:
             if descriptor not in STANDARD_STREAMS:
-                os.close(descriptor)
+                close_descriptor(descriptor)
+
+
+def ensure_gevent_hub() -> None:
+    """Under gevent, create this thread's hub if it has none.
+
+    Raises:
+        OSError: If the process has run out of descriptors. If gevent found that out, it would abort the process.
+    """
+    if is_gevent_patched() and gevent_hub() is None:
+        install_fork_hooks()
+        with _fork_lock:  # otherwise one thread's check could take the descriptors that another has just counted
+            ensure_free_descriptors(DESCRIPTORS_PER_HUB)
+            sys.modules["gevent"].get_hub()
 
 
 def descriptors_for_connections() -> float:

@@ -1,6 +1,9 @@
 """Copycat's background threads: how they start, run single jobs, and stop when the process exits.
 
-They remain real operating system threads under gevent, so that a busy greenlet cannot make a session expire.
+They remain real operating system threads under gevent, so that a busy greenlet cannot make a session expire. They
+cannot avoid gevent's locks, which `logging`, imports and futures use. Such a lock loses wakeups unless every thread
+that uses it has a hub and runs it. Each thread therefore gets a hub, which runs whenever the thread waits for a `Gate`
+or a `Mailbox`, and once more before the thread exits.
 """
 
 import asyncio
@@ -11,13 +14,14 @@ import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Final, ParamSpec, TypeVar, TypeVarTuple
 
 from copycat.util.clock import monotonic
 from copycat.util.gate import Gate, get_unpatched_attribute, gevent_hub, is_gevent_patched, new_acquired_lock
+from copycat.util.open_files import ensure_gevent_hub
 from copycat.util.waiting import Backoff
 
 P = ParamSpec("P")
@@ -120,12 +124,15 @@ class ManagedThread(threading.Thread):
             running[ident] = self
             begun.open()
             try:
+                with suppress(OSError):  # somebody waits for the work, so it must run even without a hub
+                    ensure_gevent_hub()
                 self.run()
             finally:
-                if (hub := gevent_hub()) is not None:
-                    hub.destroy(destroy_loop=True)
-                del running[ident]
-                ended.open()
+                try:
+                    _close_gevent_hub()
+                finally:
+                    del running[ident]
+                    ended.open()
 
         get_unpatched_attribute("_thread", "start_new_thread")(run_thread, ())
         self._exited = ended
@@ -160,6 +167,28 @@ class ManagedThread(threading.Thread):
 
 class ServingThread(ManagedThread):
     """A thread that calls depend on: an event loop, or a writer of the disk."""
+
+
+def _close_gevent_hub() -> None:
+    """Let this thread's hub, if any, deliver its pending wakeups and close its pending sockets. Then free the hub."""
+    if (hub := gevent_hub()) is not None:
+        with hub.loop.timer(0) as next_iteration:
+            hub.wait(next_iteration)
+        hub.destroy(destroy_loop=True)
+        hub.throw()  # `destroy` leaves the hub's greenlet suspended, which keeps it from ever being collected
+
+
+def start_application_thread(work: Callable[[], object], name: str) -> None:
+    """Start a daemon thread that uses Copycat as the application does, and that the exit does not wait for.
+
+    Under gevent, it is a greenlet of the application's thread. A greenlet of one of Copycat's threads would end with
+    that thread, and so would the listeners of any Copycat that it had opened.
+    """
+    thread = threading.Thread(target=work, name=name, daemon=True)
+    if (greenlets := getattr(threading.current_thread(), "greenlets", None)) is None:
+        thread.start()
+    else:
+        greenlets.submit(thread.start)
 
 
 def wait_for_thread_at_exit(thread: int) -> None:

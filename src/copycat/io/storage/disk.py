@@ -26,6 +26,7 @@ from copycat.io.storage.locks import (
     lock_file,
 )
 from copycat.util import system
+from copycat.util.gate import close_descriptor
 from copycat.util.system import claims
 from copycat.util.system.directory import PinnedDirectory, make_directory
 from copycat.util.system.owners import resolve_group_id
@@ -173,7 +174,7 @@ class OsFile:
     def close(self) -> None:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
-            os.close(descriptor)
+            close_descriptor(descriptor)
 
 
 class OsDisk:
@@ -302,7 +303,7 @@ class OsDisk:
             with suppress_unsupported_errors():
                 system.sync(descriptor, data_only=False)
         finally:
-            os.close(descriptor)
+            close_descriptor(descriptor)
 
     def free_space(self, path: str) -> int:
         return self._disk_space(path)[0]

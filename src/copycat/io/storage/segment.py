@@ -20,7 +20,7 @@ import msgspec
 from copycat.errors import CorruptionError, ForeignDirectoryError, InvariantError, check
 from copycat.io.storage.base import LogBase
 from copycat.io.storage.disk import Disk, File, disk_failure_error, is_disk_full_error, is_transient_error
-from copycat.util.gate import get_unpatched_attribute
+from copycat.util.gate import new_real_lock
 
 MAGIC = b"COPYCATL"
 FORMAT_VERSION = 1
@@ -146,7 +146,7 @@ class Segment:
         self._file: File | None = None
         # Zeros are written only from this offset on, under the lock, so they never overwrite a record.
         self._written_end_offset = 0
-        self._lock = get_unpatched_attribute("_thread", "allocate_lock")()  # that of gevent can lose a thread's wakeup
+        self._lock = new_real_lock()
 
     def create(self, records: bytes = b"") -> None:
         """Create the file atomically and durably, with its header and `records`."""

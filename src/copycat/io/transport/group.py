@@ -6,7 +6,6 @@ A group contains the connections that one listener has accepted, or that one eve
 import asyncio
 import contextlib
 import logging
-import threading
 from typing import Protocol
 
 from msgspec import Struct
@@ -15,6 +14,7 @@ from copycat.errors import ClosedError, ConfigurationError, ProtocolError, TooLa
 from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, MAX_FRAME
 from copycat.io.transport.transport import Connection, TransportStatistics
 from copycat.util.address import Address
+from copycat.util.gate import new_lock
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.system.sockets import CONNECTION_LIMIT_ADVICE
 
@@ -244,7 +244,7 @@ class GroupedTransport:
     def __init__(self, limits: Limits) -> None:
         self.max_frame = limits.max_frame  # in bytes
         self._limits = limits
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._outgoing_groups_by_loop: dict[asyncio.AbstractEventLoop, ConnectionGroup] = {}
         self._groups_by_server: dict[GroupedServer, ConnectionGroup] = {}
         self._closed_groups_statistics = TransportStatistics()  # totals of the groups that have been removed

@@ -7,7 +7,6 @@ end's event loop. A pipe's attributes are used only on its own event loop.
 
 import asyncio
 import itertools
-import threading
 from collections import deque
 from collections.abc import Callable
 
@@ -17,13 +16,14 @@ from copycat.io.transport.frame import MAX_FRAME
 from copycat.io.transport.group import ConnectionGroup, GroupedServer, GroupedTransport, Limits
 from copycat.io.transport.transport import Accept, DialError, FrameHandler, Principal
 from copycat.util.address import Address
+from copycat.util.gate import new_lock
 
 
 class LocalRegistry:
     """A thread-safe table of in-process servers by address, which acts as the network for `LocalTransport`."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._servers: dict[Address, LocalServer] = {}
         self._port_counter = itertools.count(49152)
         self.dials = itertools.count(1)  # numbers the clients in log messages

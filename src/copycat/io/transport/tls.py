@@ -13,7 +13,6 @@ import asyncio
 import logging
 import re
 import ssl
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -49,6 +48,7 @@ from copycat.io.transport.transport import (
     validate_tls_source,
 )
 from copycat.util.clock import Clock, SystemClock
+from copycat.util.gate import new_lock
 from copycat.util.options import tag_errors_with_option
 
 log = logging.getLogger(__name__)
@@ -100,7 +100,7 @@ class CertificateReloader(Generic[T]):
         self._load_files = read
         self._file_versions = _read_file_versions(path)
         self._failure: str | None = None  # why the present files cannot be used
-        self._lock = threading.Lock()  # SIGHUP and the periodic check may reload on different threads
+        self._lock = new_lock()  # SIGHUP and the periodic check may reload on different threads
         self.last_loaded = read(path, None)
 
     def reload_if_changed(self, *, force: bool = False) -> bool:

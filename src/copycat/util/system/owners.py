@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from copycat.errors import ConfigurationError
 from copycat.util import system
+from copycat.util.gate import close_descriptor
 
 GROUP_MARKER_FILE: Final = "group-{}"
 """The name of the file that marks a directory as shared by all users of a Unix group. `{}` is the group's id.
@@ -149,7 +150,7 @@ def set_socket_owner(path: str) -> None:
         else:
             set_owner_by_name(os.path.basename(path), directory, owner)
     finally:
-        os.close(directory)
+        close_descriptor(directory)
 
 
 def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
@@ -177,7 +178,7 @@ def set_owner_by_name(name: str, directory: int, owner: Owner) -> None:
         else:
             _set_owner_without_proc(name, directory, there, owner, mode)
     finally:
-        os.close(file)
+        close_descriptor(file)
 
 
 def _is_file_with_one_name(status: os.stat_result) -> bool:
@@ -191,7 +192,7 @@ def _set_owner_without_proc(name: str, directory: int, there: os.stat_result, ow
         os.mkdir(private, 0o700, dir_fd=directory)
         undo.callback(os.rmdir, private, dir_fd=directory)
         inside = os.open(private, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-        undo.callback(os.close, inside)
+        undo.callback(close_descriptor, inside)
         made = os.fstat(inside)
         if made.st_uid != os.geteuid() or made.st_mode & 0o077:
             raise PermissionError(f"{private} was replaced by a directory that others can change")

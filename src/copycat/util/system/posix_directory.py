@@ -4,11 +4,11 @@ import contextlib
 import errno
 import os
 import stat
-import threading
 import time
 from collections.abc import Callable, Iterator
 
 from copycat.errors import ConfigurationError
+from copycat.util.gate import close_descriptor, new_lock
 from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 from copycat.util.system.owners import (
     GROUP_MARKER_FILE,
@@ -57,7 +57,7 @@ class PinnedDirectory:
         self._path_prefix = path.rstrip("/") + "/"
         self.descriptor = open_protected_from_forks(lambda: os.open(path, DIRECTORY_FLAGS))
         self._identity_descriptor = -1  # held open, so that no other file can reuse its inode number
-        self._identity_open_lock = threading.Lock()
+        self._identity_open_lock = new_lock()
 
     def contains_path(self, path: str) -> bool:
         """Return whether `path` is this directory's path or a path below it."""
@@ -97,12 +97,12 @@ class PinnedDirectory:
             for folder in folders:
                 inner = os.open(folder, DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd)
                 if opened >= 0:
-                    os.close(opened)
+                    close_descriptor(opened)
                 dir_fd = opened = inner
             yield name or ".", dir_fd
         finally:
             if opened >= 0:
-                os.close(opened)
+                close_descriptor(opened)
 
     def open(self, path: str, flags: int) -> int:
         """Open a file in this directory like `os.open`. A new file is accessible only to the directory's users."""
@@ -130,7 +130,7 @@ class PinnedDirectory:
             owner.apply_to(descriptor)
             os.link(temporary_name, name, src_dir_fd=self.descriptor, dst_dir_fd=dir_fd, follow_symlinks=False)
         except BaseException:
-            os.close(descriptor)
+            close_descriptor(descriptor)
             raise
         finally:
             with contextlib.suppress(OSError):  # if this fails, `share_with_group` removes the file later
@@ -143,7 +143,7 @@ class PinnedDirectory:
         try:
             return os.listdir(listed)
         finally:
-            os.close(listed)
+            close_descriptor(listed)
 
     def disk_space(self) -> tuple[int, int]:
         """Return the available bytes and the total bytes of this directory's file system."""
@@ -201,7 +201,7 @@ class PinnedDirectory:
         for descriptor in descriptors:
             if descriptor >= 0:
                 unprotect_descriptor(descriptor)
-                os.close(descriptor)
+                close_descriptor(descriptor)
 
 
 def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = False) -> None:
@@ -223,14 +223,14 @@ def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = F
             user = (owner_for_new_files(dir_fd) or Owner(UNCHANGED_ID, group)).user
             _make_group_directory(name, dir_fd, Owner(user, group, grants_group_access=True), is_marked=True)
     finally:
-        os.close(dir_fd)
+        close_descriptor(dir_fd)
 
 
 def _make_directory(name: str, dir_fd: int, mode: int = 0o700) -> None:
     with contextlib.suppress(FileExistsError):
         os.mkdir(name, mode, dir_fd=dir_fd)
         if (owner := owner_for_new_files(dir_fd)) is not None:
-            os.close(_set_owner_or_close(os.open(name, DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner))
+            close_descriptor(_set_owner_or_close(os.open(name, DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=dir_fd), owner))
 
 
 def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bool = False) -> None:
@@ -250,7 +250,7 @@ def _make_group_directory(name: str, dir_fd: int, owner: Owner, *, is_marked: bo
             if is_marked:
                 _write_group_marker(made, owner)
         finally:
-            os.close(made)
+            close_descriptor(made)
         os.rename(temporary_name, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except OSError as error:
         with contextlib.suppress(OSError):
@@ -272,7 +272,7 @@ def _write_group_marker(directory: int, owner: Owner) -> None:
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     with contextlib.suppress(FileExistsError):
-        os.close(
+        close_descriptor(
             _set_owner_or_close(os.open(GROUP_MARKER_FILE.format(owner.group), flags, 0o600, dir_fd=directory), owner)
         )
         with suppress_unsupported_errors():
@@ -289,7 +289,7 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
     try:
         names = os.listdir(listed)
     finally:
-        os.close(listed)
+        close_descriptor(listed)
     for name in names:
         with contextlib.suppress(FileNotFoundError):  # the serving process has just removed the file
             status = os.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -307,7 +307,7 @@ def _share_files_with_group(directory: int, owner: Owner, is_own: Callable[[str]
                 try:
                     _share_files_with_group(inner, owner, bool)
                 finally:
-                    os.close(inner)
+                    close_descriptor(inner)
 
 
 def _group_sharing_error(directory: str, group: int, reason: str) -> ConfigurationError:
@@ -320,6 +320,6 @@ def _set_owner_or_close(descriptor: int, owner: Owner) -> int:
         if owner.grants_group_access or os.fstat(descriptor).st_uid != owner.user:
             owner.apply_to(descriptor)
     except BaseException:
-        os.close(descriptor)
+        close_descriptor(descriptor)
         raise
     return descriptor
