@@ -1,5 +1,14 @@
-"""Tests of the writes that a Celery worker repeats while the cluster refuses them."""
+"""Tests of the writes that a Celery worker repeats while the cluster refuses them.
 
+Tasks run in Celery's own tracer, against a real member. The worker's pauses and its clock are scripted.
+"""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from threading import Event
+from types import SimpleNamespace
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -7,32 +16,47 @@ import pytest
 from copycat.blocking import DistributedMap, DistributedQueue
 from copycat.errors import ConnectError, OverloadedError
 from copycat.plugins import Location
+from copycat.raft.server.disk import PEER_DISK_FULL_ADVICE
 from copycat.raft.server.memory import ProcessMemory
 from copycat.util.waiting import Backoff
 
 celery = pytest.importorskip("celery")
 
-from celery.exceptions import SoftTimeLimitExceeded, WorkerTerminate  # noqa: E402
+from celery.app.trace import build_tracer  # noqa: E402
+from celery.beat import ScheduleEntry, Scheduler, SchedulingError  # noqa: E402
+from celery.exceptions import OperationalError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerTerminate  # noqa: E402
 
 from copycat.celery import refusals, role  # noqa: E402
+from copycat.celery.consumer import WorkerPool  # noqa: E402
+from copycat.celery.results import ResultMap  # noqa: E402
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Exception raised outside body")]
+
+PAUSE_SECONDS = 40  # longer than the timeout of a call
+MEMORY_LIMIT = 1 << 40
 
 
 @pytest.fixture
 def pauses(monkeypatch):
-    """The functions that replace the next pauses of a worker. A further pause fails the test."""
+    """The functions that replace the next pauses of a worker. A further pause, or one too few, fails the test."""
     actions = []
+    clock = SimpleNamespace(now=0)
 
     class ScriptedBackoff(Backoff):
         def sleep_blocking(self):
+            clock.now += PAUSE_SECONDS
+            if not actions:
+                pytest.fail("the worker waits")
             actions.pop(0)()
 
     monkeypatch.setattr(refusals, "Backoff", ScriptedBackoff)
+    monkeypatch.setattr(refusals, "monotonic", lambda: clock.now)
     monkeypatch.setattr(role, "_permanent_roles", {"worker"})
+    monkeypatch.setattr(role, "_shutdown_flag", bytearray(1))
     monkeypatch.setattr("celery.worker.state.should_stop", None)
     monkeypatch.setattr("celery.worker.state.should_terminate", None)
-    return actions
+    yield actions
+    assert not actions
 
 
 @pytest.fixture
@@ -43,94 +67,279 @@ def make_room(place):
     return lambda: place.copycat.access.set_quota(path="celery")
 
 
+def make_app(url):
+    app = celery.Celery("shop", broker=url, backend=url, set_as_current=False)
+    app.conf.update(task_publish_retry=False, task_default_queue=uuid4().hex)
+    return app
+
+
 @pytest.fixture
 def app(url, pauses, make_room):
-    with celery.Celery("shop", broker=url, backend=url, set_as_current=False) as app:
-        app.conf.task_store_eager_result = True
+    """An application whose quota is full."""
+    with make_app(url) as app:
         yield app
+
+
+@pytest.fixture(scope="module")
+def place_with_limit(tmp_path_factory):
+    place = Location(tmp_path_factory.mktemp("limit") / "data", {"memory_limit": MEMORY_LIMIT}, setting="TEST")
+    with place.copycat:
+        place.handle("probe", DistributedQueue)
+        yield place
+
+
+@pytest.fixture
+def app_without_memory(place_with_limit, pauses, monkeypatch):
+    monkeypatch.setattr(ProcessMemory, "used_bytes", lambda _: MEMORY_LIMIT)
+    monkeypatch.setattr(ProcessMemory, "objects", lambda _: 1000)
+    with pytest.raises(OverloadedError):  # noqa: PT012  # until the member has measured, and the reserve has ended
+        while True:
+            place_with_limit.handle("probe", DistributedQueue).put(bytes(10_000))
+    with make_app(f"copycat://{place_with_limit}") as app:
+        options = {"open": {"memory_limit": MEMORY_LIMIT}}
+        app.conf.update(broker_transport_options=options, result_backend_transport_options=options)
+        yield app
+
+
+def run(app, function, request=None, **options):
+    """Run `function` as a worker runs a bound task, and return the task's AsyncResult."""
+
+    @app.task(bind=True, shared=False, name=uuid4().hex, **options)
+    def task(self):
+        return function(self)
+
+    return trace(app.tasks[task.name], request)
+
+
+def trace(task, request=None, **arguments):
+    task_id = str(uuid4())
+    request = {"id": task_id, "delivery_info": {}, **(request or {})}
+    build_tracer(task.name, task, app=task.app)(task_id, (), arguments, request)
+    return task.AsyncResult(task_id)
+
+
+def count_sent(app, place):
+    return place.handle(f"celery/queue/{app.conf.task_default_queue}", DistributedQueue).size()
+
+
+def nothing(*_):
+    pass
+
+
+def fail(_):
+    raise KeyError
 
 
 def exceed_soft_limit():
     raise SoftTimeLimitExceeded
 
 
-def test_result_waits_for_room_beyond_the_soft_time_limit(app, pauses, make_room):
-    @app.task(shared=False)
-    def seven():
-        return 7
-
-    pauses += [exceed_soft_limit, make_room]
-    done = seven.apply()
-    assert (app.AsyncResult(done.id).result, pauses) == (7, [])
+# -- the outcome of a task waits ---------------------------------------------------------------------------------------
 
 
-def test_task_waits_to_send_until_its_soft_time_limit(app, place, pauses, make_room):
-    @app.task(ignore_result=True, shared=False)
-    def send():
-        app.send_task("next", queue="next")
-
-    pauses += [exceed_soft_limit, make_room]
-    assert isinstance(send.apply().result, SoftTimeLimitExceeded)
-    assert send.apply().successful()
-    assert place.handle("celery/queue/next", DistributedQueue).size() == 1
-
-
-def test_own_write_of_a_task_waits_only_for_the_timeout(app, pauses, monkeypatch):
-    @app.task(bind=True, ignore_result=True, shared=False)
-    def report(self):
-        self.update_state(state="PROGRESS")
-
-    pauses.append(lambda: monkeypatch.setattr(refusals, "monotonic", lambda: 1e12))
-    assert isinstance(report.apply().result, OverloadedError)
+@pytest.mark.parametrize(("function", "state"), [(nothing, "SUCCESS"), (fail, "FAILURE")])
+def test_result_waits_beyond_the_soft_limit_and_logs_each_minute(app, pauses, make_room, caplog, function, state):
+    pauses += [exceed_soft_limit, nothing, nothing, make_room]
+    result = run(app, function)
+    assert result.state == state
+    first, second = (each for each in caplog.messages if each.startswith("waiting"))
+    assert f"store the result of task {result.id}" in first
+    assert 'runbook "over_quota"' in second
 
 
-def test_warm_shutdown_ends_the_wait_in_an_outage(place, pauses, monkeypatch):
-    def write():
-        raise ConnectError("no contact")
-
-    monkeypatch.setattr(role, "_shutdown_flag", bytearray(1))
-    pauses.append(role._on_worker_stopping)
-    with pytest.raises(ConnectError):
-        refusals.repeat_until_accepted(write, place)
-    assert not pauses
-
-
-def test_beat_does_not_wait_for_the_quota_of_one_queue(app, place, make_room, monkeypatch):
-    make_room()
-    monkeypatch.setattr(role, "_permanent_roles", {"beat"})
-    place.copycat.access.set_quota(path="celery/queue/reports", entries=1)
-    app.send_task("report", queue="reports")
-    with pytest.raises(celery.exceptions.OperationalError):
-        app.send_task("report", queue="reports", retry=False)
-
-
-def test_oversized_result_and_the_state_retry_do_not_wait(app):
-    app.backend.mark_as_retry(str(uuid4()), ValueError())
-    with pytest.raises(ValueError, match="exceeds a whole quota"):
-        app.backend.mark_as_done(str(uuid4()), "x" * 11_000)
+@pytest.mark.parametrize("kind", ["chain", "callbacks", "errbacks", "retry", "autoretry", "replace", "chord"])
+def test_retry_and_successors_wait_beyond_the_soft_limit(app, place, pauses, make_room, kind):
+    successor = app.signature("next")
+    app.conf.task_ignore_result = True
+    pauses += [exceed_soft_limit, nothing, make_room]
+    match kind:
+        case "retry":
+            run(app, lambda task: task.retry(countdown=0))
+        case "autoretry":
+            run(app, fail, autoretry_for=[KeyError], default_retry_delay=0)
+        case "replace":
+            run(app, lambda task: task.replace(successor))
+        case "chord":
+            trace(app.tasks["celery.chord_unlock"], group_id="group", callback=successor, result=[])
+        case _:
+            run(app, fail if kind == "errbacks" else nothing, {kind: [successor]})
+    assert count_sent(app, place) == 1
 
 
-def test_task_waits_through_a_warm_shutdown_until_a_cold_one(app, pauses, monkeypatch):
-    @app.task(shared=False)
-    def nothing():
-        pass
+def test_ignored_result_waits_if_a_chord_needs_it(app, pauses, make_room):
+    pauses += [nothing, make_room]
+    assert run(app, nothing, {"chord": app.signature("body")}, ignore_result=True).state == "SUCCESS"
 
-    monkeypatch.setattr("celery.worker.state.should_stop", 0)
-    with pytest.raises(OverloadedError):
-        app.backend.mark_as_revoked(str(uuid4()))
-    pauses.append(lambda: monkeypatch.setattr("celery.worker.state.should_terminate", 1))
+
+@pytest.mark.parametrize("always_retry", [False, True])
+def test_max_retries_limits_the_attempts_to_store_a_result(app, pauses, always_retry):
+    app.conf.update(result_backend_max_retries=1, result_backend_always_retry=always_retry)
+    pauses += [] if always_retry else [nothing, nothing]  # Celery tries to store the error after the result
+    with pytest.raises(celery.exceptions.BackendStoreError if always_retry else OverloadedError):
+        run(app, nothing)
+
+
+def test_result_that_exceeds_a_whole_quota_becomes_a_failure(app, pauses, make_room):
+    pauses.append(make_room)
+    assert "exceeds a whole quota" in str(run(app, lambda _: "x" * 11_000).result)
+
+
+def test_small_result_waits_for_a_quota_that_admits_nothing(app, place, pauses, make_room):
+    place.copycat.access.set_quota(path="celery", size_bytes=1)
+    pauses.append(make_room)
+    assert run(app, nothing).successful()
+
+
+def test_result_waits_for_room_through_a_warm_shutdown_until_a_cold_one(app, pauses, monkeypatch):
+    pauses += [role._on_worker_stopping, lambda: monkeypatch.setattr("celery.worker.state.should_terminate", 0)]
     with pytest.raises(WorkerTerminate):
-        nothing.apply()
+        run(app, nothing)
 
 
-def test_process_that_takes_no_items_gets_the_reserve_of_memory(tmp_path, pauses, monkeypatch):
-    limit = 1 << 40
-    place = Location(tmp_path / "data", {"memory_limit": limit}, setting="TEST")
-    with place.copycat:
-        place.handle("celery/queue/celery", DistributedQueue)
-        results = place.handle("results", DistributedMap)
-        monkeypatch.setattr(ProcessMemory, "used_bytes", lambda _: limit)
-        with pytest.raises(OverloadedError):  # noqa: PT012  # until the member has measured
-            while True:
-                results.put(1, 1)
-        refusals.repeat_until_accepted(lambda: results.put(1, 2), place)
+def test_warm_shutdown_ends_the_wait_only_in_an_outage(app, pauses, monkeypatch, caplog):
+    errors = [ConnectError("no contact"), *[OverloadedError(PEER_DISK_FULL_ADVICE)] * 2]
+
+    def write(*_):
+        raise errors.pop(0) if errors else ConnectError("no contact")
+
+    monkeypatch.setattr(app.backend, "_put_unless_succeeded", write)
+    pauses += [role._on_worker_stopping, nothing, nothing]
+    with pytest.raises(ConnectError):
+        run(app, nothing)
+    assert [each.runbook for each in caplog.records if each.name == refusals.__name__] == ["no_leader", "low_space"]
+
+
+def test_failure_of_a_killed_task_pauses_the_pool_but_not_the_main_loop(app, pauses, make_room):
+    pool = WorkerPool(None)
+    size = SimpleNamespace(max_concurrency=1, num_processes=1)
+    pool._worker = SimpleNamespace(controller=size, pool=size, initial_prefetch_count=4, task_buckets={})
+    may_make_room = Event()
+    pauses += [may_make_room.wait, make_room]
+    for _ in range(2):
+        app.backend.mark_as_failure("killed", TimeLimitExceeded(3))
+    capacity = pool.capacity
+    may_make_room.set()
+    while not pool.capacity:
+        time.sleep(0.01)
+    assert (capacity, app.AsyncResult("killed").state) == (0, "FAILURE")
+
+
+# -- other writes wait briefly, or not at all --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("where", ["task", "hook", "applied task", "error callback"])
+@pytest.mark.parametrize("call", ["send", "store"])
+def test_own_call_of_a_task_waits_only_for_the_timeout(app, pauses, where, call):
+    def write(_task=None, _error=None, *_):
+        with pytest.raises((OperationalError, OverloadedError)):
+            app.send_task("next") if call == "send" else app.backend.mark_as_done("other", 1)
+
+    app.conf.task_ignore_result = True
+    inner = app.task(write, shared=False)
+    pauses.append(nothing)
+    match where:
+        case "task":
+            run(app, write)
+        case "hook":
+            run(app, fail, on_failure=write)
+        case "applied task":
+            run(app, lambda _: inner.apply())
+        case "error callback":
+            run(app, fail, {"errbacks": [inner.s()]})
+
+
+def test_soft_limit_interrupts_the_own_call_of_a_task(app, pauses, make_room):
+    pauses += [exceed_soft_limit, make_room]
+    assert isinstance(run(app, lambda _: app.send_task("next")).result, SoftTimeLimitExceeded)
+
+
+def test_refused_states_started_and_retry_are_skipped(app):
+    def retry(_):
+        raise celery.exceptions.Retry(exc=KeyError())
+
+    retried = []
+    result = run(app, retry, track_started=True, on_retry=lambda *_: retried.append(True))
+    assert (retried, result.state) == ([True], "PENDING")
+
+
+def test_writes_outside_a_running_task_do_not_wait(app):
+    @app.task(shared=False)
+    def error_callback():
+        app.backend.mark_as_failure("lost", KeyError())
+
+    for write in (partial(app.backend.mark_as_revoked, "revoked"), error_callback, error_callback.run):
+        with pytest.raises(OverloadedError):
+            write()
+
+
+def test_signal_handler_does_not_wait(app):
+    refused = []
+
+    def audit(**_):
+        with pytest.raises(OperationalError):
+            app.send_task("audit")
+        refused.append(True)
+
+    celery.signals.task_prerun.connect(audit)
+    try:
+        run(app, nothing, ignore_result=True)
+    finally:
+        celery.signals.task_prerun.disconnect(audit)
+    assert refused
+
+
+def test_beat_waits_except_for_the_quota_of_one_queue(app, place, pauses, make_room):
+    send = partial(Scheduler(app, lazy=True).apply_async, ScheduleEntry("report", "report", schedule=1, app=app))
+    place.copycat.access.set_quota(path=f"celery/queue/{app.conf.task_default_queue}", entries=1)
+    pauses += [nothing, make_room]
+    send()
+    with pytest.raises(SchedulingError, match="quota of 1 entries"):
+        send()
+
+
+def test_results_are_pending_if_a_full_cluster_cannot_create_their_map(app_without_memory, place_with_limit):
+    place_with_limit.copycat.delete("celery/results")
+    for resource in (DistributedMap[str, Any], ResultMap):
+        place_with_limit.forget("celery/results", resource)
+    assert app_without_memory.AsyncResult("task").state == "PENDING"
+    assert app_without_memory.backend.mget(["a", "b"]) == [None, None]
+    assert not place_with_limit.copycat.exists("celery/results")
+
+
+# -- the reserve of memory ---------------------------------------------------------------------------------------------
+
+
+def test_backend_gets_the_reserve_without_a_broker(app_without_memory):
+    assert run(app_without_memory, nothing).successful()
+
+
+@pytest.mark.parametrize("kind", ["chain", "replace"])
+def test_large_group_of_successors_fails_instead_of_filling_the_reserve(
+    app_without_memory, place_with_limit, pauses, kind
+):
+    app = app_without_memory
+    group = celery.group([app.signature("next") for _ in range(30)], app=app)
+    pauses.append(nothing)
+    result = run(app, nothing, {"chain": [group]}) if kind == "chain" else run(app, lambda task: task.replace(group))
+    assert "memory_limit" in str(result.result)
+    assert 9 <= count_sent(app, place_with_limit) <= 10  # `replace` also sends a delayed `chord_unlock`
+
+
+def test_task_that_has_used_its_part_of_the_reserve_still_sends_its_successor(app_without_memory, place_with_limit):
+    def spread(task):
+        with pytest.raises(OverloadedError):  # noqa: PT012
+            for _ in range(30):
+                task.update_state(state="PROGRESS")
+                app.send_task("part")
+
+    app = app_without_memory
+    assert run(app, spread, {"chain": [app.signature("next")]}).successful()
+    assert count_sent(app, place_with_limit) == 11
+
+
+def test_thread_of_a_task_cannot_fill_the_reserve(app_without_memory):
+    def spread(_):
+        with ThreadPoolExecutor(1) as pool:
+            return sum(pool.submit(app_without_memory.send_task, "part").exception() is None for _ in range(10))
+
+    assert run(app_without_memory, spread).result <= 1  # the declaration of the queue may use the reserve

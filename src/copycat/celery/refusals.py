@@ -1,30 +1,29 @@
-"""Lets workers and beat repeat the writes that a full or unreachable cluster does not take.
+"""Lets workers and beat repeat the writes that a full or unreachable cluster does not accept.
 
-A full cluster still hands out tasks, and Celery acknowledges a task whose state, retry or successor it cannot store.
-Without the wait, a worker would empty its queue, and lose all of that.
+A full cluster still hands out tasks, and Celery acknowledges a task whose outcome it cannot store. A worker that did
+not wait would therefore empty its queue, and lose the work. But a wait can also stop the only worker that could make
+room. So only a task's result, retry and successors wait without a limit, and a worker's main loop never waits.
+
+Refusals for memory and for quotas share one code in the protocol, so only their text tells them apart.
 """
 
 import logging
 import re
-import sys
+from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import dataclass, field
 from math import ceil, inf
 from random import Random
-from traceback import walk_stack
 from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
 
-from celery import Task, current_task
 from celery.exceptions import SoftTimeLimitExceeded
 
-from copycat.celery.queues import Queue
-from copycat.celery.role import is_beat, is_worker_stopping
-from copycat.coordination.queue_machine import START_LEASE
-from copycat.errors import CopycatError, OverloadedError, PermissionDeniedError
-from copycat.handle import Copycat
-from copycat.plugins import PART_BYTES, TROUBLE, Location
+from copycat.celery.role import is_worker_or_beat, is_worker_stopping, raise_if_worker_terminates
+from copycat.celery.write_purpose import Purpose, find_purpose
+from copycat.errors import CopycatError, OverloadedError
+from copycat.plugins import PART_BYTES, TROUBLE, Location, get_call_timeout, request_memory_reserve
 from copycat.util.clock import monotonic
-from copycat.util.fences import exempt_from_fences
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -34,9 +33,16 @@ T = TypeVar("T")
 PAUSE_SECONDS_MIN: Final = 0.1
 PAUSE_SECONDS_MAX: Final = 3.0
 """The longest pause between attempts. A rate quota needs two seconds to recover fully."""
+LOG_INTERVAL_SECONDS: Final = 60.0
 UNSPLIT_BYTES_MAX: Final = 1 << 20
-RESERVE_WRITES_PER_TASK: Final = 10
-"""How many writes of a task's own code are repeated for lack of memory. A task that sends more may be the cause."""
+SMALL_VALUE_BYTES_MAX: Final = 1024
+"""The size up to which a value waits for any quota. A smaller quota would refuse the task's failure too."""
+RESERVE_WRITES_MAX: Final = 10
+"""How many writes of one task and purpose may use the reserve of memory. A task that sends more may have filled it."""
+
+_OUTCOMES: Final = (Purpose.RESULT, Purpose.RETRY, Purpose.SUCCESSOR)
+_RUNBOOK_BY_REFUSAL_TEXT: Final = {": quota of ": "over_quota", "(memory_limit)": "low_memory", " disk ": "low_space"}
+_OUTAGE_RUNBOOK: Final = "no_leader"
 
 
 def repeat_until_accepted(
@@ -45,113 +51,140 @@ def repeat_until_accepted(
     *,
     size_bytes: int = 0,
     timeout: float | None = None,
+    retries_max: float = inf,
     errors: tuple[type[CopycatError], ...] = TROUBLE,
+    is_housekeeping: bool = False,
+    purpose: Purpose | None = None,
 ) -> T:
-    """Call `write`, which must be safe to repeat, until it raises none of `errors`.
+    """Call `write`. In a worker or beat, repeat it after `errors` for as long as its purpose allows.
 
-    The error is raised after `timeout`, if `size_bytes` exceeds a whole quota, or as `_should_give_up` decides.
+    Args:
+        write: A function that is safe to repeat.
+        size_bytes: The size of the written value. A value that exceeds a whole quota is not repeated.
+        timeout: A further limit on the wait, in seconds.
+        retries_max: A further limit on the repetitions. The first attempt to use the reserve of memory does not count.
+        is_housekeeping: Whether a worker needs the write to keep running, as it needs a declaration. Such a write may
+            use the reserve of memory even outside a task.
+        purpose: None means the purpose that the call stack shows.
     """
     began = monotonic()
-    deadline = inf if timeout is None else began + timeout
-    refusal: CopycatError | None = None
-    backoff = None
-    attempts = 0
+    wait: _Wait | None = None
     while True:
         try:
-            if refusal is not None:
-                if attempts > 1 or not _is_lack_of_memory(refusal):  # the reserve is worth trying at once
-                    if backoff is None:
-                        _log.warning("waiting until the cluster takes a write: %s", refusal)
-                        backoff = Backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, random=Random())
-                    backoff.sleep_blocking()
-                ask_for_reserve(location, refusal)  # after the pause, in which another thread's send could end it
-            return write()
-        except errors as error:
-            attempts += 1
-            if (
-                _should_give_up(error, location, monotonic() - began)
-                or monotonic() >= deadline
-                or exceeds_whole_quota(error, size_bytes)
-                or (attempts == 1 and _count_write_in_reserve(error) > RESERVE_WRITES_PER_TASK)
-            ):
-                raise
-            refusal = error
+            try:
+                return write()
+            except errors as error:
+                if not is_worker_or_beat() or exceeds_whole_quota(error, size_bytes):
+                    raise
+                wait = wait or _Wait(location, began, purpose, is_housekeeping=is_housekeeping)
+                if wait.try_reserve(error):
+                    continue
+                is_overdue = timeout is not None and monotonic() >= began + timeout
+                if is_overdue or wait.pause_count >= retries_max or not wait.may_continue(error):
+                    raise
+                wait.pause(error)
         except SoftTimeLimitExceeded:
-            # Outside the task's own code, there is nothing to clean up, and Celery would drop the write.
-            if not current_task or _is_called_by_task_code():
+            # When the task has an outcome, the limit has nothing left to interrupt, and Celery would drop the write.
+            if find_purpose()[0] not in _OUTCOMES:
                 raise
+
+
+@dataclass(slots=True)
+class _ReserveUse:
+    """The use that one run of a task has made of the reserve of memory."""
+
+    write_counts: Counter[Purpose] = field(default_factory=Counter)
+    successors_deadline: float = inf  # until when the successors that get no reserve wait for memory
+
+
+_reserve_use_by_request: Final[WeakKeyDictionary[object, _ReserveUse]] = WeakKeyDictionary()
+
+
+class _Wait:
+    """The state of one write between its first failure and its last attempt."""
+
+    def __init__(self, location: Location, began: float, purpose: Purpose | None, *, is_housekeeping: bool) -> None:
+        self._purpose, request = find_purpose() if purpose is None else (purpose, None)
+        self._location = location
+        self._began = began
+        self._is_housekeeping = is_housekeeping
+        self._action = self._purpose.value
+        self._reserve_use = _ReserveUse()
+        if request is not None:
+            self._action += f" of task {request.id}"
+            self._reserve_use = _reserve_use_by_request.setdefault(request, self._reserve_use)
+        self._may_use_reserve: bool | None = None  # decided at the first refusal for lack of memory
+        self._backoff = Backoff(PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, random=Random())
+        self._next_log_at = began
+        self.pause_count = 0
+
+    def try_reserve(self, error: CopycatError) -> bool:
+        """At the first refusal for lack of memory, request the reserve if this write may. Return whether it did."""
+        if self._may_use_reserve is not None or not _is_lack_of_memory(error):
+            return False
+        match self._purpose:
+            case Purpose.RESULT | Purpose.RETRY:
+                self._may_use_reserve = True
+            case Purpose.SUCCESSOR | Purpose.TASK_CODE | Purpose.SIGNAL_HANDLER:
+                self._reserve_use.write_counts[self._purpose] += 1
+                self._may_use_reserve = self._reserve_use.write_counts[self._purpose] <= RESERVE_WRITES_MAX
+            case _:
+                self._may_use_reserve = self._purpose is Purpose.OTHER and self._is_housekeeping
+        if self._may_use_reserve:
+            request_memory_reserve(self._location)
+        return self._may_use_reserve
+
+    def may_continue(self, error: CopycatError) -> bool:
+        """Return whether waiting longer does less harm than raising `error`."""
+        is_outage = _runbook_for(error) == _OUTAGE_RUNBOOK
+        if is_outage and is_worker_stopping():  # the servers may have stopped for good
+            return False
+        lacks_reserve = _is_lack_of_memory(error) and not self._may_use_reserve
+        call_timeout = get_call_timeout(self._location)
+        match self._purpose:
+            case Purpose.SUCCESSOR if lacks_reserve:
+                # A large group may have filled the memory with tasks that only this process can run. The deadline
+                # belongs to the task, because kombu repeats a failed send.
+                use = self._reserve_use
+                use.successors_deadline = min(use.successors_deadline, monotonic() + call_timeout)
+                return monotonic() < use.successors_deadline
+            case Purpose.TASK_CODE:
+                # The task may handle the error. In an outage, the client has already waited for its timeout.
+                return not (is_outage or lacks_reserve) and monotonic() < self._began + call_timeout
+            case Purpose.SCHEDULE:
+                # The quota of one queue must not stop the entries of other queues.
+                return not re.search(r"celery/(parts/)?(queue|priority)/[^']+: quota of", str(error))
+            case _:
+                return self._purpose in _OUTCOMES
+
+    def pause(self, error: CopycatError) -> None:
+        """Sleep until the next attempt, and log the reason once a minute."""
+        raise_if_worker_terminates()
+        if monotonic() >= self._next_log_at:
+            self._next_log_at = monotonic() + LOG_INTERVAL_SECONDS
+            runbook = _runbook_for(error)
+            message = 'waiting to %s: %s. If this lasts, follow the runbook "%s"'
+            _log.warning(message, self._action, error, runbook, extra={"runbook": runbook})
+        self.pause_count += 1
+        self._backoff.sleep_blocking()
+        if self._may_use_reserve and _is_lack_of_memory(error):
+            request_memory_reserve(self._location)  # another thread's send, or a new leader, ends the permission
 
 
 def exceeds_whole_quota(error: CopycatError, size_bytes: int) -> bool:
     """Return whether the quota that `error` names would refuse a value of this size even if nothing else used it."""
     found = re.search(r": quota of ([\d,]+) (bytes|entries|commands)", str(error))  # the wording of all releases
-    if found is None:
+    if found is None or size_bytes <= SMALL_VALUE_BYTES_MAX:
         return False
     parts = ceil(size_bytes / PART_BYTES) if size_bytes > UNSPLIT_BYTES_MAX else 0
     needed = {"bytes": size_bytes, "entries": parts + 1, "commands": 2 * parts + 1}  # each part is put and touched
     return needed[found[2]] > int(found[1].replace(",", ""))
 
 
-def ask_for_reserve(location: Location, error: CopycatError) -> None:
-    """After a refusal for lack of memory, ask the leader for the consumers' reserve. It lasts until a task is sent."""
-    if _is_lack_of_memory(error) and not is_beat():
-        with suppress(CopycatError):
-            location.loop.wait(_send_consumer_command, location.loop.copycat)
+def _runbook_for(error: CopycatError) -> str:
+    refusal = str(error) if isinstance(error, OverloadedError) else ""
+    return next((name for text, name in _RUNBOOK_BY_REFUSAL_TEXT.items() if text in refusal), _OUTAGE_RUNBOOK)
 
 
 def _is_lack_of_memory(error: CopycatError) -> bool:
-    return isinstance(error, OverloadedError) and "(memory_limit)" in str(error)
-
-
-def _count_write_in_reserve(error: CopycatError) -> int:
-    """Count a write of a task's own code that lacks memory, and return the task's total. Other writes give 0."""
-    if not _is_lack_of_memory(error) or not _is_called_by_task_code():
-        return 0
-    count: int = getattr(current_task.request, "_copycat_reserve_writes", 0) + 1
-    current_task.request._copycat_reserve_writes = count
-    return count
-
-
-async def _send_consumer_command(cc: Copycat) -> None:
-    for path in await cc.paths("celery/queue/", Queue):
-        with suppress(PermissionDeniedError):
-            queue = exempt_from_fences(await cc.get(path, Queue))
-            await queue.command(START_LEASE, 0, what="take")  # no item has this token, so nothing changes
-            return
-
-
-def _should_give_up(error: CopycatError, location: Location, waited_seconds: float) -> bool:
-    """Return whether waiting longer would do more harm than raising `error`."""
-    if _check_shutdown():
-        return True
-    if not isinstance(error, OverloadedError):  # the call has already waited for its timeout
-        return is_worker_stopping() or _is_called_by_task_code()
-    if _is_called_by_task_code():  # it may catch the error, or have filled a queue that only its worker can drain
-        return waited_seconds >= (location.loop.copycat._timeout or inf)
-    # The quota of one queue must not stop the entries of other queues.
-    return is_beat() and re.search(r"celery/(queue|priority)/[^']*: quota of", str(error)) is not None
-
-
-def _check_shutdown() -> bool:
-    """Return whether a shutdown ends the wait.
-
-    In a task, only a cold shutdown counts. It raises Celery's SystemExit, which acknowledges nothing.
-    """
-    from celery.worker import state  # a program that only sends tasks need not import the worker
-
-    # The flags are exit statuses, so 0 counts as set.
-    is_warm, is_cold = (each is not None and each is not False for each in (state.should_stop, state.should_terminate))
-    if not current_task:
-        return is_warm or is_cold
-    if is_cold:
-        state.maybe_shutdown()
-    return False
-
-
-def _is_called_by_task_code() -> bool:
-    """Return whether a user's task is making the current write, other than through `retry` or `replace`."""
-    if not current_task or current_task.name == "celery.chord_unlock":
-        return False
-    callers = {frame.f_code for frame, _ in walk_stack(sys._getframe())}
-    function = getattr(current_task.run, "__code__", None)
-    return (function is None or function in callers) and not callers & {Task.retry.__code__, Task.replace.__code__}
+    return _runbook_for(error) == "low_memory"

@@ -30,14 +30,18 @@ def is_worker_or_beat() -> bool:
     return bool(_permanent_roles) or any(_is_running(worker()) for worker in _has_queues_option_by_worker.keyrefs())
 
 
-def is_beat() -> bool:
-    """Return whether this process is a beat."""
-    return "beat" in _permanent_roles
-
-
 def is_worker_stopping() -> bool:
     """Return whether this process's worker has received a signal to shut down."""
     return bool(_shutdown_flag[0])
+
+
+def raise_if_worker_terminates() -> None:
+    """During a cold shutdown, raise Celery's SystemExit, which acknowledges nothing. Celery cannot kill a thread."""
+    from celery.worker import state  # a program that only sends tasks need not import the worker
+
+    # The flag is an exit status, so 0 counts as set.
+    if state.should_terminate is not None and state.should_terminate is not False:
+        state.maybe_shutdown()
 
 
 def has_queues_option(worker: "WorkController") -> bool | None:

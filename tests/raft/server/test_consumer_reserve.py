@@ -9,8 +9,8 @@ import pytest
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
-from copycat.coordination.queue_machine import START_LEASE
-from copycat.errors import OverloadedError
+from copycat.errors import OverloadedError, UnknownResourceError
+from copycat.raft.protocol.wire import RESERVE_REQUEST
 from copycat.testing import simulate
 
 LIMIT = 800 << 20
@@ -32,7 +32,8 @@ def test_only_consumers_write_at_the_memory_limit(obstacle):
         async with queue.take(lease=60):
             with pytest.raises(OverloadedError):
                 await results.put(1, "done")
-            await queue.command(START_LEASE, 0, what="take")
+            with pytest.raises(UnknownResourceError):
+                await consumer._client.command(*RESERVE_REQUEST, ())
             await results.put(1, "done")
         with pytest.raises(OverloadedError):
             await sent.put(2)
