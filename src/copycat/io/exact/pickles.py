@@ -51,6 +51,7 @@ from copycat.io.exact.pickled_edits import (
     optional_names,
     private_defaults,
 )
+from copycat.io.exact.pickled_records import FIELDS_SET, RecordLoader, RecordState, StateReader, make_state_reader
 from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
 from copycat.io.exact.shapes import SHARED_PART, _is_typed_dict
@@ -86,8 +87,7 @@ _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sam
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 _PICKLING_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _RECORD_LIBRARIES: Final = ("builtins", "dataclasses", "attr", "msgspec", "pydantic")
-_FIELDS_SET: Final = "__pydantic_fields_set__"
-_MODEL_ATTRIBUTES: Final = (_FIELDS_SET, "__pydantic_extra__")
+_MODEL_ATTRIBUTES: Final = (FIELDS_SET, "__pydantic_extra__")
 
 _Attributes = Sequence[tuple[str, Any, TypeHint]]
 _Pieces = dict[str, Iterator[bytes]]
@@ -472,6 +472,8 @@ class _Pickler(pickle.Pickler):
         # The names of each constant, by id. The pairs hold the object, so that its id is not reused.
         self._constants = defaultdict[int, list[tuple[str, object]]](list)
         self._reducers: dict[type, Callable[[_Pickler, Any], Any] | None] = {}
+        self._state_readers: dict[type, StateReader | None] = {}
+        self._classes_with_names = {*map(type, named.values())}  # each of their objects must be looked up by its id
         self._additions: list[tuple[Any, dict[str, Any]]] = []
         self._new_probe = partial(_Pickler, named, scopes)
 
@@ -507,19 +509,27 @@ class _Pickler(pickle.Pickler):
                     del added[name]
 
     def reducer_override(self, value: Any) -> Any:
+        cls = type(value)
+        if (read_state := self._state_readers.get(cls)) and (state := read_state(value)):
+            return _load_record, (cls,), state, None, None, _load_fields
         if id(value) in self._names:
             self.refers_to_machine |= type(value) is not object  # which is only a marker
             return _load_named, (self._names[id(value)],)
-        cls = type(value)
         if cls not in self._reducers:
-            self._reducers[cls] = _choose_reducer(cls)
-            if is_users_module(cls.__module__, self._machine):
-                for name, constant in find_constants(cls, self._scopes):
-                    self._constants[id(constant)].append((name, constant))
+            self._add_class(cls)
         if id(value) in self._constants:
             self._report_constant(cls, [name for name, _ in self._constants[id(value)]])
         reduce = self._reducers[cls]
         return NotImplemented if reduce is None else reduce(self, value)
+
+    def _add_class(self, cls: type) -> None:
+        self._reducers[cls] = _choose_reducer(cls)
+        if is_users_module(cls.__module__, self._machine):
+            for name, constant in find_constants(cls, self._scopes):
+                self._constants[id(constant)].append((name, constant))
+                self._classes_with_names.add(type(constant))
+        if self._reducers[cls] is _Pickler.reduce_record and cls not in self._classes_with_names:
+            self._state_readers[cls] = make_state_reader(record_class(cls))
 
     def _report_constant(self, cls: type, names: list[str]) -> None:
         holder = names[-1].removesuffix(ITEM_SUFFIX)
@@ -564,10 +574,6 @@ class _Pickler(pickle.Pickler):
 
     def reduce_record(self, record: Any) -> Any:
         kind = record_class(type(record))
-        if kind.simple_names and tuple(state := getattr(record, "__dict__", {})) == kind.simple_names:
-            # The record's own keys may only be equal to the names, and pickle would store each of them again.
-            fields = dict(zip(kind.simple_names, state.values(), strict=True))
-            return _load_record, (kind.cls,), (fields, None), None, None, _load_fields
         fields = {}
         for name, key in kind.stored_names.items():
             if (value := getattr(record, name, ABSENT)) is not ABSENT:
@@ -599,11 +605,11 @@ class _Unpickler(pickle.Unpickler):
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)
         self.classes: dict[str, type] = {}  # the loaded classes, by their keys in the part
-        self._records = set[type]()  # the classes whose objects were stored by `reduce_record`
-        self._contexts: dict[str, object] = {
-            _load_record.__name__: self._records,
-            _load_named.__name__: named,
-            _load_fields.__name__: reader,
+        self._records: dict[type, RecordLoader] = {}  # the classes whose objects were stored by `reduce_record`
+        self._contexts: dict[str, tuple[object, ...]] = {
+            _load_record.__name__: (self._records,),
+            _load_named.__name__: (named,),
+            _load_fields.__name__: (self._records, reader),
         }
 
     def find_edits(self, has_varying_default: Callable[[type, str], bool] | None) -> Iterator[Finding]:
@@ -678,7 +684,7 @@ class _Unpickler(pickle.Unpickler):
         if not has_fields(cls):  # each object is an empty dict with attributes
             return any(map(vars, objects.values()))
         if record_class(cls).is_model:
-            return any(type(getattr(each, _FIELDS_SET, None)) is not set for each in objects.values())
+            return any(type(getattr(each, FIELDS_SET, None)) is not set for each in objects.values())
         if _has_own(cls, "__setstate__") or _has_own(cls, "__reduce__") or not hasattr(cls, "__setstate__"):
             return False
         fields = record_class(cls).stored_names
@@ -715,9 +721,9 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str, /) -> Any:
         found = self._find_definition(module, name)
-        # Some loaders take an object of this restore as their first argument, which the pickle cannot hold.
+        # Some loaders take objects of this restore as their first arguments, which the pickle cannot hold.
         if module == __name__ and name in self._contexts:
-            return partial(found, self._contexts[name])
+            return partial(found, *self._contexts[name])
         if f"{module}:{name}" in self.part.classes and isinstance(found, type):
             self.classes[f"{module}:{name}"] = found
         return found
@@ -917,25 +923,24 @@ def _load_named_tuple(cls: Any, fields: dict[str, Any]) -> object:
     return tuple.__new__(cls, values)
 
 
-def _load_record(loaded: set[type], cls: type) -> object:
-    if cls not in loaded and (not has_fields(cls) or is_named_tuple(cls)):
-        raise DecodeError(
-            f"{cls.__qualname__} was stored as a record, such as a dataclass, and cannot become a plain class, "
-            f"not even in a rollback: {CONVERSION_ADVICE}"
-        )
-    loaded.add(cls)
-    return record_class(cls).allocate()
+def _load_record(loaded: dict[type, RecordLoader], cls: type) -> object:
+    if cls not in loaded:
+        if not has_fields(cls) or is_named_tuple(cls):
+            raise DecodeError(
+                f"{cls.__qualname__} was stored as a record, such as a dataclass, and cannot become a plain class, "
+                f"not even in a rollback: {CONVERSION_ADVICE}"
+            )
+        loaded[cls] = RecordLoader(record_class(cls))
+    return loaded[cls].allocate()
 
 
-def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], dict[str, Any] | None]) -> None:
+def _load_fields(loaded: dict[type, RecordLoader], reader: ExactReader, record: Any, state: RecordState) -> None:
     """Give a record its attributes. Its hooks need not run, because all that they have derived is stored."""
     fields, others = state
-    kind = record_class(type(record))
-    if kind.simple_names and others is None and tuple(fields) == kind.simple_names:  # nothing to rename, drop or add
-        for name, each in zip(kind.simple_names, fields.values(), strict=True):
-            object.__setattr__(record, name, each)
+    if loaded[type(record)].fill(record, fields, others):
         fields.clear()
         return
+    kind = record_class(type(record))
     warn_of_dropped_fields(kind, tuple(fields))
     attributes = {name: each for name, each in others.items() if _can_hold(record, name)} if others else {}
     for name in kind.stored_names:
@@ -943,9 +948,9 @@ def _load_fields(reader: ExactReader, record: Any, state: tuple[dict[str, Any], 
             attributes[name] = fields[key]
     # The class may have been another kind of record.
     if not kind.is_model:
-        attributes.pop(_FIELDS_SET, None)
-    elif _FIELDS_SET not in attributes:
-        attributes[_FIELDS_SET] = attributes.keys() & kind.stored_names
+        attributes.pop(FIELDS_SET, None)
+    elif FIELDS_SET not in attributes:
+        attributes[FIELDS_SET] = attributes.keys() & kind.stored_names
         if kind.cls.model_config.get("extra") == "allow":
             attributes["__pydantic_extra__"] = {}
     reader.complete_record(record, attributes)
