@@ -31,6 +31,7 @@ from copycat.io.transport.tcp import (
 from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
+from copycat.util.system import sockets
 from tests.io.transport.support import Peer, wait_until
 from tests.platforms import WINDOWS
 
@@ -247,11 +248,11 @@ async def test_listening_beyond_loopback_requires_tls_or_insecure_flag(
 async def test_ipv6_wildcard_address_listens_on_both_ipv4_and_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[Any] = []
 
-    async def create_server(_make: object, hosts: list[str], port: int, **_: object) -> NoReturn:
+    async def create_server(_loop: object, _make: object, hosts: list[str], port: int, **_: object) -> NoReturn:
         asked.append((hosts, port))
         raise OSError(errno.EADDRINUSE, "in use")
 
-    monkeypatch.setattr(asyncio.get_running_loop(), "create_server", create_server)
+    monkeypatch.setattr(sockets, "create_server", create_server)
     with pytest.raises(ConfigurationError, match="in use"):
         await TcpTransport(insecure=True).listen(Address("::", 5001), Peer().accept, Peer().handle)
     assert asked == [(["::", "0.0.0.0"], 5001)]
