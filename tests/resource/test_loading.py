@@ -65,7 +65,10 @@ def test_list_of_built_in_resources_is_complete() -> None:
     ("resources", "message"),
     [
         ([Nameless], r'Nameless has no name: declare class Nameless\(StateMachine, name="company.thing", version=1\)'),
-        ([Bank, OtherBank], r"Bank and OtherBank are both 'test\.bank' version 1: rename one, or raise its version"),
+        (
+            [Bank, OtherBank],
+            r"machines\.Bank and \S*ing\.OtherBank are both 'test\.bank' version 1: rename one, or raise its version",
+        ),
         ([dict], "Resource or StateMachine classes, not <class 'dict'>"),
         (["bank"], "Resource or StateMachine classes, not 'bank'"),
         ([Bank()], "Resource or StateMachine classes, not <"),

@@ -30,8 +30,8 @@ def state_machine_classes(resources: Iterable[Any]) -> list[type[StateMachine]]:
         known = machines.setdefault((machine.type_name, machine.type_version), machine)
         if known is not machine:
             raise ConfigurationError(
-                f"{known.__qualname__} and {machine.__qualname__} are both {machine.type_name!r} version "
-                f"{machine.type_version}: rename one, or raise its version"
+                f"{known.__module__}.{known.__qualname__} and {machine.__module__}.{machine.__qualname__} are both "
+                f"{machine.type_name!r} version {machine.type_version}: rename one, or raise its version"
             )
     return list(machines.values())
 
