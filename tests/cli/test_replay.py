@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -155,3 +156,74 @@ def test_inspect_records_shows_method_calls_and_their_results(
     assert "; commands: acme.bank 1: close_all(), acme.bank 1: deposit(), acme.bank 1: refuse()\n" in said
     assert main(["inspect", "../data", "--records", "1:2", "--resources", f"{MODULE}:Bank", "--json"]) == 0
     assert all(json.loads(line)["calls"] == [] for line in capsys.readouterr().out.splitlines())
+
+
+COMPARE = ["replay", "../data", "--resources", f"{MODULE}:Bank", "--old"]
+PICKLES = ('"acme.bank"', '"acme.bank", pickle=True')
+NOTES = ("self.accounts = {}", "self.accounts = {}; self.notes = []")
+NOTE_CLASS = ("class Bank", "class Note:\n    pass\n\n\nclass Bank")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("folder", ["../data", ".."])
+def test_replay_fails_if_the_old_folder_supplies_no_module(
+    first: Path, use: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
+    use(second := release(first.parent / "second", OTHER_RESULT))
+    monkeypatch.setenv("PYTHONPATH", str(second))
+
+    assert main([*COMPARE, folder]) == 1
+    assert "no module was imported from" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_replay_accepts_old_modules_on_a_relative_search_path(
+    first: Path, use: Any, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (first.parent / "checkout").mkdir()
+    release(first.parent / "checkout" / "src", PICKLES)
+    use(release(first.parent / "second", PICKLES))
+    monkeypatch.setenv("PYTHONPATH", "src")
+
+    assert main([*COMPARE, "../checkout"]) == 0
+    assert "not compared" not in "".join(capsys.readouterr())  # although the class has pickle=True
+
+
+@pytest.mark.long
+def test_replay_warns_if_both_releases_import_the_same_file(first: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([*COMPARE, "."]) == 0
+    assert f"{MODULE}.py, because both releases import that file" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_replay_names_what_it_has_skipped_in_either_release(
+    first: Path, use: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    common = [PICKLES, NOTES, NOTE_CLASS, (".clear()", ".clear(); self.notes.append(Note()); pass")]
+    timer = "; self.executor.schedule(86_400_000, self.lapse)\n\n    def lapse(self) -> None: ..."
+    release(first.parent / "old", *common, ("; pass", timer))
+    use(release(first.parent / "new", *common, ("; pass", "; self.closed = True")))
+
+    assert main([*COMPARE, "../old"]) == 0
+    printed = capsys.readouterr()
+    assert "what was not compared" in printed.out
+    assert [line.partition(" of resource 'bank'")[0] for line in printed.err.splitlines() if "compared" in line] == [
+        "warning: not compared: skipped data, such as plain objects, in 'notes'",
+        "warning: not compared: the undeclared attribute 'closed'",
+        "warning: not compared: the pending timers that call 'lapse'",
+    ]
+
+
+@pytest.mark.long
+def test_output_of_the_users_code_disturbs_neither_the_comparison_nor_the_json(first: Path) -> None:
+    at_import = ("class Bank", "import os\nprint('{\"error\": 1}')\nclass Bank")
+    in_command = (".clear()", r""".clear(); print('closed', end=''); os.write(1, b'[1, "\xff')""")
+    old = release(first.parent / "old", at_import, in_command)
+    (old / "sitecustomize.py").write_text("print('starting\\nstarted', end='', flush=True)")
+    new = release(first.parent / "new", at_import, in_command)
+
+    command = [sys.executable, "-m", "copycat", *COMPARE, "../old", "--json"]
+    done = subprocess.run(command, cwd=new, capture_output=True, check=True)
+
+    assert json.loads(done.stdout)["commands"] == 4
+    assert b"closed" in done.stderr
