@@ -1,60 +1,185 @@
-"""The garbage collector may close a generator on one of Copycat's own threads, which must not wait there."""
+"""The garbage collector may run a program's cleanup on any thread, even on one that the cleanup's calls need."""
 
+import asyncio
 import threading
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from queue import SimpleQueue
 
 import pytest
 
 from copycat import blocking
-from copycat.errors import UsageError
+from copycat.errors import Outcome, UsageError
 from copycat.plugins import Location
+from copycat.util.threads import run_in_new_thread
+
+pytestmark = pytest.mark.slow
+
+THREADS = ["client", "replica", "disk", "look-up"]
 
 
-@pytest.fixture
-def place(tmp_path):
-    location = Location(tmp_path / "data", setting="COPYCAT")
-    with location.copycat:
-        yield location
+class Process:
+    """A Copycat that serves a shared directory, with access to its threads."""
+
+    def __init__(self, open_copycat):
+        earlier = threading.enumerate()
+        self.cc = open_copycat()
+        self.lock = self.cc.create("lock", blocking.DistributedLock)
+        self.threads = [each for each in threading.enumerate() if each not in earlier]
+
+    def run_on(self, thread, function):
+        """Call `function` on a thread, and return its exception or None."""
+        outcomes = SimpleQueue()
+
+        def call():
+            try:
+                function()
+            except Exception as error:
+                outcomes.put(error)
+            else:
+                outcomes.put(None)
+
+        async def call_in_task():
+            call()
+
+        match thread:
+            case "client":
+                self.cc._bridge.tell(call)
+            case "replica":
+                self._target_of("holder").args[0].call_soon_threadsafe(call)
+            case "disk":
+                self._target_of("disk").__self__.submit(call, lambda *_: None)
+            case "look-up":
+                self.cc._bridge.tell(partial(run_in_new_thread, call, "copycat-look-up"))
+            case "application's loop":
+                asyncio.run(call_in_task())
+            case "application":
+                threading.Thread(target=call).start()
+        return outcomes.get(timeout=20)
+
+    def _target_of(self, name):
+        return next(each for each in self.threads if name in each.name)._target
 
 
-def stream(scope):
-    with scope:
+OPENERS = {
+    "location": lambda path: Location(path, setting="COPYCAT").copycat,
+    "open": lambda path: blocking.open(path, shared=True),
+}
+
+
+@pytest.fixture(params=OPENERS)
+def process(request, tmp_path):
+    process = Process(partial(OPENERS[request.param], tmp_path / "data"))
+    with process.cc:
+        yield process
+
+
+def stream(*scopes):
+    """Return a generator that is suspended inside `scopes`."""
+
+    def generate():
+        with ExitStack() as stack:
+            for scope in scopes:
+                stack.enter_context(scope)
+            yield
+
+    next(generator := generate())
+    return generator
+
+
+@contextmanager
+def acquired(lock):
+    lock.acquire()
+    try:
         yield
+    finally:
+        lock.release()
 
 
-@pytest.mark.parametrize("thread", ["client", "replica"])
-@pytest.mark.parametrize("style", ["hold", "hold_all", "acquire"])
-def test_generator_that_is_closed_on_an_own_thread_releases_its_lock(place, thread, style):
-    lock = place.handle("lock", blocking.DistributedLock)
-    if style == "acquire":
-        lock.acquire()
-        scope = ExitStack()
-        scope.callback(lock.release)
-    else:
-        scope = lock.hold() if style == "hold" else blocking.hold_all(lock.hold())
-    next(words := stream(scope))
-    errors, closed = [], threading.Event()
+@contextmanager
+def finally_calling(function):
+    try:
+        yield
+    finally:
+        function()
 
-    def close():
-        try:
-            words.close()
-        except UsageError as error:
-            errors.append(error)
-        closed.set()
 
-    if thread == "client":
-        place.loop.tell(close)
-    else:
-        holder = [each for each in threading.enumerate() if each.name == "copycat-holder"][-1]
-        holder._target.args[0].call_soon_threadsafe(close)
-    assert closed.wait(10)
-    assert len(errors) == (style == "acquire")
-    assert lock.acquire(timeout=10)
+def wait_until(condition):
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.002)
+
+
+@pytest.mark.parametrize("thread", [*THREADS, "application's loop"])
+def test_closed_generator_releases_everything_without_an_error(process, thread):
+    cc = process.cc
+    locks = [cc.create(f"lock-{at}", blocking.DistributedLock) for at in range(4)]
+    permits = cc.create("permits", blocking.DistributedSemaphore)
+    group = cc.create("group", blocking.DistributedGroup)
+    queue = cc.create("queue", blocking.DistributedQueue[int])
+    queue.put(1)
+    words = stream(
+        *(locks[0], locks[1].hold(), blocking.hold_all(locks[2].hold()), acquired(locks[3])),
+        *(permits.hold(limit=1), group.join("a"), queue.take(), cc.create("map", blocking.DistributedMap).mirror()),
+    )
+
+    assert process.run_on(thread, words.close) is None
+
+    wait_until(lambda: not group.members() and not any(each.locked() for each in locks))
+    with permits.hold(limit=1, timeout=10), queue.take(timeout=10) as job:
+        assert job.attempt == 1
+
+
+@pytest.mark.parametrize("thread", THREADS)
+def test_write_of_a_closed_generator_is_started_and_its_lock_is_released(process, thread):
+    counter = process.cc.create("streams", blocking.DistributedCounter)
+
+    error = process.run_on(thread, stream(process.lock, finally_calling(counter.add)).close)
+
+    if error is not None:  # another thread may have finished the call already
+        assert isinstance(error, UsageError)
+        assert error.outcome is Outcome.UNKNOWN
+    assert process.lock.acquire(timeout=10)
+    assert counter.get() == 1
+
+
+@pytest.mark.parametrize("thread", THREADS)
+def test_generator_that_suppresses_its_closing_releases_its_lock(process, thread):
+    assert process.run_on(thread, stream(process.lock, suppress(GeneratorExit)).close) is None
+    assert process.lock.acquire(timeout=10)
+
+
+@pytest.mark.parametrize("thread", THREADS)
+def test_release_in_a_finalizer_does_not_wait(process, thread):
+    process.lock.acquire()
+    assert process.run_on(thread, process.lock.release) is None
+    assert process.lock.acquire(timeout=10)
+
+
+@pytest.mark.parametrize("thread", THREADS)
+def test_closed_generator_closes_its_copycat(process, thread):
+    assert process.run_on(thread, stream(process.cc).close) is None
+    wait_until(process.cc._bridge.has_closed)
+
+
+def test_generator_does_not_wait_on_the_replica_of_another_copycat(process, tmp_path):
+    with Location(tmp_path / "data", {"timeout": 60}, setting="OTHER").copycat as other:
+        lock = other.create("lock", blocking.DistributedLock)
+        words = stream(lock, finally_calling(lambda: 1 / 0))
+        assert isinstance(process.run_on("replica", words.close), ZeroDivisionError)
+        assert lock.acquire(timeout=10)
+
+
+def test_thread_of_one_copycat_may_wait_for_another_copycat(process, tmp_path):
+    with Location(tmp_path / "other", setting="OTHER").copycat as other:
+        assert process.run_on("client", other.create("lines", blocking.DistributedCounter).add) is None
 
 
 def test_explicit_close_of_a_generator_waits_for_the_release(cc):
     scope = cc.create("lock", blocking.DistributedLock).hold()
-    next(words := stream(scope))
+    words = stream(scope)
     cc._bridge.tell(lambda: threading.Event().wait(0.1))
     words.close()
     assert scope._grant._is_released

@@ -49,7 +49,7 @@ class Mirror(Generic[A]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         with suppress(ClosedError, ForkedError):
-            self._bridge.wait(self._awaited.__aexit__, None, None, None)
+            self._bridge.clean_up(self._awaited.__aexit__, None, None, None)
         self._is_outside_with_block = True
 
     def __del__(self) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import threading
 import time
 from asyncio import Future
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -26,10 +27,11 @@ from copycat.errors import (
     LockLostError,
     LockTimeoutError,
     Outcome,
+    UsageError,
 )
 from copycat.plugins import TROUBLE, Location, Loop, stored_key, stored_ttl
 from copycat.util.clock import monotonic
-from copycat.util.tasks import shielded
+from copycat.util.tasks import is_closing_generator, shielded
 
 T = TypeVar("T")
 
@@ -79,6 +81,10 @@ class CacheLock:
         # While the lock is held, this also has `until` and `unique_token`, and in a `with` statement `abandon`.
         self.local: Any = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
+        # The garbage collector closes an abandoned generator on any thread, where `local` has no token.
+        self._open_blocks: list[Callable[[], object]] = []  # the `abandon` of each `with` block, oldest first
+        self._only_thread: int | None = None  # the thread that has made all attempts to acquire; 0 after a second one
+        self._oldest_unreleased: _Acquisition | None = None
 
     @property
     def _locks(self) -> LockMap:
@@ -95,12 +101,23 @@ class CacheLock:
         return self
 
     def __exit__(self, *_: object) -> None:
-        abandon = getattr(self.local, "abandon", None)
+        abandon = self._pop_block()
         try:
-            self.release()
+            own = getattr(self.local, "abandon", None)
+            is_held_by_caller = own is not None and own.alive
+            if is_held_by_caller or not is_closing_generator():
+                self.release()
         finally:
-            if abandon is not None:
-                abandon()  # does nothing, unless `release` was interrupted before it sent its command
+            abandon()  # does nothing if `release` has sent its command
+
+    def _pop_block(self) -> Callable[[], object]:
+        """Forget the `with` block that is ending, and return the function that releases its lock."""
+        with suppress(AttributeError, ValueError):
+            own: Callable[[], object] = self.local.abandon
+            self._open_blocks.remove(own)
+            return own
+        # Another thread has entered the block. The newest block may be the next holder's, whose lock must stay held.
+        return self._open_blocks.pop(0) if self._open_blocks else lambda: None
 
     def acquire(
         self,
@@ -128,6 +145,8 @@ class CacheLock:
     def _acquire(self, pause: float, seconds: float | None, token: str | None, *, is_scoped: bool) -> bool:
         deadline = inf if seconds is None else monotonic() + seconds
         acquisition = _Acquisition(self._location.loop, self.name, token, self.timeout)
+        thread = threading.get_ident()
+        self._only_thread = thread if self._only_thread in (None, thread) else 0
         try:
             while True:
                 began = monotonic()
@@ -135,12 +154,14 @@ class CacheLock:
                     break
                 if not self._wait_until_free(pause, deadline):
                     return False
+            self._oldest_unreleased = self._oldest_unreleased or acquisition
             self.local.token = acquisition.token
             self.local.unique_token = acquisition.token if token is None else None
             self.local.until = began + (self.timeout or inf)
             if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
                 self.local.abandon = finalize(self, acquisition.abandon)
                 self.local.abandon.atexit = False
+                self._open_blocks.append(self.local.abandon)
         except BaseException:
             acquisition.abandon()
             raise
@@ -160,7 +181,14 @@ class CacheLock:
         Raises:
             LockLostError: If this object does not hold the lock, for example because its `timeout` has expired.
         """
+        # If threads share this object, the generator may never have got the lock that another thread holds.
+        is_on_behalf_of_holder = self._only_thread and not getattr(self.local, "token", None) and is_closing_generator()
+        if is_on_behalf_of_holder and self._oldest_unreleased is not None:
+            self._oldest_unreleased.abandon()
+            self._oldest_unreleased = None
+            return
         token = self._require_token()
+        self._oldest_unreleased = None
         abandon = getattr(self.local, "abandon", None)
         held = self.local.token
         is_token_unique = token == getattr(self.local, "unique_token", None)
@@ -169,8 +197,12 @@ class CacheLock:
             self.local.token = None
         if abandon is not None:
             abandon.detach()
-        if not released.get():
-            raise self._lock_lost_error()
+        try:
+            if not released.get():
+                raise self._lock_lost_error()
+        except UsageError:  # this thread cannot wait, and the release continues
+            if not is_closing_generator():
+                raise
 
     def do_release(self, token: str | bytes) -> None:
         """Release the lock if it was acquired with `token`. During an outage, the release is retried in the background.

@@ -19,7 +19,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import Final, ParamSpec, TypeVar, TypeVarTuple
 
-from copycat.util.clock import monotonic
+from copycat.util.clock import monotonic, running_loop
 from copycat.util.gate import Gate, get_unpatched_attribute, gevent_hub, is_gevent_patched, new_acquired_lock
 from copycat.util.open_files import ensure_gevent_hub
 from copycat.util.waiting import Backoff
@@ -41,6 +41,7 @@ CANNOT_START_THREADS_AFTER_MAIN_EXIT: Final = (3, 12, 0) <= sys.version_info < (
 """Whether this Python version refuses to start threads once the main thread has exited."""
 
 _threads_awaited_at_exit: set[int] = set()  # ids of application threads; the system reuses ids, which bounds the set
+_this_thread: Final = get_unpatched_attribute("_thread", "_local")()  # the greenlets of a thread share it
 
 
 class ManagedThread(threading.Thread):
@@ -166,7 +167,23 @@ class ManagedThread(threading.Thread):
 
 
 class ServingThread(ManagedThread):
-    """A thread that calls depend on: an event loop, or a writer of the disk."""
+    """A thread that calls depend on, such as an event loop or a writer of the disk. It must not wait for a call."""
+
+    def start(self) -> None:
+        self._served_loops = (*served_loops(), running_loop())
+        super().start()
+
+    def run(self) -> None:
+        _this_thread.served_loops = self._served_loops
+        super().run()
+
+
+def served_loops() -> tuple[asyncio.AbstractEventLoop | None, ...]:
+    """Return the event loops that have started the current `ServingThread`, directly or through other such threads.
+
+    None stands for a starting thread without an event loop. On any other kind of thread, the result is empty.
+    """
+    return getattr(_this_thread, "served_loops", ())
 
 
 def _close_gevent_hub() -> None:
@@ -288,7 +305,9 @@ def _stop_all_threads() -> None:
         pauses.sleep_blocking()
 
 
-def run_in_new_thread(job: Callable[[], T], name: str, *, starts_process: bool = False) -> asyncio.Future[T]:
+def run_in_new_thread(
+    job: Callable[[], T], name: str, *, starts_process: bool = False, makes_calls: bool = False
+) -> asyncio.Future[T]:
     """Run `job` in a new thread called `name`, and return a future for its result.
 
     Cancelling the future does not stop the job.
@@ -299,9 +318,11 @@ def run_in_new_thread(job: Callable[[], T], name: str, *, starts_process: bool =
 
     Args:
         starts_process: Whether the job uses `subprocess`, which gevent allows only in the application's greenlets.
+        makes_calls: Whether the job may wait for blocking calls. Otherwise those calls may be waiting for the job.
     """
     greenlets = getattr(threading.current_thread(), "greenlets", None) if starts_process else None
-    return asyncio.get_running_loop().run_in_executor(greenlets or ThreadPerJobExecutor(name), job)
+    executor = greenlets or ThreadPerJobExecutor(name, ManagedThread if makes_calls else ServingThread)
+    return asyncio.get_running_loop().run_in_executor(executor, job)
 
 
 async def to_thread(job: Callable[[*Ts], T], /, *arguments: *Ts) -> T:
@@ -312,20 +333,21 @@ async def to_thread(job: Callable[[*Ts], T], /, *arguments: *Ts) -> T:
     except RuntimeError:
         if threading.main_thread().is_alive():
             raise
-        result = run_in_new_thread(work, "copycat-job")
+        result = run_in_new_thread(work, "copycat-job", makes_calls=True)
     return await result
 
 
 class ThreadPerJobExecutor(Executor):
     """An executor that starts one thread per job, and so still works after the main thread has exited."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, thread_class: type[ManagedThread] = ManagedThread) -> None:
         self._name = name
+        self._thread_class = thread_class
 
     def submit(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         done, work = wrap_job_with_future(partial(job, *args, **kwargs))
         try:
-            ManagedThread(work, self._name).start()
+            self._thread_class(work, self._name).start()
         except RuntimeError:
             if not _cannot_start_threads():
                 raise
