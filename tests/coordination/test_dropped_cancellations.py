@@ -7,14 +7,18 @@ from contextlib import suppress
 
 import pytest
 
-from copycat.coordination import DistributedLeaderElection, DistributedLocks, hold_all, loss_watch
+from copycat.atomic import DistributedAtomicValue
+from copycat.coordination import DistributedLeaderElection, DistributedLocks, DistributedQueue, hold_all, loss_watch
 from copycat.errors import LeadershipLostError, LockLostError
+from copycat.group import DistributedGroup
 from copycat.testing import Replicas, VirtualLoop, connect, local_client
+
+RESOURCES = DistributedLeaderElection, DistributedLocks, DistributedQueue, DistributedAtomicValue, DistributedGroup
 
 
 def run(scenario, **options):
     async def main():
-        async with await connect(Replicas(DistributedLeaderElection, DistributedLocks), **options) as cc:
+        async with await connect(Replicas(*RESOURCES), **options) as cc:
             await scenario(cc)
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
@@ -183,3 +187,51 @@ def test_loss_does_not_hide_a_cancellation_that_the_leader_has_absorbed():
         assert task.cancelled()
 
     run(scenario)
+
+
+async def start_worker(cc, kind, job):
+    """Start a task that runs `job` once, and return the task when the job is running."""
+    started = asyncio.Event()
+
+    async def run_once(_):
+        if not started.is_set():
+            started.set()
+            await job()
+
+    if kind == "queue":
+        queue = await cc.create("queue", DistributedQueue[int])
+        await queue.put(1)
+        task = create_task(queue.run(run_once, shutdown_timeout=2))
+    elif kind == "periodic":
+        task = create_task(cc.run_periodic("job", run_once, every=100, shutdown_timeout=2))
+    else:
+        task = create_task((await cc.create("election", DistributedLeaderElection)).keep(run_once))
+    await started.wait()
+    return task
+
+
+@pytest.mark.parametrize("work", [drop, clean_up])
+@pytest.mark.parametrize(("kind", "is_strict"), [("periodic", None), ("keep", None), ("queue", True)])
+def test_lost_job_stops_and_its_worker_continues(kind, is_strict, work):
+    async def scenario(cc):
+        finished = []
+        task = await start_worker(cc, kind, lambda: work(finished))
+        lose_soon(cc)
+        await sleep(62)
+        assert bool(finished) == (work is clean_up)
+        assert not task.done()
+
+    run(scenario, strict_locks=is_strict)
+
+
+@pytest.mark.parametrize("kind", ["periodic", "queue"])
+def test_expired_shutdown_timeout_only_warns_even_with_strict_locks(kind, caplog):
+    async def scenario(cc):
+        finished = []
+        task = await start_worker(cc, kind, lambda: drop(finished))
+        task.cancel()
+        await asyncio.wait([task])
+        assert finished
+        assert caplog.text.count("still runs") == 1
+
+    run(scenario, strict_locks=True)

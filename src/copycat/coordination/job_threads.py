@@ -13,8 +13,9 @@ from functools import partial
 from inspect import iscoroutine
 from typing import Any, Final, TypeVar, cast
 
-from copycat.coordination.claims import Grant
+from copycat.coordination.claims import WORKER_CANCELLED_REASON, Grant
 from copycat.coordination.databases import close_all_connections
+from copycat.coordination.drain import current_drain
 from copycat.coordination.job_checks import check_may_run_on_thread, not_plain_error
 from copycat.coordination.scope import acknowledge_cancellation
 from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, is_exit_forced, worker_of_thread
@@ -70,7 +71,7 @@ class JobThread:
 
     def interrupt(self) -> None:
         """Let the job see its grant as lost. The cluster passes the grant on only when the job has returned."""
-        self._grant._owner._forfeit(self._grant, "its worker was cancelled")
+        self._grant._owner._forfeit(self._grant, WORKER_CANCELLED_REASON)
 
     def abandon_on_forced_exit(self) -> None:
         """Call `abandon` if a second Ctrl-C cancels all tasks before the job has returned."""
@@ -113,6 +114,9 @@ def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
                 else "which should return once `lost`"
             )
             _log.warning("%r: still waiting for the job's thread, %s", path, advice, extra={"path": path})
+            has_lease_ended = grant._lease_timer is not None and grant._loss_reason is not None
+            if has_lease_ended and not grant._is_ended_by_shutdown and (drain := current_drain.get()):
+                drain.report_overdue_thread(grant)
 
     return grant._loop.call_later(LONG_WAIT_SECONDS, warn)
 
@@ -135,7 +139,7 @@ async def call_in_thread(
     context.run(worker_of_thread.set, asyncio.current_task())
     errors: list[BaseException] = []
     work = partial(call_and_keep_error, errors, partial(_call_job, function, argument))
-    call = run_in_new_thread(partial(context.run, work), "copycat-function")
+    call = run_in_new_thread(partial(context.run, work), "copycat-function", makes_calls=True)
     thread = JobThread(call, grant)
     thread.abandon_on_forced_exit()
     with grant._owner.session.holders.track_job_thread():

@@ -54,7 +54,8 @@ class LossWatch:
         if watch is None or not watch._open_blocks:
             watch = _watches[id(task)] = LossWatch(task, why)
         watch._open_blocks.add(grant)
-        if grant._repeats_cancellation or grant._owner.session.holders.strict_locks:
+        must_stop = grant._repeats_cancellation or grant._owner.session.holders.strict_locks
+        if must_stop and not grant._is_ended_by_shutdown:
             watch._repeating_blocks.add(grant)
         return watch
 

@@ -1,0 +1,156 @@
+"""Code that cannot continue after a loss is logged once, and an ordinary loss or shutdown is not."""
+
+import asyncio
+import logging
+import sys
+import threading
+from abc import ABCMeta
+from asyncio import CancelledError, TaskGroup, create_task, sleep
+from contextlib import suppress
+
+import pytest
+
+from copycat import blocking
+from copycat.coordination import DistributedLeaderElection, DistributedLocks, Retry, hold_all, job_threads
+from copycat.group import DistributedGroup
+from tests.blocking.test_finalizers import wait_until
+from tests.coordination.test_dropped_cancellations import lose_soon, run, start_worker
+
+WARNING = "ends as cancelled"
+
+
+async def work():
+    await sleep(1000)
+
+
+async def work_after_a_failed_task_group():
+    async def fail():
+        raise OSError
+
+    with suppress(ExceptionGroup):
+        async with TaskGroup() as tasks:
+            tasks.create_task(fail())
+    if sys.version_info >= (3, 13):  # leave a request behind, as earlier versions do
+        asyncio.current_task().cancel()
+        with suppress(CancelledError):
+            await sleep(0)
+    await work()
+
+
+async def in_lock(cc, body):
+    async with (await cc.create("locks", DistributedLocks[int])).hold(0):
+        await body()
+
+
+async def in_all_locks(cc, body):
+    async with hold_all(*map((await cc.create("locks", DistributedLocks[int])).hold, range(3))):
+        await body()
+
+
+async def as_leader(cc, body):
+    await (await cc.create("election", DistributedLeaderElection)).run(body)
+
+
+async def as_leader_that_returns(cc, body):
+    async def lead():
+        with suppress(CancelledError):
+            await body()
+
+    await as_leader(cc, lead)
+
+
+async def in_nested_blocks(cc, body):
+    async def lead():
+        try:
+            await in_lock(cc, body)
+        finally:
+            await sleep(1)
+
+    await as_leader(cc, lead)
+
+
+async def as_member(cc, body):
+    async with (await cc.create("group", DistributedGroup)).join("a"):
+        await body()
+
+
+HOLDERS = [in_lock, in_all_locks, as_leader, as_leader_that_returns, in_nested_blocks, as_member]
+
+
+@pytest.mark.parametrize("body", [work, work_after_a_failed_task_group])
+@pytest.mark.parametrize("hold", HOLDERS)
+def test_loss_is_logged_once_if_it_ends_the_task_as_cancelled(hold, body, caplog):
+    async def scenario(cc):
+        task = create_task(hold(cc, body))
+        await sleep(1)
+        if hold is as_member:
+            await as_member(cc, lambda: sleep(1))
+        else:
+            lose_soon(cc)
+        await sleep(30)
+        assert task.cancelled() == (body is not work)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    run(scenario)
+    assert caplog.text.count(WARNING) == (body is not work)
+
+
+@pytest.mark.parametrize("steps", ["cancel", "close", "cancel and close"])
+@pytest.mark.parametrize("hold", HOLDERS)
+def test_shutdown_is_not_logged(hold, steps, caplog):
+    async def scenario(cc):
+        task = create_task(hold(cc, work_after_a_failed_task_group))
+        await sleep(1)
+        if "cancel" in steps:
+            task.cancel()
+        if "close" in steps:
+            await cc.close()
+        await asyncio.gather(task, return_exceptions=True)
+
+    run(scenario)
+    assert WARNING not in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["keep", "queue", "periodic"])
+def test_worker_that_continues_is_not_logged(kind, caplog):
+    async def scenario(cc):
+        task = await start_worker(cc, kind, work_after_a_failed_task_group)
+        lose_soon(cc)
+        await sleep(3)
+        assert not task.done()
+
+    run(scenario)
+    assert WARNING not in caplog.text
+
+
+@pytest.mark.slow
+def test_worker_whose_threads_all_outlast_their_leases_logs_one_error(caplog, monkeypatch):
+    monkeypatch.setattr(job_threads, "LONG_WAIT_SECONDS", 0.01)
+    may_return = threading.Event()
+    with blocking.open() as cc:
+        queue = cc.create("pages", blocking.DistributedQueue[str])
+        options = {"at_once": 2, "lease": 0.2, "attempts": 1}
+        worker = threading.Thread(target=queue.run, args=[lambda _: may_return.wait()], kwargs=options)
+        worker.start()
+        try:
+            queue.put("secret")
+            wait_until(lambda: "still waiting" in caplog.text)
+            queue.put("secret")
+            wait_until(lambda: caplog.text.count("still waiting") == 2)
+        finally:
+            may_return.set()
+    worker.join()
+
+    (error,) = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
+    assert caplog.text.index(error) > caplog.text.rindex("still waiting")
+    assert "'pages'" in error
+    assert "timeouts" in error
+    assert "secret" not in caplog.text
+
+
+def test_blameless_error_may_have_a_metaclass():
+    class ServiceError(Exception, metaclass=ABCMeta):
+        pass
+
+    assert Retry(blameless=(ServiceError,))._is_blameless(ServiceError())
