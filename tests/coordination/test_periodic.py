@@ -184,6 +184,31 @@ async def test_clock_steps_and_skew_neither_skip_nor_repeat_a_run(workers: Worke
     assert workers.started == [("w1", 10), ("w1", 20), ("w2", 30)]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.parametrize(("ahead", "warnings"), [(30, 0), (9 * 3600, 1)])
+def test_job_that_a_corrected_clock_stops_warns_once(
+    has_run: bool, ahead: int, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    runs: list[PeriodicRun] = []
+
+    async def job(run: PeriodicRun) -> None:
+        runs.append(run)
+
+    async def scenario(workers: Workers) -> None:
+        cc = await workers.cluster.client("w1")
+        workers.cluster.skew("w1", jump=ahead)
+        workers.cluster.run_on("w1", cc.run_periodic("job", job, every=10))
+        await workers.sleep_until(12 if has_run else 5)
+        assert "future" not in caplog.text
+        workers.cluster.skew("w1", jump=-ahead)
+        await workers.sleep_until(25)
+
+    simulated(scenario)()
+    assert len(runs) == has_run
+    assert caplog.text.count("waits until 2026-01-01 09:00") == caplog.text.count("future") == warnings
+
+
 @pytest.mark.long
 @simulated
 async def test_job_outlasts_an_outage_that_began_before_its_call(workers: Workers) -> None:
