@@ -163,6 +163,9 @@ def _format_age_suffix(age_ms: int) -> str:
 def _format_duration(seconds: float | None) -> str:
     if seconds is None:
         return "unknown"
+    for unit, unit_seconds in (("d", 86400), ("h", 3600)):
+        if seconds >= 2 * unit_seconds:
+            return f"{seconds / unit_seconds:.1f} {unit}"
     return f"{int(seconds)} s" if seconds < 120 else f"{int(seconds) // 60} min"
 
 
@@ -297,7 +300,8 @@ QUEUE_EPILOG = f"""\
 example: copycat queue mail --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
 Lists the items that workers have taken (longest-held first), the waiting items (in delivery order), and the items that
-were set aside because they failed too often. The command does not take any items.
+were set aside because they failed too often. The command does not take any items. It shortens long items, and shows a
+Celery task by its name and id; --json prints whole items.
 
 --revive returns an item that was set aside to its position, with its attempts reset, and --discard removes it for good.
 Give the id from the list, or "all". An id that is not in that list is an error.
@@ -307,6 +311,8 @@ waiting item has age and delay; a dead item has why. With --revive or --discard:
 revived or discarded.
 
 {EXIT_STATUS_HELP}"""
+
+ITEM_CHARS_MAX: Final = 100  # enough for the name and the id of a Celery task
 
 LIMIT_SETTING = Setting(
     name="limit",
@@ -353,12 +359,20 @@ def queue(options: Namespace) -> int:
         shown = QUEUE_TABLE_FORMATS[state]
         title = f"{shown.title}: {count:,}" + (f", of which the first {len(items):,}" if len(items) < count else "")
         rows = [
-            [str(each.id), format_inline_value(each.item), str(each.attempts), *shown.format_cells(each)]
-            for each in items
+            [str(each.id), _summarize_item(each.item), str(each.attempts), *shown.format_cells(each)] for each in items
         ]
         parts.append(f"{title}\n{format_table(['id', 'item', 'attempts', *shown.headings], rows)}" if rows else title)
     print("\n\n".join(parts))
     return 0
+
+
+def _summarize_item(item: JsonValue) -> str:
+    """Format an item for a table, in which the longest item sets the width of every row."""
+    match item:
+        case {"headers": {"task": str(name), "id": str(task_id)}, "properties": {"delivery_tag": _}}:
+            item = f"{name}[{task_id}]"  # as in Celery's log
+    text = format_inline_value(item)
+    return text if len(text) <= ITEM_CHARS_MAX else text[: ITEM_CHARS_MAX - 3] + "..."
 
 
 class QueueTableFormat(NamedTuple):
