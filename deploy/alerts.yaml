@@ -5,8 +5,11 @@
 groups:
   - name: copycat
     rules:
+      # A follower's full disk stops no writes. If too many disks are full, the leader reports low_space, too.
       - alert: CopycatCannotWrite
-        expr: copycat_problem{problem=~"halted|no_leader|low_space|low_memory"} == 1
+        expr: >
+          copycat_problem{problem=~"halted|no_leader|low_space|low_memory"} == 1
+          unless (copycat_problem{problem="low_space"} and ignoring (problem, role) copycat_role{role="leader"} == 0)
         for: 30s # an election is over by then
         labels: {severity: page}
         annotations:
@@ -15,12 +18,38 @@ groups:
           runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/{{ $labels.problem }}'
 
       - alert: CopycatProblem
-        expr: copycat_problem{problem!~"halted|no_leader|low_space|low_memory"} == 1
+        expr: >
+          copycat_problem{problem!~"halted|no_leader|low_space|low_memory"} == 1
+          or (copycat_problem{problem="low_space"} == 1 and ignoring (problem, role) copycat_role{role="leader"} == 0)
         labels: {severity: ticket}
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.problem }}"
           runbook: docs/how-to/runbooks.md#{{ $labels.problem }}
           runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/{{ $labels.problem }}'
+
+      # If the memory fills within an hour, ten minutes remain. A limit of 0 means no limit.
+      - alert: CopycatMemoryNearLimit
+        expr: copycat_memory_bytes / (copycat_memory_limit_bytes > 0) > 0.8
+        for: 2m # the peak of a snapshot is over by then
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit"
+          runbook: docs/how-to/runbooks.md#low_memory
+          runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/low_memory'
+
+      # On a large disk, twice the reserve leaves little time, so the trend counts too. 0 means not measured.
+      - alert: CopycatDiskNearReserve
+        expr: >
+          copycat_disk_free_bytes > 0 and copycat_disk_needed_bytes > 0 and (
+            copycat_disk_free_bytes < 2 * copycat_disk_needed_bytes
+            or predict_linear((copycat_disk_free_bytes > 0)[30m:1m], 3600) < copycat_disk_needed_bytes
+          )
+        for: 5m # a snapshot has freed the older files by then
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} is running out of disk space: {{ $value | humanize1024 }}B are free"
+          runbook: docs/how-to/runbooks.md#low_space
+          runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/low_space'
 
       # A member that differs keeps running, but results may have changed, and later repairs delete its saved states.
       - alert: CopycatStatesDiffer
@@ -98,3 +127,12 @@ groups:
           summary: '{{ with $labels.cluster }}{{ . }}: {{ end }}{{ or $labels.path "a periodic job" }} is failing: see copycat jobs'
           runbook: docs/how-to/runbooks.md#a-job-is-overdue-or-failing
           runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/a-job-is-overdue-or-failing{{ end }}'
+
+      - alert: CopycatItemsSetAside
+        expr: min by (namespace, cluster, path) (copycat_queue_items_set_aside and ignoring (path) copycat_has_leader == 1) > 0
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: '{{ with $labels.cluster }}{{ . }}: {{ end }}{{ or $labels.path "a queue" }} has set aside {{ $value }} of its items'
+          runbook: docs/how-to/runbooks.md#items-are-set-aside
+          runbook_url: '{{ with query "up{job=\"copycat\"} == 1" }}{{ $up := . | sortByLabel "instance" | first }}{{ or (label "scheme" $up) "http" }}://{{ label "instance" $up }}/runbooks/items-are-set-aside{{ end }}'

@@ -149,10 +149,29 @@ async def far_apart(cluster: SimulatedCluster, runbook: Runbook) -> None:
 
 @drill
 async def wrong_clock(cluster: SimulatedCluster, runbook: Runbook) -> None:
+    async def bill(run: object) -> None:
+        runs.append(run)
+
+    runs: list[object] = []
+    worker = await cluster.client("worker")
+    job = cluster.run_on("worker", worker.run_periodic("billing", bill, every=2, coalesce=True))
+    cluster.skew("worker", jump=3 * 3600)
     cluster.skew("b", jump=3 * 3600)
+    await cluster.until(lambda: runs, 10, "an early run")
     assert "b" in {each.member for each in [await begun(cluster, "wrong_clock")]}
     runbook.follow("timedatectl")
     cluster.skew("b", jump=-3 * 3600)
+    cluster.skew("worker", jump=-3 * 3600)
+    await asyncio.sleep(1)
+    runs.clear()
+    await asyncio.sleep(5)
+    assert not runs
+    runbook.follow('stop its workers, call `await cc.delete("billing/last-run")`')
+    job.cancel()
+    await asyncio.wait([job])
+    await worker.delete("billing/last-run")
+    cluster.run_on("worker", worker.run_periodic("billing", bill, every=2, coalesce=True))
+    await cluster.until(lambda: runs, 10, "the job to continue")
 
 
 @drill
@@ -190,7 +209,7 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     runbook.follow("Start the member if it has ended")
     cluster.start("a")
     await writing
-    runbook.pass_over("--free-space-min")
+    runbook.pass_over("--free-space-min", "If the disk cannot grow")  # see test_backlog_drills.py
 
 
 @drill

@@ -14,6 +14,7 @@ PAGE = ROOT / RUNBOOKS_PATH
 OTHERS = [
     "Nothing is wrong, and a program waits",
     "A job is overdue or failing",
+    "Items are set aside",
     "A member does not answer",
     "Exit status 71",
     "A command halts members",
