@@ -14,6 +14,7 @@ from copycat.io.exact import pickles
 from copycat.io.exact.pickled_records import RecordLoader
 from copycat.io.exact.reader import ExactReader, Strictness
 from copycat.io.serializer import Serializer
+from copycat.util.long_steps import StepTimer
 
 
 class Shop:
@@ -111,7 +112,7 @@ def load(data, **named):
     exact = Serializer()._exact(())
     reader = ExactReader(exact._encoding, exact._classes, Strictness.STATE, is_exact=True)
     part = pickles._Part(module=__name__, attributes={}, classes={}, data=data)
-    return pickles._Unpickler(part, {"self": Shop(), **named}, reader).load_attribute()
+    return pickles._Unpickler(part, {"self": Shop(), **named}, reader, StepTimer({}, lambda: 0.0)).load_attribute()
 
 
 def describe(records):

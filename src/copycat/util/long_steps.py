@@ -1,56 +1,75 @@
-"""A step of an incremental computation that cannot be divided, and that another thread may therefore run."""
+"""Steps of a snapshot that cannot be divided, and the measurements that predict how long they take.
 
-from collections.abc import Callable, Generator
-from typing import Any, TypeVar
+The code that pickles announces each such step. `copycat.raft.server.long_steps` decides which thread runs it.
+"""
 
-T = TypeVar("T")
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import inf
+from typing import Literal
+
+StepKey = tuple[Literal["dump", "load"], str]
+"""What a step does, and the stored name of the attribute."""
 
 
+@dataclass(slots=True, kw_only=True)
 class LongStep:
-    """A call that a generator yields before it asks for the result.
+    """Work that a generator yields before it does that work itself, so that the consumer can use another thread.
 
-    The consumer may call `run` on any thread, and resumes the generator only after that call has returned. A consumer
-    may also ignore the step, and then `result` makes the call.
+    The consumer may ignore the step. If it calls `run`, it resumes the generator only after that call has ended.
 
     Attributes:
-        data: The object on whose size the duration of the call depends.
+        last_seconds: How long the work took the last time, as far as it was measured.
+        unmeasured: The objects without a measurement, whose size must predict the duration.
+        seconds_max: The consumer sets this if it expects quick work, but has a thread for it otherwise. After that
+            time, the generator abandons its own attempt, and yields the work again.
     """
 
-    def __init__(self, call: Callable[[], Any], data: object) -> None:
-        self.data = data
-        self._calls = [call]  # each list hands on its item with `pop`, so that a finished step keeps no memory in use
-        self._results: list[Any] = []
-        self._errors: list[BaseException] = []
-
-    @property
-    def has_run(self) -> bool:
-        return not self._calls
-
-    @property
-    def has_failed(self) -> bool:
-        return bool(self._errors)
+    work: Callable[[], None]
+    last_seconds: float
+    unmeasured: Sequence[object]
+    seconds_max: float = inf
+    has_run: bool = False
+    has_succeeded: bool = False
 
     def run(self) -> None:
+        self.has_run = True
+        self.work()
+        self.has_succeeded = True
+
+
+class StepTooLongError(Exception):
+    """A step has exceeded `LongStep.seconds_max`."""
+
+
+class StepTimer:
+    """Measures and limits the steps of one capture or restore. The times never affect the replicated state.
+
+    Args:
+        seconds: The latest durations for one resource, which this timer updates.
+    """
+
+    def __init__(self, seconds: dict[StepKey, float], clock: Callable[[], float]) -> None:
+        self.seconds = seconds
+        self._clock = clock
+        self._deadline = inf
+
+    @contextmanager
+    def measure(self, key: StepKey, seconds_max: float) -> Iterator[None]:
+        began = self._clock()
+        self._deadline = began + seconds_max
         try:
-            self._results.append(self._calls.pop()())
-        except BaseException as error:  # `result` raises it
-            self._errors.append(error)
+            yield
+        except StepTooLongError:
+            # The resource has grown, so its other short durations are probably outdated, too.
+            for other, seconds in self.seconds.copy().items():
+                if seconds < seconds_max:
+                    del self.seconds[other]
+            self.seconds[key] = self._clock() - began
+            raise
+        self.seconds[key] = self._clock() - began
 
-    def result(self) -> Any:
-        """Return what the call has returned, or raise what it has raised. Call this only once."""
-        if self._calls:
-            return self._calls.pop()()
-        if self._errors:
-            raise self._errors.pop()
-        return self._results.pop()
-
-
-def without_long_steps(steps: Generator[LongStep | None, None, T]) -> Generator[None, None, T]:
-    """Hide the long steps from the consumer, so that they run in its own thread."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            result: T = end.value
-            return result
-        yield
+    def check_deadline(self) -> None:
+        if self._clock() > self._deadline:
+            raise StepTooLongError

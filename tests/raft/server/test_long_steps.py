@@ -17,6 +17,7 @@ from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.loop import Host
+from copycat.util.long_steps import StepTimer
 from tests.raft.server.test_state_checks import checked
 from tests.raft.server.test_state_repairs import by_role, deploy, driver, repairs
 from tests.seeds import seeds
@@ -84,14 +85,24 @@ def configure(monkeypatch):
 
 
 def slow_down(monkeypatch, cluster, hook, seconds):
-    """Make a hook of the ledger occupy the worker or the event loop that calls it."""
+    """Make a hook of the ledger occupy the worker or the event loop that calls it, and count as slow already."""
+    busy_seconds = [0.0]  # a simulated job takes no time on the host's clock
+    monkeypatch.setattr(
+        "copycat.raft.machine.pickled_state.StepTimer",
+        lambda measured, clock: StepTimer(measured, lambda: clock() + busy_seconds[0]),
+    )
+    for name in cluster.nodes:
+        for host in driver(cluster, name).executor.context.user_defined_hosts.values():
+            host.user_state.step_seconds["dump" if hook == "on_pickle" else "load", "items"] = seconds
 
     def occupy():
         host = Host.current()
         workers = [each for node in cluster.nodes.values() for each in node._disk_workers if each.is_running_job]
         for each in workers:
             each.stalled_until = host.loop.now + seconds
-        if not workers:
+        if workers:
+            busy_seconds[0] += seconds
+        else:
             host.block(seconds)
 
     monkeypatch.setattr(Ledger, hook, occupy)
@@ -231,6 +242,7 @@ def test_no_query_or_inspection_runs_beside_the_pickler(monkeypatch, consistency
 def test_error_on_the_thread_fails_only_the_snapshot(monkeypatch, hook):
     async def scenario(cluster):
         bank, holder = await opened(cluster)
+        slow_down(monkeypatch, cluster, hook, 0.3)
         with monkeypatch.context() as patch:
             patch.setattr(Ledger, hook, lambda: 1 / 0)
             with pytest.raises(SnapshotError, match="division by zero"):
@@ -268,11 +280,13 @@ def test_event_loop_waits_for_a_step_that_takes_too_long(monkeypatch):
     simulate(scenario, resources=[OLD])
 
 
-def test_object_that_refuses_the_thread_is_pickled_on_the_event_loop(monkeypatch):
+@pytest.mark.parametrize("hook", ["on_pickle", "on_unpickle"])
+def test_object_that_refuses_the_thread_is_pickled_on_the_event_loop(monkeypatch, hook):
     async def scenario(cluster):
         _, holder = await opened(cluster)
         leader = driver(cluster, cluster.leader())
-        monkeypatch.setattr(Ledger, "on_pickle", lambda: leader.raft.is_in_long_step and 1 / 0)
+        slow_down(monkeypatch, cluster, hook, 1)
+        monkeypatch.setattr(Ledger, hook, lambda: leader.raft.is_in_long_step and 1 / 0)
         await take_snapshot(cluster, cluster.leader())
         assert not any(each.user_state.problems for each in leader.executor.context.user_defined_hosts.values())
         await stop(holder)
@@ -280,13 +294,14 @@ def test_object_that_refuses_the_thread_is_pickled_on_the_event_loop(monkeypatch
     simulate(scenario, resources=[OLD])
 
 
-def test_member_that_cannot_start_a_thread_pickles_on_its_event_loop():
+def test_member_that_cannot_start_a_thread_pickles_on_its_event_loop(monkeypatch):
     def refuse():
         raise RuntimeError("can't start new thread")
 
     async def scenario(cluster):
         _, holder = await opened(cluster)
-        driver(cluster, cluster.leader())._new_worker = refuse
+        slow_down(monkeypatch, cluster, "on_pickle", 0.3)
+        driver(cluster, cluster.leader()).long_steps._new_worker = refuse
         await take_snapshot(cluster, cluster.leader())
         await stop(holder)
 
@@ -303,7 +318,7 @@ def test_stale_read_waits_for_the_pickler_only_if_it_addresses_a_users_class(mon
         waits = []
         client = SimpleNamespace(caller=UNKNOWN_CALLER)
         with monkeypatch.context() as patch:
-            patch.setattr(member, "wait_for_long_step", lambda: waits.append(target))
+            patch.setattr(member.long_steps, "wait", lambda: waits.append(target))
             for target in member.executor.machines.hosts:
                 member.requests.answer_stale_reads(client, [encode_msgpack([target, 0, 0])], 0)
         assert waits == [*member.executor.context.user_defined_hosts]

@@ -27,6 +27,7 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from io import BytesIO
 from itertools import chain, count, islice
+from math import inf
 from operator import attrgetter
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final
@@ -69,7 +70,7 @@ from copycat.io.values import encode_plain
 from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, Effect, Finding
 from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
-from copycat.util.long_steps import LongStep, without_long_steps
+from copycat.util.long_steps import LongStep, StepTimer, StepTooLongError
 from copycat.util.loss_rules import FindHookEffect
 from copycat.util.typedefs import TypeHint
 from copycat.util.users_code import is_in_site_packages, is_users_module
@@ -80,6 +81,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _PROTOCOL: Final = 5  # fixed, because members may run different versions of Python
+_FRAME_BYTES: Final = 64 << 10  # only the last frame of a pickle, and a frame before a large string, are shorter
 _IDS_PER_STEP: Final = 10_000
 _SAMPLE_SIZE: Final = 16
 _SAMPLE_OBJECTS: Final = 200
@@ -91,6 +93,7 @@ _MODEL_ATTRIBUTES: Final = (FIELDS_SET, "__pydantic_extra__")
 
 _Attributes = Sequence[tuple[str, Any, TypeHint]]
 _Pieces = dict[str, Iterator[bytes]]
+_Trial = Iterator[LongStep | None]
 
 
 class PickleFallback:
@@ -107,6 +110,7 @@ class PickleFallback:
         factories: Mapping[str, Any],
         helpers: Mapping[str, Any],
         find_effect: FindHookEffect,
+        timer: StepTimer,
     ) -> None:
         self.edits: list[str] = []
         self.problems: list[str] = []
@@ -115,6 +119,9 @@ class PickleFallback:
         self._machine = machine
         self._owner = type(machine).__name__
         self._factories = factories
+        self._timer = timer
+        self._has_failed_on_thread = False  # an object may refuse other threads, as an SQLite connection does
+        self._has_exceeded_time = False  # only one dump is abandoned, so that the capture ends
         self._avoids_guess = False  # whether an attribute is pickled only because a guess of the writer is wrong
         self._scopes = [*filter(None, map(sys.modules.get, exact._modules)), *type(machine).__mro__]
         # A new process has its own version of each of these objects, so a pickle holds only their names.
@@ -136,15 +143,15 @@ class PickleFallback:
         verifies: bool,
         guard: Any,
         allows_guesses: bool,
-    ) -> Generator[LongStep | None, None, tuple[_Pieces, list[str]]]:
+    ) -> Generator[LongStep | None, None, tuple[_Pieces, list[str], _Trial]]:
         # A capture has three phases: it divides the attributes between the pickler and the exact writer, describes the
         # pickled classes, and loads the pickle as a trial. Commands wait until it returns, but not for its pieces.
         if verifies:
             for problem in self._find_array_views():
                 raise SnapshotError(problem)
-        pickler = _Pickler(self._named, self._scopes, output := _Output())
+        pickler = _Pickler(self._named, self._scopes, output := _Output(timer=self._timer))
         pickled: list[str] = []
-        large_values: list[object] = []  # those that the consumer of these steps has pickled on another thread
+        trial: _Trial = iter(())
         pieces: _Pieces = {}
         guessed_pieces: _Pieces = {}  # of the whole state, if only wrong guesses cause a pickle
         # The set of pickled attributes grows in rounds. Each round pickles the attributes that are known to be inexact,
@@ -156,10 +163,8 @@ class PickleFallback:
             # In the order of `__init__`, because a key function may read an earlier attribute during a restore.
             ordered = [each for each in vars(self._machine) if each in inexact]
             for name in ordered + sorted(inexact.difference(ordered)):
-                dump = LongStep(partial(self._dump, pickler, name), getattr(self._machine, name))
-                yield dump
-                if dump.has_failed:  # an object may refuse other threads, as SQLite does, so start again in this thread
-                    del dump, pickler, output
+                if not (yield from self._dump_in_long_step(pickler, name, stored_name(name))):
+                    del pickler, output  # they hold a part of the attribute
                     again = self.capture(
                         attributes,
                         undeclared,
@@ -168,10 +173,7 @@ class PickleFallback:
                         guard=guard,
                         allows_guesses=allows_guesses,
                     )
-                    return (yield from without_long_steps(again))
-                if dump.has_run:
-                    large_values.append(dump.data)
-                dump.result()
+                    return (yield from again)
                 pickled.append(name)
                 yield None
             rest = [Attribute(*each) for each in attributes if each[0] not in pickled]
@@ -194,13 +196,8 @@ class PickleFallback:
             # attributes, which those commands change. And the caller can fall back on guesses only until this returns.
             must_finish_trial = pickler.refers_to_machine or self._avoids_guess
             del pickler, writer, output  # the trial needs as much memory again
-            trial: Iterator[None] = iter(())
             if verifies:
                 trial = yield from self._start_trial(part, pickled)
-                if large_values:  # loading takes as long as pickling, and pieces cannot hand a step to a thread
-                    whole_trial = LongStep(partial(_finish_trial, trial), large_values)
-                    yield whole_trial
-                    trial = map(LongStep.result, [whole_trial])  # raises its error when the steps would have
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
                 part = msgspec.structs.replace(
                     part, fields={}, optional={}, private={}, defaulted=None, enums=[], schema=""
@@ -210,9 +207,31 @@ class PickleFallback:
             # References are positions in SHARED_PART, so the parts of two writers fit together only without that part.
             needed = [name for name in guessed_pieces if name in pickled or SHARED_PART in guessed_pieces]
             exact_parts = {stored_name(name): guessed_pieces[name] for name in needed}
-            # Each remaining step of the trial becomes an empty piece.
-            pieces[PICKLE_PART] = chain((b"" for _ in trial), _encode_in_pieces(part, exact_parts))
-        return pieces, pickled
+            pieces[PICKLE_PART] = _encode_in_pieces(part, exact_parts)
+        return pieces, pickled, trial
+
+    def _dump_in_long_step(self, pickler: "_Pickler", name: str, stored: str) -> Generator[LongStep, None, bool]:
+        """Pickle an attribute on the thread that the consumer chooses. Return False if the capture must start again."""
+
+        def dump(seconds_max: float = inf) -> None:
+            with self._timer.measure(("dump", stored), seconds_max):
+                self._dump(pickler, name)
+
+        # After a start, only the load has been measured.
+        seconds = self._timer.seconds.get(("dump", stored), self._timer.seconds.get(("load", stored)))
+        unmeasured = [getattr(self._machine, name)] if seconds is None else []
+        step = LongStep(work=dump, last_seconds=seconds or 0.0, unmeasured=unmeasured)
+        if not self._has_failed_on_thread:
+            yield step
+        if step.has_run:
+            self._has_failed_on_thread = not step.has_succeeded
+            return step.has_succeeded
+        try:
+            dump(inf if self._has_exceeded_time else step.seconds_max)
+        except StepTooLongError:
+            self._has_exceeded_time = True
+            return False
+        return True
 
     def _describe(self, pickler: "_Pickler", attributes: dict[str, bool], output: BytesIO) -> "_Part":
         """Return the pickle with a description of its classes, from which a later release finds its edits."""
@@ -340,6 +359,8 @@ class PickleFallback:
                 pickler.dump_attribute(getattr(self._machine, name))
         except _SampleCompleteError:
             pass
+        except StepTooLongError:
+            raise
         except Exception as error:  # users' `__reduce__` may raise anything
             if isinstance(error, CopycatError):  # it has its own advice
                 advice = ""
@@ -353,7 +374,7 @@ class PickleFallback:
             reason = str(error) or repr(error)
             raise SnapshotError(f"attribute {name!r} of {self._owner} cannot be pickled: {reason}{advice}") from error
 
-    def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, Iterator[None]]:
+    def _start_trial(self, part: "_Part", names: list[str]) -> Generator[None, None, _Trial]:
         """Record the present values of the attributes, and return steps that unpickle and compare them.
 
         Commands may run between those steps.
@@ -361,18 +382,45 @@ class PickleFallback:
         expected = {}
         for name in names:
             expected[name] = yield from self._capture_comparable(getattr(self._machine, name))
-        return self._try_to_restore(part, expected)
+        return self._run_trial(part, expected)
 
-    def _try_to_restore(self, part: "_Part", expected: _Pieces) -> Iterator[None]:
+    def _run_trial(self, part: "_Part", expected: _Pieces) -> _Trial:
+        """Offer the whole trial as a long step, and run it in short steps unless it has passed on another thread."""
+        digests = {}
+        for name, pieces in expected.items():
+            digests[name] = yield from _digest(pieces)
+        for is_first_attempt in True, False:
+            step = self._make_trial_step(part, digests)
+            if not self._has_failed_on_thread:
+                yield step
+            if step.has_succeeded:
+                return
+            with suppress(StepTooLongError):
+                yield from self._try_to_restore(part, digests, step.seconds_max if is_first_attempt else inf)
+                return
+
+    def _make_trial_step(self, part: "_Part", digests: dict[str, bytes]) -> LongStep:
+        seconds = self._timer.seconds.copy()  # another thread may be measuring a dump for a quota
+        names = zip(digests, part.attributes, strict=True)
+        return LongStep(
+            work=partial(_finish_trial, self._try_to_restore(part, digests, inf)),
+            # The dumps count too, because they are more recent than the loads.
+            last_seconds=max((each for (_, stored), each in seconds.items() if stored in part.attributes), default=0.0),
+            unmeasured=[
+                getattr(self._machine, name, None) for name, stored in names if ("load", stored) not in seconds
+            ],
+        )
+
+    def _try_to_restore(self, part: "_Part", expected: dict[str, bytes], seconds_max: float) -> Iterator[None]:
         """Raise SnapshotError unless the pickle can be loaded. Many classes can be pickled, but not unpickled."""
         # Pickled objects may refer to the state machine. Their copies get a stand-in, whose attributes are the copies.
         stand_in = object.__new__(type(self._machine))
         vars(stand_in).update((name, each) for name, each in vars(self._machine).items() if name not in expected)
         unpickler = self._unpickler(part, stand_in)
-        for name, (*_, value) in zip(expected, self._load(unpickler), strict=True):
+        for name, (*_, value) in zip(expected, self._load(unpickler, seconds_max), strict=True):
             object.__setattr__(stand_in, name, value)
             found = yield from self._capture_comparable(value)
-            if (yield from _digest(expected[name])) != (yield from _digest(found)):
+            if expected[name] != (yield from _digest(found)):
                 raise SnapshotError(
                     f"attribute {name!r} of {self._owner} would be unpickled with other data, so a state check would "
                     "halt a restored member: let the __getstate__ of each record keep all of its fields"
@@ -390,15 +438,15 @@ class PickleFallback:
 
     def _unpickler(self, part: "_Part", machine: Any) -> "_Unpickler":
         reader = ExactReader(self._exact._encoding, self._exact._classes, Strictness.STATE, is_exact=True)
-        return _Unpickler(part, self._named | {"self": machine}, reader)
+        return _Unpickler(part, self._named | {"self": machine}, reader, self._timer)
 
-    def _load(self, unpickler: "_Unpickler") -> Iterator[tuple[str, bool, Any]]:
+    def _load(self, unpickler: "_Unpickler", seconds_max: float = inf) -> Iterator[tuple[str, bool, Any]]:
         for name, is_declared in unpickler.part.attributes.items():
             try:
-                with paused_collector():
+                with paused_collector(), self._timer.measure(("load", name), seconds_max):
                     value = unpickler.load_attribute()
             except Exception as error:  # users' `__setstate__` may raise anything
-                if isinstance(error, MemoryError) or is_interruption(error):
+                if isinstance(error, MemoryError | StepTooLongError) or is_interruption(error):
                     raise
                 advice = advise_on_failed_load(error, unpickler.classes.values(), unpickler.former_plain_classes())
                 reason = error if isinstance(error, CopycatError) else f"{error!r}: {advice}"
@@ -441,20 +489,29 @@ class _SampleCompleteError(Exception):
 
 
 class _Output(BytesIO):
-    def __init__(self, bytes_max: int = sys.maxsize) -> None:
+    def __init__(self, bytes_max: int = sys.maxsize, timer: StepTimer | None = None) -> None:
         super().__init__()
         self._bytes_max = bytes_max
+        self._timer = timer
 
     def write(self, data: Any, /) -> int:
         view = pickle.PickleBuffer(data).raw()  # an array may be in Fortran order
         if self.tell() + len(view) > self._bytes_max:
             raise _SampleCompleteError
+        if self._timer is not None and len(view) >= _FRAME_BYTES:  # a finished pickle is not abandoned
+            self._timer.check_deadline()
         return super().write(view)
 
 
 class _Input(BytesIO):
+    def __init__(self, data: bytes, timer: StepTimer) -> None:
+        super().__init__(data)
+        self._timer = timer
+
     def read(self, size: int | None = -1, /) -> bytes:
         """Run Python code for each frame of 64 KiB. Otherwise an unpickler could keep the GIL until it has finished."""
+        if size is not None and size >= _FRAME_BYTES:
+            self._timer.check_deadline()
         return super().read(size)
 
 
@@ -599,8 +656,8 @@ class _Pickler(pickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader) -> None:
-        super().__init__(_Input(part.data))
+    def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader, timer: StepTimer) -> None:
+        super().__init__(_Input(part.data, timer))
         self.part = part
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)

@@ -5,7 +5,9 @@ No other class ever unpickles, and this class does so only while a member's snap
 Source: protocol §7.4; docs/decisions/0025-the-exact-encoding.md.
 """
 
+from collections.abc import Iterator
 from functools import cached_property
+from itertools import chain
 from operator import length_hint
 
 from copycat.errors import SnapshotError
@@ -14,6 +16,7 @@ from copycat.raft.machine.user_state import Attributes, Pieces, UserState
 from copycat.raft.protocol.exact import PickleCodec
 from copycat.raft.protocol.state_machine import Commit, Derived, SnapshotParts, StateMachine, StatePart
 from copycat.util.class_edits import PICKLE_PART
+from copycat.util.long_steps import LongStep, StepTimer
 from copycat.util.loss_rules import LossySnapshotError
 from copycat.util.typedefs import TypeHint
 
@@ -42,7 +45,7 @@ class PickledState(UserState):
             try:
                 if is_stored:
                     self._require_keyword_on_all_members()
-                captured = yield from codec.capture(
+                pieces, pickled, trial = yield from codec.capture(
                     attributes,
                     undeclared,
                     self.stored_name,
@@ -61,11 +64,24 @@ class PickledState(UserState):
                     self.problems = [*codec.problems]
                     if self._pickle_failure:
                         self.problems.insert(0, f"{self._pickle_failure}. Until then, a restart resets that value")
-                return captured
+                if pickled:
+                    trial_pieces = self._as_pieces(trial, self._host.current_description)
+                    pieces[PICKLE_PART] = chain(trial_pieces, pieces[PICKLE_PART])
+                return pieces, pickled
         try:
             return (yield from super()._capture_objects(machine, attributes, is_stored=is_stored))
         except SnapshotError as error:
             raise error from None  # the advice of the exact encoding would mislead
+
+    def _as_pieces(self, trial: Iterator[LongStep | None], description: str) -> Iterator[bytes]:
+        """Yield an empty piece for each step of a trial, and offer its long steps to the reader of the pieces."""
+        context = self._host._context
+        for step in trial:
+            context.offered_step = None if step is None else (step, description)
+            try:
+                yield b""
+            finally:
+                context.offered_step = None
 
     def _with_advice(self, problem: object) -> str:
         """Say why pickling has failed, which is the problem to solve."""
@@ -118,7 +134,8 @@ class PickledState(UserState):
             for name, each in found.items()
             if isinstance(each, Derived | StatePart) or each is self._host
         }
-        return self.exact.with_pickle(machine, self._factories, helpers, self.find_hook_effect)
+        timer = StepTimer(self.step_seconds, self._host._context.step_clock)
+        return self.exact.with_pickle(machine, self._factories, helpers, self.find_hook_effect, timer)
 
     def _attribute_names(self, machine: StateMachine, kinds: dict[str, TypeHint]) -> list[str]:
         names = super()._attribute_names(machine, kinds)
