@@ -8,6 +8,7 @@ monkey: Any = import_module("gevent.monkey")
 monkey.patch_all()
 
 # ruff: noqa: E402  # gevent must patch first
+import asyncio
 import errno
 import logging
 import os
@@ -128,7 +129,7 @@ def member_leaves_no_close_to_gevent() -> None:
     deferred: list[object] = []
     monkey.saved["os"].setdefault("close", os.close)  # older versions of gevent leave it alone
     os.close = close  # type: ignore[assignment]  # to see its callers
-    with blocking.open(f"{directory}/data", shared=True) as cc:
+    with blocking.open(f"{directory}/{'long' * 30}", shared=True) as cc:
         cc.create("counter", blocking.DistributedCounter).add()
     assert not deferred, deferred
 
@@ -139,6 +140,19 @@ def thread_runs_without_free_descriptors() -> None:
     has_run = Gate()
     start(has_run.open).join()
     assert has_run.is_open
+
+
+def lookup_without_free_descriptors_raises() -> None:
+    from copycat.io.transport.tcp import resolve_host
+    from copycat.util.address import Address
+
+    async def look_up() -> None:
+        assert await resolve_host(Address("localhost", 1))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+        (error,) = await asyncio.gather(resolve_host(Address("localhost", 1)), return_exceptions=True)
+        assert getattr(error, "errno", None) == errno.EMFILE
+
+    asyncio.run(look_up())
 
 
 def application_thread_outlives_the_thread_that_starts_it() -> None:
