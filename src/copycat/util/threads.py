@@ -139,6 +139,15 @@ class ManagedThread(threading.Thread):
         self._exited = ended
         begun.wait()
 
+    def run(self) -> None:
+        """Run the work, and then drop all references to it."""
+        try:
+            super().run()
+        finally:
+            # Others may keep an ended thread. For example, gevent keeps all threads that ran during the last fork.
+            if self.request_stop is not None:
+                self.request_stop = lambda: None
+
     def join(self, timeout: float | None = None) -> None:
         """Wait up to `timeout` seconds for the thread to exit. None means no limit."""
         if self._exited is None:

@@ -1,0 +1,34 @@
+"""Whatever has ended leaves no objects, threads or descriptors behind, with and without gevent."""
+
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from copycat.testing.processes import clean_environment
+
+pytestmark = [pytest.mark.posix, pytest.mark.process]
+
+PROGRAM = str(Path(__file__).with_name("endings.py"))
+NEEDS_GEVENT = pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+ENDINGS = {
+    "closed_directory": pytest.mark.long,
+    "closed_member": pytest.mark.nightly,
+    "closed_client": pytest.mark.nightly,
+    "handover": pytest.mark.nightly,
+    "scrape_of_own_server": pytest.mark.nightly,
+    "scrape_of_other_process": pytest.mark.long,
+    "lost_session": pytest.mark.nightly,
+    "replaced_cluster": pytest.mark.nightly,
+}
+
+
+@pytest.mark.parametrize("mode", ["threads", pytest.param("gevent", marks=NEEDS_GEVENT)])
+@pytest.mark.parametrize("ending", [pytest.param(name, marks=mark) for name, mark in ENDINGS.items()])
+def test_repeated_ending_leaves_nothing_behind(ending: str, mode: str, tmp_path: Path) -> None:
+    command = [sys.executable, PROGRAM, mode, ending]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, env=clean_environment(), check=False)
+
+    assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
