@@ -143,14 +143,17 @@ def thread_runs_without_free_descriptors() -> None:
 
 
 def lookup_without_free_descriptors_raises() -> None:
-    from copycat.io.transport.tcp import resolve_host
+    from copycat.io.transport.tcp import DialError, TcpTransport, resolve_host
     from copycat.util.address import Address
 
     async def look_up() -> None:
+        transport = TcpTransport()
         assert await resolve_host(Address("localhost", 1))
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
-        (error,) = await asyncio.gather(resolve_host(Address("localhost", 1)), return_exceptions=True)
-        assert getattr(error, "errno", None) == errno.EMFILE
+        dial = transport.connect(Address("localhost", 1), b"", lambda *_: None)
+        (error,) = await asyncio.gather(dial, return_exceptions=True)
+        assert isinstance(error, DialError)
+        assert "open files" in error.reason
 
     asyncio.run(look_up())
 
