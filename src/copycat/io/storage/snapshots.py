@@ -16,7 +16,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from copycat.errors import ConfigurationError, CorruptionError, ForeignDirectoryError, LogError, ProtocolError, check
 from copycat.io.storage.base import LogBase
@@ -26,6 +26,7 @@ from copycat.io.storage.snapshot_file import (
     SnapshotEncoder,
     SnapshotFile,
     SnapshotHeader,
+    SnapshotReader,
     open_snapshot,
     parse_snapshot_file_name,
     snapshot_file_name,
@@ -58,6 +59,7 @@ class Snapshots:
         self._reserved_disk_bytes = spare_bytes
         self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
         self._corrupt_files: dict[str, str] = {}  # the error message for each file with a corrupt header
+        self._damaged_file: SnapshotFile | None = None  # the latest file that `open_verified` has refused
         self._lock = threading.Lock()  # held while files are renamed or removed
         self._writer: SnapshotWriter | None = None
         self._receiver: SnapshotFileReceiver | None = None
@@ -108,6 +110,26 @@ class Snapshots:
         """
         kept = self._retained_files
         return kept[SNAPSHOTS_RETAINED - 1].header.index if len(kept) >= SNAPSHOTS_RETAINED else 0
+
+    @property
+    def is_newest_damaged(self) -> bool:
+        """Whether `open_verified` has found that the newest snapshot is corrupt or missing."""
+        kept = self._retained_files
+        return bool(kept) and kept[0] is self._damaged_file
+
+    def open_verified(self, file: SnapshotFile) -> SnapshotReader:
+        """Verify a whole snapshot, and open it for sending.
+
+        Raises:
+            CorruptionError: If the file is corrupt.
+            LogError: If the file was deleted.
+        """
+        try:
+            file.verify()
+            return file.open_reader()
+        except (CorruptionError, LogError):
+            self._damaged_file = file
+            raise
 
     def find_newest_valid(self, read: Callable[[SnapshotFile], object] = SnapshotFile.verify) -> SnapshotFile | None:
         """Return the newest snapshot that passes full verification, or None if there are no snapshots.
@@ -343,7 +365,8 @@ class Snapshots:
         surplus = files[SNAPSHOTS_RETAINED:]
         self._retained_files = files[:SNAPSHOTS_RETAINED]
         for file in reversed(surplus):
-            self._disk.remove(file.path)
+            with suppress(FileNotFoundError):  # an operator may have deleted a damaged file
+                self._disk.remove(file.path)
         if surplus:
             self._disk.sync_directory(self.directory)
 
