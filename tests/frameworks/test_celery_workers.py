@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.processes import LocalCluster, clean_environment
+from tests.test_docs import blocks
 
 pytest.importorskip("celery")
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(600)]
@@ -55,6 +56,16 @@ def add(one, other):
     return one + other
 if __name__ == "__main__":
     print(add.delay(1, 2).get(timeout=60))
+"""
+
+CHORD_WITH_KILL = """
+import os, signal
+from celery import signals
+@signals.task_prerun.connect
+def kill_first_poll(task, **_):
+    if task.name == "celery.chord_unlock" and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
@@ -99,6 +110,24 @@ def test_all_tasks_complete_when_a_worker_is_killed(folder: Path, workers: list[
 
     assert sender.communicate()[0] == f"{sum(range(1, 101))}\n"
     assert reported(other)
+
+
+@pytest.mark.nightly
+@pytest.mark.posix
+def test_chord_of_the_guide_survives_a_kill_during_a_poll(tmp_path: Path) -> None:
+    first, *others = blocks(EXAMPLES.parent / "docs/how-to/use-celery.md")
+    (chords,) = (block for block in others if "chord_unlock" in block)
+    program = f"{first.replace('/srv/shop', str(tmp_path))}\n{chords}\n{CHORD_WITH_KILL}"
+    (tmp_path / "shop.py").write_text(program, encoding="utf-8")
+    started = {"cwd": tmp_path, "env": {**clean_environment(), "PYTHONPATH": str(tmp_path)}}
+    command = ["-m", "celery", "--app", "shop", "worker", "--concurrency", "1", "--queues", "celery,images"]
+    send = "import shop; print(shop.measure_all(['a', 'bc']).get(timeout=120))"
+    with subprocess.Popen([sys.executable, *command], **started) as worker:
+        try:
+            assert subprocess.check_output([sys.executable, "-c", send], text=True, **started) == "3\n"
+        finally:
+            worker.terminate()
+    assert (tmp_path / "killed").exists()
 
 
 @pytest.mark.nightly
