@@ -244,4 +244,8 @@ async def test_lock_command_supports_elections_read_write_locks_and_semaphores(c
 async def test_unrunnable_program_gives_the_shell_exit_status_126_or_127(cc: Copycat, tmp_path: Path) -> None:
     assert (await run(tmp_path, "invoices", "--", "no-such-program"))[0] == 127
     assert (await run(tmp_path, "invoices", "--", str(tmp_path)))[0] == 126
+    (script := tmp_path / "script").write_text("echo hello\n")
+    script.chmod(0o755)
+    status, output, error = await run(tmp_path, "invoices", "--", str(script))
+    assert output == "hello\n" or (status == 126 and "#!/bin/sh" in error)  # macOS starts a shell by itself
     assert (await run(tmp_path, "invoices"))[0] == 2

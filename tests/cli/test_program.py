@@ -1,19 +1,22 @@
 """Tests of how a program that runs under a lock exits or is terminated."""
 
 import asyncio
+import io
 import os
 import pty
+import py_compile
 import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
 
 import pytest
 
 from copycat.cli.child_program import ChildProgram
-from copycat.util.system.watchdog import FORWARDING_SECONDS
+from copycat.util import system
+from copycat.util.system.watchdog import FORWARDING_SECONDS, NAMED_PROCESSES_MAX, signals_own_group
 from tests.cli.support import wait_until
 
 pytestmark = pytest.mark.posix
@@ -223,7 +226,7 @@ with open(sys.argv[1], "w", buffering=1) as noted:
 
 @pytest.mark.slow
 @linux_only
-@pytest.mark.parametrize("form", ["timeout 600 {}; true", "exec timeout 600 {}"])
+@pytest.mark.parametrize("form", ["timeout 600 {}; true", "exec timeout 600 {}", "exec timeout 600 {} -f"])
 async def test_step_under_timeout_gets_sigterm_only_from_timeout(tmp_path: Path, form: str) -> None:
     noted = tmp_path / "pids"
     with running(form.format(f"{sys.executable} -S -c '{REPORT_SENDER}' {noted}")) as program:
@@ -233,6 +236,104 @@ async def test_step_under_timeout_gets_sigterm_only_from_timeout(tmp_path: Path,
         await program.wait()
     parent, sender = await pids_in(noted, 2)
     assert sender == parent
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("timeout 1h psql -f x.sql", True),
+        ("/bin/timeout -k 5 --signal TERM -- 1h daemon --foreground", True),
+        ("timeout -sfpe 1h step", True),
+        ("timeout -k 5 --foreground 1h step", False),
+        ("timeout --kill-after 5 --fore 1h step", False),
+        ("timeout -vf 1h step", False),
+        ("timeout --unknown 1h step", False),
+        ("sleep 1h", False),
+        ("", False),
+    ],
+)
+def test_options_of_timeout_end_at_its_duration(command: str, expected: bool, monkeypatch) -> None:
+    cmdline = io.BytesIO(command.replace(" ", "\0").encode())
+    monkeypatch.setattr(system.watchdog, "open", lambda *_: cmdline, raising=False)
+    assert signals_own_group(1) == expected
+
+
+CAREFUL_STEP = """
+trap 'trap "" INT HUP; until [ -e go ]; do sleep 0.05; done; touch cleaned; exit' INT HUP
+echo $$ > pids
+while :; do sleep 0.05; done
+"""
+
+
+@pytest.mark.long
+@pytest.mark.nightly_after(2)
+@linux_only
+@pytest.mark.parametrize("then", ["finish", "SIGINT", "SIGTERM", "lose the lock", "hang"])
+@pytest.mark.parametrize("name", ["SIGINT", "SIGHUP"])
+async def test_step_may_clean_up_after_a_signal_has_ended_the_program(tmp_path: Path, name: str, then: str) -> None:
+    (tmp_path / "step").write_text(CAREFUL_STEP)
+    with running(f"cd {tmp_path}; exec xargs sh step < /dev/null", patience=3 if then == "hang" else 3600) as program:
+        (pid,) = await pids_in(tmp_path / "pids", 1)
+        program.send_signal(signal.Signals[name])
+        assert await program.wait(1) is None
+        if then == "finish":
+            (tmp_path / "go").touch()
+        elif then == "lose the lock":
+            await program.terminate()
+        elif then != "hang":
+            program.send_signal(signal.Signals[then])
+        assert await program.wait() == 128 + signal.Signals[name]
+    assert not is_there(pid)
+    assert (tmp_path / "cleaned").exists() == (then == "finish")
+
+
+async def wait_for_exec_of_sleep(pids: list[int]) -> None:
+    await asyncio.to_thread(wait_until, lambda: {Path(f"/proc/{pid}/comm").read_text() for pid in pids} == {"sleep\n"})
+
+
+@pytest.mark.long
+@linux_only
+async def test_background_step_and_its_zombie_do_not_delay_ctrl_c(tmp_path: Path, capfd) -> None:
+    script = f"(timeout --foreground 1 true & exec sleep 3600) & echo $! > {tmp_path}/pids; wait"
+    with running(script, patience=3600) as program:
+        pids = await pids_in(tmp_path / "pids", 1)
+        await wait_for_exec_of_sleep(pids)
+        program.send_signal(signal.SIGINT)
+        assert await program.wait() == 130
+    assert capfd.readouterr().err == f"copycat lock: ended the job's remaining processes: sleep[{pids[0]}]\n"
+
+
+@pytest.mark.long
+@linux_only
+async def test_step_that_starts_after_ctrl_c_is_not_awaited(tmp_path: Path) -> None:
+    (tmp_path / "job").write_text("(sh -c 'echo $$ > pids; exec sleep 3600'; sleep 3600) & wait")
+    with running(f"cd {tmp_path}; exec bash job", patience=3600) as program:
+        await wait_for_exec_of_sleep(await pids_in(tmp_path / "pids", 1))
+        program.send_signal(signal.SIGINT)
+        assert await program.wait(60) == 130
+
+
+@pytest.mark.long
+@linux_only
+@pytest.mark.parametrize("daemon", ["setsid sleep 100", "sleep 100"])
+async def test_daemon_that_a_trap_starts_after_sigterm_is_ended_and_named(tmp_path: Path, daemon: str, capfd) -> None:
+    handler = f"{daemon} & echo $! > {tmp_path}/pids; until grep -q sleep /proc/$!/comm; do :; done; exit"
+    with running(f"trap '{handler}' TERM; echo $$ > {tmp_path}/shell; while :; do :; done", patience=0.1) as program:
+        await pids_in(tmp_path / "shell", 1)
+        program.send_signal(signal.SIGTERM)
+        await program.wait()
+    (pid,) = await pids_in(tmp_path / "pids", 1)
+    assert not is_there(pid)
+    assert capfd.readouterr() == ("", f"copycat lock: ended the job's remaining processes: sleep[{pid}]\n")
+
+
+@pytest.mark.slow
+@linux_only
+async def test_long_list_of_ended_processes_is_cut(tmp_path: Path, capfd) -> None:
+    with running("sleep 100 & " * (NAMED_PROCESSES_MAX + 2) + f"echo $$ > {tmp_path}/pids; wait") as program:
+        await pids_in(tmp_path / "pids", 1)
+        await program.terminate()
+    assert capfd.readouterr().err.endswith("] and 2 more\n")
 
 
 async def test_program_starts_after_the_installation_was_removed(tmp_path: Path, monkeypatch) -> None:
@@ -301,6 +402,41 @@ def test_program_runs_while_many_files_are_open() -> None:
         "import os, resource; resource.setrlimit(resource.RLIMIT_NOFILE, (2000, 2000))\nfor _ in range(1100): os.dup(1)"
     )
     with Popen([sys.executable, "-c", prepare + HOLDER, "sleep 0.5; echo done"], stdout=PIPE) as process:
+        assert b"done" in process.communicate()[0]
+
+
+BLOCK_AFTER_SELECT = """
+import select
+from copycat.util.system import watchdog
+select.select = lambda *lists: lists
+watchdog.print_ended({7: "sleep"})
+"""
+
+
+@pytest.mark.long
+@linux_only
+@pytest.mark.parametrize("state", ["full", "broken", "filled by another process"])
+def test_unwritable_stderr_does_not_keep_the_watchdog_running(state: str) -> None:
+    read_fd, write_fd = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    with suppress(BlockingIOError):
+        while True:
+            os.write(write_fd, bytes(4096))
+    os.set_blocking(write_fd, True)
+    source, status = (HOLDER, 0) if state in ("full", "broken") else (BLOCK_AFTER_SELECT, -signal.SIGALRM)
+    command = [sys.executable, "-c", source, "sleep 100 & kill -9 $$"]
+    with Popen(command, stdout=PIPE, stderr=write_fd) as process, open(read_fd, "rb") as reader:
+        os.close(write_fd)
+        if state == "broken":
+            reader.close()
+        process.communicate(timeout=60)  # the watchdog and the step keep stdout open until they exit
+    assert process.returncode == status
+
+
+@pytest.mark.long
+def test_program_runs_if_the_watchdog_is_installed_without_its_source(tmp_path: Path) -> None:
+    py_compile.compile(system.watchdog.__file__, f"{tmp_path}/watchdog.pyc", "removed.py")
+    prepare = f"from copycat.util import system; system.__path__.insert(0, '{tmp_path}')"
+    with Popen([sys.executable, "-c", prepare + HOLDER, "echo done"], stdout=PIPE) as process:
         assert b"done" in process.communicate()[0]
 
 

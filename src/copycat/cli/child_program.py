@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import inspect
+import marshal
 import os
 import signal
 import sys
@@ -10,10 +11,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from signal import Signals
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from copycat.util.system import watchdog
 from copycat.util.threads import run_in_new_thread
+
+if TYPE_CHECKING:
+    from importlib.abc import InspectLoader
 
 EXIT_SIGNAL_BASE: Final = 128
 """If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
@@ -149,8 +153,17 @@ class ChildProgram:
         return True
 
 
+def _read_watchdog_source() -> str:
+    """Return a Python script that runs the watchdog, and needs none of Copycat's files."""
+    try:
+        return inspect.getsource(watchdog)
+    except OSError:  # only .pyc files are installed
+        code = cast("InspectLoader", watchdog.__spec__.loader).get_code(watchdog.__name__)
+        return f"import marshal; exec(marshal.loads(bytes.fromhex('{marshal.dumps(code).hex()}')))"
+
+
 # These are read at import, because a deployment may replace the installation during the wait for the lock.
-WATCHDOG_SOURCE: Final = inspect.getsource(watchdog)
+WATCHDOG_SOURCE: Final = _read_watchdog_source()
 PYTHON_PATH: Final = os.path.realpath(getattr(sys, "_base_executable", sys.executable))
 PYTHON_HOME: Final = os.pathsep.join(map(os.path.realpath, (sys.base_prefix, sys.base_exec_prefix)))
 

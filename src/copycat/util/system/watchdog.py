@@ -8,13 +8,23 @@ environment variables, and their values. Each further byte is a signal to forwar
 lines: the program's process id or a negated errno, each wait status of a stop, and the final wait status.
 It starts as a script with all signals blocked, and imports only the standard library.
 
-The watchdog also forwards the signals that it gets itself, as from `kill $PPID`. If both it and `copycat lock` get
-SIGTERM, a service manager is stopping all processes. The manager has its own time limit, so the watchdog then only
-waits for the job, as long as the lock is held.
+The watchdog also forwards the signals that it gets itself, as from `kill $PPID`. After a normal exit of the program, it
+leaves the descendants alone. Otherwise it waits as follows, and then sends them SIGTERM, and after the grace period
+SIGKILL:
+
+    How the job ends                    The watchdog first waits
+    ----------------------------------  --------------------------------------------------------------------------
+    END_JOB, also during a wait below   Not at all, because the lock is about to be lost
+    Exit; both processes got SIGTERM    Without limit: a service manager stops all processes, with its own limit
+    Exit; only the watchdog got it      FORWARDING_SECONDS from that signal, in case `copycat lock` got it too
+    Exit after SIGINT, HUP or QUIT      As in the last row, and while the program's group handles that signal: up
+                                        to the grace period from the signal, or until a further SIGINT or SIGTERM
+    Any other abnormal exit             SERVICE_STOP_SECONDS from the exit, in case a manager's SIGTERM follows
 
 Source: prctl(2), proc(5).
 """
 
+import getopt
 import os
 import select
 import signal
@@ -32,6 +42,14 @@ FORWARDING_SECONDS = 2.0
 """How long `copycat lock` may take, on a busy host, to pass on a signal that was sent to both processes."""
 
 SURVIVABLE_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT", "SIGHUP", "SIGQUIT")]
+"""The signals after which a program may clean up or continue. Windows imports this module, and lacks two of them."""
+
+NAMED_PROCESSES_MAX = 20
+"""How many ended descendants are named. The line must fit into one atomic write to a pipe."""
+
+STDERR_TIMEOUT_SECONDS = 0.1
+TIMEOUT_SHORT_OPTIONS = "fk:ps:v"
+TIMEOUT_LONG_OPTIONS = ["foreground", "kill-after=", "preserve-status", "signal=", "verbose"]
 
 POLL_SECONDS = 0.02
 PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
@@ -50,32 +68,46 @@ def become_subreaper() -> bool:
     return False
 
 
-def find_descendants() -> dict[int, int]:
-    """Return the process group of each descendant of this process, by process id."""
-    children: dict[int, list[tuple[int, int]]] = {}
+class Process:
+    """The state of a process, from /proc. The constructor raises OSError or ValueError if the process is gone."""
+
+    def __init__(self, pid: int) -> None:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            name, rest = file.read().partition(b"(")[2].rsplit(b")", 1)
+        fields = rest.split()
+        self.pid = pid
+        self.name = name.decode(errors="replace")
+        self.is_zombie = fields[0] == b"Z"
+        self.parent = int(fields[1])
+        self.group = int(fields[2])
+        self._ignored_mask = int(fields[30])
+
+    def ignores(self, number: int) -> bool:
+        """Return whether the process ignores a signal. A shell's steps after `&` ignore SIGINT."""
+        return bool(self._ignored_mask & (1 << (number - 1)))
+
+
+def find_descendants() -> list[Process]:
+    """Return the descendants of this process."""
+    children: dict[int, list[Process]] = {}
     for name in filter(str.isdigit, os.listdir("/proc")):
-        with suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb") as file:
-            _, parent, group, *_ = file.read().rpartition(b")")[2].split()
-            children.setdefault(int(parent), []).append((int(name), int(group)))
+        with suppress(OSError, ValueError):
+            process = Process(int(name))
+            children.setdefault(process.parent, []).append(process)
     found = children.pop(os.getpid(), [])
-    for pid, _group in found:  # the loop also visits what it appends
-        found += children.pop(pid, [])
-    return dict(found)
+    for process in found:  # the loop also visits what it appends
+        found += children.pop(process.pid, [])
+    return found
 
 
 def signals_own_group(leader: int) -> bool:
     """Return whether the leader of a process group is `timeout`, which passes SIGTERM on to that whole group."""
-    with suppress(OSError), open(f"/proc/{leader}/cmdline", "rb") as file:
-        name, *arguments = file.read().split(b"\0")
-        return os.path.basename(name) == b"timeout" and {b"--foreground", b"-f"}.isdisjoint(arguments)
-    return False
-
-
-def heeds(pid: int, number: int) -> bool:
-    """Return whether a process exists and does not ignore a signal. A shell's steps after `&` ignore SIGINT."""
-    with suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
-        ignored_mask = int(file.read().rpartition(b")")[2].split()[30])
-        return not ignored_mask & (1 << (number - 1))
+    with suppress(OSError, getopt.GetoptError), open(f"/proc/{leader}/cmdline", "rb") as file:
+        name, *arguments = os.fsdecode(file.read()).split("\0")
+        if os.path.basename(name) == "timeout":
+            # Like `timeout`, this stops at the duration. Later options belong to the step.
+            options, _ = getopt.getopt(arguments, TIMEOUT_SHORT_OPTIONS, TIMEOUT_LONG_OPTIONS)
+            return {"--foreground", "-f"}.isdisjoint(dict(options))
     return False
 
 
@@ -88,6 +120,8 @@ class Job:
         self._is_subreaper = become_subreaper()
         self._status: int | None = None
         self._exited_at = 0.0
+        self._interrupted_at: dict[int, float] = {}  # when each process got one of SURVIVABLE_SIGNALS
+        self.ended_names: dict[int, str] = {}  # of the descendants that `_terminate` has signalled, by process id
         # When each signal was last sent to the program, to `copycat lock`, and to the watchdog.
         self._forwarded_at: dict[int, float] = {}
         self._command_signalled_at: dict[int, float] = {}
@@ -122,6 +156,11 @@ class Job:
         now = receiver_times[number] = time.monotonic()
         is_duplicate = number in other_times and now < other_times[number] + FORWARDING_SECONDS
         if self._status is None and not is_duplicate:
+            if number in SURVIVABLE_SIGNALS and self._is_subreaper:
+                # Look before sending: a handler may ignore further signals, and a later step has nothing to clean up.
+                for process in find_descendants():
+                    if process.group == self._pid and not process.ignores(number):
+                        self._interrupted_at[process.pid] = now
             if number == signal.SIGTERM and number not in self._forwarded_at:
                 self._send_sigterm(self._pid)
             else:
@@ -143,15 +182,12 @@ class Job:
     def _is_group_cleaning_up(self) -> bool:
         """Return whether the exited program's group still handles a signal like SIGINT. SIGTERM would interrupt it."""
         received = self._watchdog_signalled_at | self._command_signalled_at
-        if not self._is_subreaper or signal.SIGTERM in received or received.get(signal.SIGINT, 0) > self._exited_at:
+        is_interrupted_again = received.get(signal.SIGINT, 0) > self._exited_at
+        if signal.SIGTERM in received or is_interrupted_again:
             return False
-        since = time.monotonic() - self._grace_seconds
-        return any(
-            group == self._pid and heeds(pid, number)
-            for number in SURVIVABLE_SIGNALS
-            if self._forwarded_at.get(number, since) > since
-            for pid, group in find_descendants().items()
-        )
+        now = time.monotonic()
+        awaited = {pid for pid, at in self._interrupted_at.items() if now < at + self._grace_seconds}
+        return bool(awaited) and any(each.pid in awaited and not each.is_zombie for each in find_descendants())
 
     def _has_ended_normally(self) -> bool:
         if self._status is None or signal.SIGTERM in self._command_signalled_at | self._watchdog_signalled_at:
@@ -166,30 +202,44 @@ class Job:
     def _terminate(self) -> None:
         deadline = time.monotonic() + self._grace_seconds
         is_group_stopping = self._status is not None and signal.SIGTERM in self._forwarded_at
-        for target in self._targets():
-            if target > 0:
-                send(target, signal.SIGTERM)
-            elif target != -self._pid or not is_group_stopping:
-                self._send_sigterm(-target)
+        for target, processes in self._targets().items():
+            if target != -self._pid or not is_group_stopping:
+                self._record_names(processes)
+                if target > 0:
+                    send(target, signal.SIGTERM)
+                else:
+                    self._send_sigterm(-target)
             send(target, signal.SIGCONT)  # it may be stopped
         is_killed = False
         while self._reap() or (not self._is_subreaper and not is_killed and send(-self._pid, 0)):
             if is_killed := time.monotonic() >= deadline:
-                for target in self._targets():
+                for target, processes in self._targets().items():
+                    self._record_names(processes)
                     send(target, signal.SIGKILL)
             # What survives SIGKILL, such as another user's process, may run for hours.
             time.sleep(POLL_SECONDS if time.monotonic() < deadline + 1 else 1)
 
-    def _targets(self) -> list[int]:
-        """Return the negated ids of the job's own process groups, and the ids of the descendants outside them."""
+    def _targets(self) -> dict[int, list[Process]]:
+        """Return the descendants by the target that signals them: their group's negated id, or else their own id."""
         if not self._is_subreaper:
-            return [-self._pid]
-        groups = find_descendants()
-        # A descendant may have joined a stranger's group, so a group counts only if its leader is a descendant.
-        own_groups = {group for group in groups.values() if group in groups or group == self._pid}
+            return {-self._pid: []}
+        targets: dict[int, list[Process]] = {}
         if self._status is None:  # otherwise anyone may reuse the id of an empty group
-            own_groups.add(self._pid)
-        return [-group for group in own_groups] + [pid for pid, group in groups.items() if group not in own_groups]
+            targets[-self._pid] = []
+        descendants = find_descendants()
+        # A descendant may have joined a stranger's group, so a group counts only if its leader is a descendant.
+        own_pids = {self._pid, *(each.pid for each in descendants)}
+        for process in descendants:
+            target = -process.group if process.group in own_pids else process.pid
+            targets.setdefault(target, []).append(process)
+        return targets
+
+    def _record_names(self, processes: list[Process]) -> None:
+        for process in processes:
+            if process.pid != self._pid and not process.is_zombie:
+                with suppress(OSError):
+                    os.kill(process.pid, 0)  # fails for another user's process, which the watchdog cannot end
+                    self.ended_names[process.pid] = process.name
 
     def _reap(self) -> bool:
         """Collect the children that have exited, report stops of the program, and return whether children remain."""
@@ -221,6 +271,22 @@ def report(descriptor: int, number: int) -> None:
         os.write(descriptor, b"%d\n" % number)
 
 
+def print_ended(names: dict[int, str]) -> None:
+    """Name the ended descendants on stderr, unless it is blocked. Call this last, because it may end the process."""
+    listed = ", ".join(f"{name}[{pid}]" for pid, name in list(names.items())[:NAMED_PROCESSES_MAX])
+    if len(names) > NAMED_PROCESSES_MAX:
+        listed += f" and {len(names) - NAMED_PROCESSES_MAX} more"
+    printable = "".join(each if each.isprintable() else "?" for each in listed)
+    with suppress(OSError):
+        if select.select([], [2], [], 0)[1]:
+            # The write can still block, as when another process fills the pipe first. Other processes share the mode
+            # of stderr, so it cannot be made non-blocking. Instead, SIGALRM ends the watchdog.
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+            signal.setitimer(signal.ITIMER_REAL, STDERR_TIMEOUT_SECONDS)
+            os.write(2, f"copycat lock: ended the job's remaining processes: {printable}\n".encode())
+
+
 def receive_signals() -> int:
     """Unblock SIGCHLD and the signals to forward, and return a pipe that gets the number of each signal as a byte."""
     reader, writer = os.pipe()
@@ -248,6 +314,8 @@ def main(commands: int, reports: int, fallback: int) -> None:
             report(reports, -(error.errno or 0))
         else:
             job.run(commands, own_signals)
+            if job.ended_names:
+                print_ended(job.ended_names)
 
 
 if __name__ == "__main__":
