@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, Union, ge
 from uuid import UUID
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
-from copycat.io.registry import TypeRegistry, enum_member_by_name, enum_member_name, type_name
+from copycat.io.registry import TypeRegistry, enum_member_by_name, enum_member_name, type_name, unsupported_type_error
 
 Key: TypeAlias = str | bytes | int | UUID | enum.Enum | tuple["Key", ...]
 """A value that can be a map key or a set member."""
@@ -144,7 +144,9 @@ def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
         raise SerializationError(
             f"key {key!r} is a {type_name(cls)}, which would come back as {base.__name__}; convert it first"
         )
-    raise SerializationError(f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_ALLOWED_KEY_TYPES_TEXT}")
+    raise unsupported_type_error(
+        f"{key!r} of type {type_name(cls)} cannot be a key; allowed are {_ALLOWED_KEY_TYPES_TEXT}", key
+    )
 
 
 def _encode_tuple(key: tuple[Key, ...], depth: int, registry: TypeRegistry) -> bytes:
