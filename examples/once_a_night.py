@@ -11,5 +11,6 @@ def send_invoices(run: PeriodicRun) -> None:
     print("sending the invoices of", run.scheduled_at.date(), flush=True)
 
 
-with blocking.open("data/", shared=True) as cc:
-    cc.run_periodic("billing", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")
+if __name__ == "__main__":  # a process pool in the job imports this file again
+    with blocking.open("data/", shared=True) as cc:
+        cc.run_periodic("billing", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")

@@ -9,10 +9,10 @@ from typing import Any
 from channels.generic.websocket import AsyncJsonWebsocketConsumer
 from django.conf import settings
 
-BASE_DIR = Path(__file__).resolve().parent
+DATA = Path(__file__).resolve().parent / "data"  # in production, a fixed path that outlasts deployments
 
 settings.configure(  # yours are in settings.py
-    CHANNEL_LAYERS={"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}},
+    CHANNEL_LAYERS={"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": DATA}}},
 )
 
 

@@ -20,9 +20,9 @@ from copycat.coordination import Term
 from copycat.errors import ClosedError
 from copycat.plugins import TROUBLE, Location
 
-BASE_DIR = Path(__file__).resolve().parent  # as in Django's settings: the same wherever the program is started
+DATA = Path(__file__).resolve().parent / "data"  # in production, a fixed path that outlasts deployments
 
-place = Location(BASE_DIR / "data", {"strict_locks": True}, setting="COPYCAT", patience=1.5)
+place = Location(DATA, {"strict_locks": True}, setting="COPYCAT", patience=1.5)
 
 
 def home(request: HttpRequest) -> HttpResponse:
@@ -42,7 +42,7 @@ def job(term: Term) -> None:
 def take_part() -> None:
     while True:
         try:
-            with blocking.open(BASE_DIR / "data", shared=True) as cc:
+            with blocking.open(DATA, shared=True) as cc:
                 cc.create("job", DistributedLeaderElection).keep(job)
             return  # the process is exiting
         except TROUBLE as error:

@@ -11,13 +11,13 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
 
-BASE_DIR = Path(__file__).resolve().parent
+DATA = Path(__file__).resolve().parent / "data"  # in production, a fixed path that outlasts deployments
 
 settings.configure(  # yours are in settings.py
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
     INSTALLED_APPS=["copycat.django"],  # checks the next two
-    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": BASE_DIR / "data"}},
+    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": DATA}},
     SESSION_ENGINE="copycat.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
 )

@@ -112,7 +112,7 @@ class Service:
     def _point_at_cluster(self, text, timeout):
         arguments = repr(self._url) + ("" if timeout is None else f", timeout={timeout}")
         text = re.sub(r"\b(copycat|blocking)\.open\([^)]*\)", rf"\1.open({arguments})", text)
-        text = re.sub(r'(BASE_DIR|Path\.cwd\(\)) / "data"|"data/"|f"copycat://{DATA}"', repr(self._url), text)
+        text = re.sub(r'Path\S+ / "data"|"/srv/shop/data"|"data/"|f"copycat://{DATA}"', repr(self._url), text)
         return re.sub(r"127\.0\.0\.1:2379\b", f"127.0.0.1:{self.port}", text)  # the URL may have port 23790
 
     @property
@@ -187,6 +187,16 @@ class Service:
             outcome = self.terminate()
             self.start()
         return outcome
+
+    def reload(self, old, new):
+        """Replace a text in the program, send SIGHUP to its server, and return whether all old workers exit."""
+        workers = self._workers()
+        file = self.log.with_name("program.py")
+        file.write_text(file.read_text(encoding="utf-8").replace(old, new), encoding="utf-8")
+        self._process.send_signal(signal.SIGHUP)
+        have_exited = wait_until(lambda: not workers & self._workers())
+        self.forget_news()
+        return have_exited
 
     def judge_outage(self):
         """Return what has become of the program in an outage, or None if it has reported the outage and carries on."""

@@ -133,6 +133,7 @@ async def logged_in(scope, receive, send): await app({**scope, "session": {"user
 """
 README_JOB = printed("../README.md", ".run(job)")
 README_SCHEDULE = re.search(r"`(cc\.run_periodic\(.+?)`", (ROOT / "README.md").read_text(encoding="utf-8"))[1]
+GUNICORN_HOOKS = "".join(printed("how-to/run-on-one-worker.md", each) for each in ("from shop import", "worker_exit"))
 ASGI = f"{UVICORN} program:app"
 WSGI = f"{GUNICORN} program:application"
 
@@ -163,6 +164,13 @@ PROGRAMS = {
     "uvicorn": site(ASGI, EXAMPLES_TEXT["with_uvicorn.py"], prints(" works")),
     "gunicorn": site(
         f"{GUNICORN} --config program.py program:app", EXAMPLES_TEXT["with_gunicorn.py"], prints(" works"), ("/", 200)
+    ),
+    "gunicorn-hooks": site(
+        f"{GUNICORN} program:app",
+        EXAMPLES_TEXT["with_gunicorn.py"].replace("def take_part() -> None:", "def take_part():\n    global cc"),
+        prints(" works"),
+        ("/", 200),
+        files={"gunicorn.conf.py": GUNICORN_HOOKS.replace("shop", "program")},
     ),
     "flask": site("program.py", EXAMPLES_TEXT["with_flask.py"], prints(" works")),
     "django": site(

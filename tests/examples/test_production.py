@@ -1,10 +1,12 @@
 """Each long-running program of the manual recovers from the events of production, or says what to do."""
 
 import re
+from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
-from tests.examples.production import ASKS_FOR_RESTART, EXITS, RECOVERS, STOPS, Cluster, Service, run_events
+from tests.examples.production import ASKS_FOR_RESTART, EXITS, RECOVERS, STOPS, Cluster, Service, run_events, wait_until
 from tests.examples.programs import PROGRAMS, Program, printed
 from tests.test_docs import EXAMPLES_TEXT, PAGES, blocks
 
@@ -63,6 +65,54 @@ def test_site_serves_and_stops_quietly_while_it_waits_for_its_cluster(name, tmp_
         service.kill()
 
 
+@pytest.fixture
+def start_service(tmp_path, _packages):
+    """A function that starts a program beside a cluster, and waits until the program works."""
+
+    def start(program):
+        service = Service(program, tmp_path / "service", cluster.url)
+        stack.callback(service.kill)
+        service.start()
+        assert service.judge_recovery() is None, service.news
+        return service
+
+    cluster = Cluster(tmp_path)
+    with ExitStack() as stack:
+        stack.callback(cluster.kill)
+        cluster.start()
+        yield start
+
+
+@pytest.mark.long
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize(
+    ("name", "old", "new"),
+    [
+        *((name, "} works", "} is edited") for name in ("gunicorn-hooks", "gunicorn", "django", "uvicorn")),
+        ("periodic-django", 'call_command("clearsessions")', 'print("the job is edited")'),
+        ("periodic-fastapi", "sending the invoices", "the job is edited"),
+    ],
+)
+def test_new_workers_run_the_new_job_after_sighup(name, old, new, start_service):
+    service = start_service(PROGRAMS[name])
+
+    assert service.reload(old, new), service.news
+
+    assert wait_until(lambda: re.search("is edited| works|sending the", service.news)), service.news
+    assert "is edited" in service.news
+
+
+@pytest.mark.long
+@pytest.mark.nightly
+def test_printed_worker_exit_lets_the_job_finish(start_service):
+    program = PROGRAMS["gunicorn-hooks"]
+    source = program.source.replace("flush=True)", "flush=True)\n    time.sleep(4)\n    print('finished')")
+    service = start_service(replace(program, source=source))
+
+    assert service.terminate() == STOPS, service.news
+    assert "finished" in service.news
+
+
 @pytest.mark.parametrize("port", [23790, 23799])
 def test_program_gets_a_cluster_port_that_begins_like_the_port_of_etcd(port, tmp_path):
     url = f"copycat://127.0.0.1:{port}"
@@ -87,4 +137,4 @@ def test_table_has_every_long_running_program():
 
 def test_printed_handler_is_that_of_the_django_example():
     for line in printed("how-to/run-on-one-worker.md", "Location(").splitlines():
-        assert line in EXAMPLES_TEXT["with_django.py"]
+        assert line.replace('"/srv/shop/data"', "DATA") in EXAMPLES_TEXT["with_django.py"]

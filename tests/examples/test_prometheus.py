@@ -8,24 +8,27 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from textwrap import indent
 from urllib.parse import quote
 
 import pytest
 
 from copycat import blocking
 from copycat.testing.processes import clean_environment, free_ports
+from copycat.web import Collector
 from tests.examples.production import request, wait_until
 from tests.examples.programs import printed
-from tests.test_docs import ROOT
+from tests.test_docs import EXAMPLES_TEXT, ROOT
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.nightly, pytest.mark.timeout(900)]
 
-SITE = f"""
-import os, prometheus_client
-from copycat import blocking
-cc = blocking.open("data/", shared=True)
-cc.start_periodic("billing", lambda: 1 / 0, every=3600, first_run_now=True)
-{printed("how-to/watch-a-cluster.md", "Collector")}
+AFTER_OPEN = printed("how-to/watch-a-cluster.md", "Collector") + (
+    'cc.start_periodic("billing", lambda: 1 / 0, every=3600, first_run_now=True)\n'
+)
+RECIPE = EXAMPLES_TEXT["with_gunicorn.py"].replace(" as cc:\n", " as cc:\n" + indent(AFTER_OPEN, " " * 16))
+SITE = f"""{RECIPE}
+import prometheus_client
+post_worker_init(None)
 prometheus_client.Gauge("worker", "The process that answered").set(os.getpid())
 application = prometheus_client.make_wsgi_app()
 """
@@ -80,3 +83,13 @@ def test_metrics_return_after_a_takeover_and_the_alert_for_a_failing_job_fires(t
 
         assert wait_until(lambda: query(f"copycat_term > {term}"))
         assert wait_until(lambda: query('ALERTS{alertname="CopycatJobFailing", alertstate="firing", path="billing"}'))
+
+
+def test_collector_works_on_the_registry_of_multiprocess_mode(tmp_path):
+    client = pytest.importorskip("prometheus_client")
+    registry = client.CollectorRegistry()
+    pytest.importorskip("prometheus_client.multiprocess").MultiProcessCollector(registry, tmp_path)
+    for _ in range(2):  # `take_part` opens and registers again after an error
+        with blocking.open(tmp_path / "data", shared=True) as cc:
+            registry.register(Collector(cc))
+            assert client.generate_latest(registry).count(b"\ncopycat_has_leader 1") == 1

@@ -53,7 +53,7 @@ def test_job_runs_in_a_new_django_project(tmp_path):
     pytest.importorskip("django")
     python("-m", "django", "startproject", "mysite", ".")
     with (tmp_path / "mysite" / "wsgi.py").open("a", encoding="utf-8") as file:
-        file.write(DJANGO)
+        file.write(DJANGO.replace('"/srv/shop/data"', repr(str(tmp_path / "data"))))
     python("manage.py", "migrate", "sessions")
     program = """
 from mysite.wsgi import blocking

@@ -130,6 +130,16 @@ async def test_member_whose_port_is_in_use_does_not_keep_interrupting(tmp_path, 
             assert worker.server is server
 
 
+async def test_grown_directory_returns_to_one_host(tmp_path):
+    async with first_host(tmp_path) as host:
+        member = await host.member()
+        await host.add_voter()
+        assert await count(member) == 1
+        assert await asyncio.to_thread(main, ["member", "remove", "node-2", "--members", host.members]) == 0
+        await member.close()
+        assert await count(await host.worker()) == 2
+
+
 async def test_processes_without_an_address_only_connect_once_there_is_another_voter(tmp_path, capfd):
     async with first_host(tmp_path) as host:
         worker = await host.worker()

@@ -1,6 +1,6 @@
 """A channel layer for Django Channels.
 
-CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": BASE_DIR / "data"}}}
+CHANNEL_LAYERS = {"default": {"BACKEND": "copycat.channels.Layer", "CONFIG": {"location": "/srv/shop/data"}}}
 """
 
 import logging

@@ -1,7 +1,7 @@
 """A cache backend, a session engine and mutually exclusive management commands for Django.
 
 INSTALLED_APPS = [..., "copycat.django"]  # enables system checks for these settings
-CACHES = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": BASE_DIR / "data"}}
+CACHES = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": "/srv/shop/data"}}
 SESSION_ENGINE = "copycat.django"
 """
 

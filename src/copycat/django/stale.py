@@ -354,7 +354,10 @@ class StaleKeys:
 
 @contextmanager
 def auxiliary_commands() -> Iterator[None]:
-    """Hide the command of a timeout in the block, because its success would not mean that the write took effect."""
+    """Convert a `CommandTimeoutError` in the block to an `IndeterminateError`.
+
+    The first error refers to its command, and a caller could mistake that auxiliary command for the write.
+    """
     try:
         yield
     except CommandTimeoutError as error:
