@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from functools import partial
 from math import inf
 from os import PathLike
-from threading import Thread
 from typing import Any
 
 import channels
@@ -20,7 +19,7 @@ from copycat.channels.inboxes import Message
 from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
 from copycat.errors import ClosedError, ConnectError, CopycatError, OverloadedError, QueueFullError, TooLargeError
 from copycat.plugins import PATIENCE_SECONDS, FrameworkLocation, Location, check_framework, is_switching, key_text
-from copycat.util.threads import to_thread
+from copycat.util.threads import start_application_thread, to_thread
 from copycat.util.waiting import Backoff
 
 __all__ = ["Layer"]
@@ -77,7 +76,7 @@ class Layer(BaseChannelLayer):
         return Router(location, self, self._router)
 
     def _on_cluster_replaced(self) -> None:
-        Thread(target=self._reconnect_sockets, name="copycat-channels", daemon=True).start()
+        start_application_thread(self._reconnect_sockets, "copycat-channels")
 
     def _reconnect_sockets(self) -> None:
         """Create the router for a new cluster. Sockets that only wait for messages would never cause that."""

@@ -21,6 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -38,7 +39,9 @@ from copycat.errors import (
 from copycat.plugins import TROUBLE, Invalidator, Location, get_floor, get_generation
 from copycat.util import system
 from copycat.util.clock import SystemClock
+from copycat.util.gate import new_lock
 from copycat.util.interruptions import is_interruption
+from copycat.util.threads import start_application_thread
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
@@ -114,7 +117,7 @@ class StaleKeys:
 
     def reset(self) -> None:
         """Clear the stale keys, and reset the lock and the state of the retry thread, as is needed after a fork."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         # A removal compares these marks to notice that another write has failed while it was in flight.
         self._marks_by_key: dict[str, _Mark] = {}
         self._overflow_mark: _Mark | None = None
@@ -199,9 +202,7 @@ class StaleKeys:
             self._is_retrying = True
         if is_first:
             try:
-                threading.Thread(
-                    target=self._retry_removals, args=(entries,), name="copycat-stale-keys", daemon=True
-                ).start()
+                start_application_thread(partial(self._retry_removals, entries), "copycat-stale-keys")
             except RuntimeError:  # the interpreter is shutting down, or has no more threads
                 self._is_retrying = False
 
