@@ -39,7 +39,7 @@ jobs:
             python: "3.14"
     runs-on: ${{ matrix.os }}
     continue-on-error: ${{ matrix.os == 'macos-latest' }}  # macOS is for development, and must not block a release
-    timeout-minutes: 60
+    timeout-minutes: 75  # `continue-on-error` does not cover this timeout, so the steps have shorter ones
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
         with:
@@ -61,7 +61,9 @@ jobs:
       - run: make docs  # for the tests of the site's search
         if: matrix.skips
       - run: make test ARGS=${{ matrix.skips }}
+        timeout-minutes: 15
       - run: make test-long ARGS=${{ matrix.skips }}
+        timeout-minutes: 45
 
   # Experimental: these tests have passed under Wine (`make windows`), but have not yet run on Windows itself.
   windows:
@@ -86,3 +88,4 @@ jobs:
       - run: python -m pip install -r requirements-dev.lock
       - run: python -m pip install --no-deps --no-build-isolation -e .
       - run: python -m pytest -q --numprocesses 4 --dist worksteal -m "not long or windows"
+        timeout-minutes: 45  # `continue-on-error` does not cover the timeout of the job
