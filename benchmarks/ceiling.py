@@ -1,6 +1,6 @@
-"""A minimal replicated store that measures the lowest possible cost of a replicated write in Python.
+"""A minimal replicated store that gives a baseline for the cost of a replicated write in Python.
 
-It is a baseline for benchmarks, not a usable system. Three servers and their clients run on loopback. The first server
+It serves only benchmarks, and is not a usable system. Three servers and their clients run on loopback. The first server
 is always the leader, and there are no elections, sessions, snapshots or failure handling. Only the steps that every
 durable write needs remain: framing and decoding, a log entry with a checksum, one `write` and one sync per batch on
 every server, a quorum, applying the entry on all servers, and a future for each call.

@@ -44,7 +44,7 @@ REJECTION_REASONS = (
 """The reasons for rejecting commands, which are the label values of `copycat_rejected_total`."""
 
 OTHER_TYPE_LABEL = "other"
-"""The prefix of built-in type names, and the label value under which all other resource types are counted."""
+"""The label value under which all of the users' resource types are counted."""
 
 LABELLED_QUEUES_MAX = 100
 """The number of queues, in order of path, that get their own series. The rest are summed under the path ""."""

@@ -63,9 +63,9 @@ class ValueTree:
         """Return the encoding with the unknown fields of the `earlier` value that it comes from, or of the last one."""
         source = earlier[-1] if earlier else None
         if len(earlier) > 1:  # a transaction has read or written the key several times
-            source = max(reversed(earlier), key=lambda each: len(each._object_ids & self._object_ids))
+            source = max(reversed(earlier), key=lambda tree: len(tree._object_ids & self._object_ids))
         moved = find_moved(self) if find_moved else {}
-        return self._merge(source, moved | {id(each._value): each for tree in earlier for each in tree})
+        return self._merge(source, moved | {id(part._value): part for tree in earlier for part in tree})
 
     def _merge(self, old: "ValueTree | None", received: _Trees) -> bytes:
         """Return the encoding with unknown fields.
@@ -79,18 +79,18 @@ class ValueTree:
         unknown: dict[Any, bytes] = {}
         if old is not None and type(old._value) is type(self._value):
             origins = self._match_items(old, received) if type(self._value) in (list, tuple) else old._children
-            unknown = {name: each for name, each in old.unknown.items() if name not in self._encoded}
-        merged = {name: each._merge(origins.get(name), received) for name, each in self._children.items()} | unknown
+            unknown = {name: data for name, data in old.unknown.items() if name not in self._encoded}
+        merged = {name: child._merge(origins.get(name), received) for name, child in self._children.items()} | unknown
         return self._encoding.join_value(self._data, self._encoded | merged) if merged else self._data
 
     def _match_items(self, old: "ValueTree", received: _Trees) -> _Trees:
         """Return, by position, the removed item of the `old` list that each new object in this list stands for."""
-        present = {id(each._value) for each in self._children.values()}
-        added = {at: each for at, each in self._children.items() if id(each._value) not in received}
-        removed = {at: each for at, each in old._children.items() if id(each._value) not in present}
+        present = {id(item._value) for item in self._children.values()}
+        added = {at: item for at, item in self._children.items() if id(item._value) not in received}
+        removed = {at: item for at, item in old._children.items() if id(item._value) not in present}
         origins = _take_equal_items(added, removed)
         if added and removed:
-            for cls in {type(each._value) for item in removed.values() for each in item if each.unknown}:
+            for cls in {type(part._value) for item in removed.values() for part in item if part.unknown}:
                 _warn_of_guess(type_name(cls))
         if len(self._parts) >= len(old._parts):  # in a shorter list, the positions have probably shifted
             origins |= {at: removed[at] for at in added.keys() & removed.keys()}

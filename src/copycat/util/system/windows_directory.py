@@ -90,7 +90,7 @@ PinnedDirectory = WindowsPinnedDirectory
 
 
 def make_directory(path: str, group: int | None = None, *, is_ancestor: bool = False) -> None:
-    """Create a private directory in an existing parent, unless it already exists. There is never a group."""
+    """Create a private directory in an existing parent, unless it already exists. Windows has no `group=`."""
     if os.path.isfile(parent := os.path.dirname(path)):  # Windows would report that the parent is missing
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), parent)
     windows.create_private_directory(path)
