@@ -14,7 +14,6 @@ Source: protocol §1.8; reliability §4 "Recovery table".
 import errno
 import logging
 import os
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -31,6 +30,7 @@ from copycat.io.storage.snapshot_file import (
     parse_snapshot_file_name,
     snapshot_file_name,
 )
+from copycat.util.gate import new_lock
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Snapshots:
         self._retained_files: list[SnapshotFile] = []  # newest first; the list is replaced, never mutated
         self._corrupt_files: dict[str, str] = {}  # the error message for each file with a corrupt header
         self._damaged_file: SnapshotFile | None = None  # the latest file that `open_verified` has refused
-        self._lock = threading.Lock()  # held while files are renamed or removed
+        self._lock = new_lock()  # held while files are renamed or removed
         self._writer: SnapshotWriter | None = None
         self._receiver: SnapshotFileReceiver | None = None
 
