@@ -172,9 +172,12 @@ def test_generator_does_not_wait_on_the_replica_of_another_copycat(process, tmp_
         assert lock.acquire(timeout=10)
 
 
-def test_thread_of_one_copycat_may_wait_for_another_copycat(process, tmp_path):
+def test_thread_of_one_copycat_may_wait_for_another_copycat(process, tmp_path, monkeypatch):
+    monkeypatch.setattr("copycat.blocking.bridge.BRIEF_WAIT_SECONDS", 10)
     with Location(tmp_path / "other", setting="OTHER").copycat as other:
-        assert process.run_on("client", other.create("lines", blocking.DistributedCounter).add) is None
+        counter = other.create("lines", blocking.DistributedCounter)
+        assert process.run_on("client", counter.add) is None
+        assert process.run_on("client", stream(finally_calling(counter.add)).close) is None
 
 
 def test_explicit_close_of_a_generator_waits_for_the_release(cc):

@@ -51,6 +51,14 @@ def test_generator_that_did_not_get_the_lock_does_not_release_it(process):
         assert lock.owned()
 
 
+@pytest.mark.parametrize("thread", ["client", "application"])
+def test_closed_generator_that_asks_first_releases_its_lock(process, thread):
+    lock = process.cache_lock()
+    lock.acquire()
+    assert process.run_on(thread, stream(finally_calling(lambda: lock.owned() and lock.release())).close) is None
+    wait_until(lambda: not lock.locked())
+
+
 def test_other_thread_cannot_release_outside_a_generator(process):
     with acquired(lock := process.cache_lock()):
         assert isinstance(process.run_on("application", lock.release), LockLostError)

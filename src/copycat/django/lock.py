@@ -154,7 +154,6 @@ class CacheLock:
                     break
                 if not self._wait_until_free(pause, deadline):
                     return False
-            self._oldest_unreleased = self._oldest_unreleased or acquisition
             self.local.token = acquisition.token
             self.local.unique_token = acquisition.token if token is None else None
             self.local.until = began + (self.timeout or inf)
@@ -162,6 +161,8 @@ class CacheLock:
                 self.local.abandon = finalize(self, acquisition.abandon)
                 self.local.abandon.atexit = False
                 self._open_blocks.append(self.local.abandon)
+            else:
+                self._oldest_unreleased = self._oldest_unreleased or acquisition
         except BaseException:
             acquisition.abandon()
             raise
@@ -181,10 +182,8 @@ class CacheLock:
         Raises:
             LockLostError: If this object does not hold the lock, for example because its `timeout` has expired.
         """
-        # If threads share this object, the generator may never have got the lock that another thread holds.
-        is_on_behalf_of_holder = self._only_thread and not getattr(self.local, "token", None) and is_closing_generator()
-        if is_on_behalf_of_holder and self._oldest_unreleased is not None:
-            self._oldest_unreleased.abandon()
+        if acquisition := self._acquisition_of_closing_generator():
+            acquisition.abandon()
             self._oldest_unreleased = None
             return
         token = self._require_token()
@@ -204,6 +203,12 @@ class CacheLock:
             if not is_closing_generator():
                 raise
 
+    def _acquisition_of_closing_generator(self) -> "_Acquisition | None":
+        """If the caller closes a generator that has called `acquire` on another thread, return that acquisition."""
+        # If threads share this object, the generator may never have got the lock that another thread holds.
+        is_on_behalf_of_holder = self._only_thread and not getattr(self.local, "token", None) and is_closing_generator()
+        return self._oldest_unreleased if is_on_behalf_of_holder else None
+
     def do_release(self, token: str | bytes) -> None:
         """Release the lock if it was acquired with `token`. During an outage, the release is retried in the background.
 
@@ -220,6 +225,11 @@ class CacheLock:
 
     def owned(self) -> bool:
         """Return whether this object holds the lock."""
+        if acquisition := self._acquisition_of_closing_generator():
+            try:
+                return bool(self._location.loop.call(self._locks.get, self.name) == acquisition.token)
+            except UsageError:  # this thread cannot wait, and False would make the caller skip its release
+                return True
         if getattr(self.local, "token", None) is None:
             return False
         holder: str | None = self._location.loop.call(self._locks.get, self.name)
