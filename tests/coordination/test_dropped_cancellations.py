@@ -86,7 +86,13 @@ async def beside_an_old_error(work):
     return last_error
 
 
-@pytest.mark.parametrize("wrap", [directly, create_task, in_group, in_gather, in_generator, beside_an_old_error])
+async def in_wait_for(work):
+    await asyncio.wait_for(work, 5000)
+
+
+@pytest.mark.parametrize(
+    "wrap", [directly, create_task, in_wait_for, in_group, in_gather, in_generator, beside_an_old_error]
+)
 @pytest.mark.parametrize("work", [drop, clean_up, clean_up_after_another_error])
 def test_leader_is_cancelled_again_only_if_it_has_dropped_the_error(work, wrap):
     async def scenario(cc):
@@ -185,6 +191,39 @@ def test_loss_does_not_hide_a_cancellation_that_the_leader_has_absorbed():
         lose_soon(cc)
         await sleep(1)
         assert task.cancelled()
+
+    run(scenario)
+
+
+async def fail_check(term):
+    with suppress(CancelledError):
+        await sleep(2)
+    term.check()
+
+
+async def time_out(_):
+    """Convert any cancellation into a timeout, as aiohttp does after a pause."""
+    try:
+        async with asyncio.timeout(0.6):
+            await sleep(1000)
+    except CancelledError as error:
+        raise TimeoutError from error
+
+
+@pytest.mark.parametrize("step", [fail_check, time_out])
+def test_only_the_first_substitute_for_the_cancellation_counts_as_cleanup(step):
+    async def scenario(cc):
+        handled = 0
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead() as term:
+                lose_soon(cc)
+                for _ in range(3):
+                    try:
+                        await step(term)
+                    except (LeadershipLostError, TimeoutError):
+                        await sleep(60)
+                        handled += 1
+        assert handled == 1
 
     run(scenario)
 

@@ -112,6 +112,26 @@ def test_shutdown_is_not_logged(hold, steps, caplog):
     assert WARNING not in caplog.text
 
 
+def test_lost_tasks_that_their_task_group_cancels_are_not_logged(caplog):
+    async def hold(locks, key):
+        async with locks.hold(key):
+            try:
+                await work()
+            finally:
+                await sleep(key)
+
+    async def scenario(cc):
+        locks = await cc.create("locks", DistributedLocks[int])
+        lose_soon(cc)
+        async with TaskGroup() as tasks:
+            for key in range(3):
+                tasks.create_task(hold(locks, key))
+
+    with pytest.raises(ExceptionGroup):
+        run(scenario)
+    assert WARNING not in caplog.text
+
+
 @pytest.mark.parametrize("kind", ["keep", "queue", "periodic"])
 def test_worker_that_continues_is_not_logged(kind, caplog):
     async def scenario(cc):
@@ -127,23 +147,26 @@ def test_worker_that_continues_is_not_logged(kind, caplog):
 @pytest.mark.slow
 def test_worker_whose_threads_all_outlast_their_leases_logs_one_error(caplog, monkeypatch):
     monkeypatch.setattr(job_threads, "LONG_WAIT_SECONDS", 0.01)
-    may_return = threading.Event()
+    may_return = threading.Semaphore(0)
     with blocking.open() as cc:
         queue = cc.create("pages", blocking.DistributedQueue[str])
         options = {"at_once": 2, "lease": 0.2, "attempts": 1}
-        worker = threading.Thread(target=queue.run, args=[lambda _: may_return.wait()], kwargs=options)
+        worker = threading.Thread(target=queue.run, args=[lambda _: may_return.acquire()], kwargs=options)
         worker.start()
         try:
             queue.put("secret")
             wait_until(lambda: "still waiting" in caplog.text)
             queue.put("secret")
             wait_until(lambda: caplog.text.count("still waiting") == 2)
+            queue.put("secret")
+            may_return.release()
+            wait_until(lambda: caplog.text.count("still waiting") == 3)
         finally:
-            may_return.set()
+            may_return.release(3)
     worker.join()
 
     (error,) = [each.getMessage() for each in caplog.records if each.levelno == logging.ERROR]
-    assert caplog.text.index(error) > caplog.text.rindex("still waiting")
+    assert caplog.text.partition(error)[0].count("still waiting") == 2
     assert "'pages'" in error
     assert "timeouts" in error
     assert "secret" not in caplog.text

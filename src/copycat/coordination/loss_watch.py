@@ -10,16 +10,19 @@ it. Python shows that reference only through `gc.get_referents`, and what a task
 A task that cannot be examined completely is never cancelled again.
 """
 
+import asyncio
 import gc
 import logging
 from asyncio import CancelledError, Task, TaskGroup, gather
 from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
 from contextvars import Context
 from functools import lru_cache
+from types import CoroutineType
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from copycat.coordination.claims import Grant, enclosing_grants
+from copycat.errors import LostError
 from copycat.util.tasks import error_with_causes
 
 _log = logging.getLogger(__name__)
@@ -45,6 +48,8 @@ class LossWatch:
         self._earlier_errors = {
             id(error): error for each in self._seconds_without_error for error in _only(Exception, _references(each))
         }
+        self._first_substitutes: dict[Task[Any], list[BaseException]] = {}  # see `_may_be_cleaning_up`
+        self.has_cancelled_again = False
         self._timer = self._loop.call_later(1, self._check, 1)
 
     @staticmethod
@@ -52,7 +57,7 @@ class LossWatch:
         """Watch the block in which `task` has lost `grant`. Call this just before cancelling the task."""
         watch = _watches.get(id(task))  # a task may lose thousands of locks or items together
         if watch is None or not watch._open_blocks:
-            watch = _watches[id(task)] = LossWatch(task, why)
+            watch = _watches[id(task)] = LossWatch(task, f"{why} ({grant._loss_reason})")
         watch._open_blocks.add(grant)
         must_stop = grant._repeats_cancellation or grant._owner.session.holders.strict_locks
         if must_stop and not grant._is_ended_by_shutdown:
@@ -79,28 +84,42 @@ class LossWatch:
             elif self._is_gather_visible and not self._repeating_blocks.isdisjoint(blocks):
                 self._cancel_again_if_dropped(task)
         if seconds == GRACE_SECONDS and self._seconds_without_error:
-            _log.warning("%s, but its code still runs after %d s: let CancelledError pass", self._why, seconds)
+            _log.warning(
+                "%s, but its code still runs after %d s: unless it is cleaning up, let CancelledError pass",
+                self._why,
+                seconds,
+            )
 
     def _cancel_again_if_dropped(self, task: Task[Any]) -> None:
         reached = _with_awaited_tasks(task)
-        for group in (group for each in reached for group in _only(TaskGroup, _references(each))):
-            if getattr(group, "_aborting", False):  # it has cancelled its tasks, and never does so again
-                for child in getattr(group, "_tasks", ()):
-                    self._seconds_without_error.setdefault(child, 0)
-        if any(map(self._may_be_cleaning_up, reached)):
+        for parent in reached:
+            for child in _children_cancelled_once(parent):
+                self._seconds_without_error.setdefault(child, 0)
+        if any(self._may_be_cleaning_up(each, task) for each in reached):
             return
         self._seconds_without_error[task] += 1
         if self._seconds_without_error[task] >= GRACE_SECONDS:  # a repetition can be dropped too
             task.uncancel()  # the repetition replaces the first request
             task.cancel(self._why)
+            self.has_cancelled_again = True
 
-    def _may_be_cleaning_up(self, task: Task[Any]) -> bool:
+    def _may_be_cleaning_up(self, task: Task[Any], watched: Task[Any]) -> bool:
+        """Return whether `task`, which is the `watched` task or is awaited by it, may be handling the loss."""
         references = _references(task)
         awaited = getattr(task, "_fut_waiter", object())
         if awaited is not None and not any(each is awaited for each in references):
             return True  # some of its coroutines are hidden, as behind a tracer's wrapper
         errors = [error for error in _only(BaseException, references) if id(error) not in self._earlier_errors]
-        return any(_only(CancelledError, error_with_causes(error)) for error in errors)
+        causes = [cause for error in errors for cause in error_with_causes(error)]
+        converted = _only(CancelledError, [timeout.__context__ for timeout in _only(TimeoutError, causes)])
+        if any(each in errors or each not in converted for each in _only(CancelledError, causes)):
+            return True
+        # The code may be ending with a substitute for the CancelledError: a timeout into which a library has converted
+        # it, or the LostError of `check`. A retry loop handles such errors all the time, so only the first ones count.
+        substitutes: list[BaseException] = [*_only(LostError, causes)]
+        if self._seconds_without_error[watched] == 0:
+            substitutes += converted
+        return any(each in self._first_substitutes.setdefault(watched, substitutes) for each in substitutes)
 
 
 _watches: Final[WeakValueDictionary[int, LossWatch]] = WeakValueDictionary()  # by the task's id
@@ -122,6 +141,20 @@ def _with_awaited_tasks(task: Task[Any]) -> list[Task[Any]]:
             seen.add(future)
             futures += getattr(future, "_children", [getattr(future, "_fut_waiter", None)])
     return [task, *(each for each in futures[1:] if isinstance(each, Task) and not each.done())]
+
+
+def _children_cancelled_once(task: Task[Any]) -> list[Task[Any]]:
+    """Return the tasks that asyncio has cancelled for `task`, and now waits for without cancelling them again."""
+    references = _references(task)
+    children: list[Task[Any]] = []
+    for group in _only(TaskGroup, references):
+        if getattr(group, "_aborting", False):
+            children += getattr(group, "_tasks", ())
+    for coroutine in _only(CoroutineType, references):
+        code = coroutine.cr_code
+        if (code.co_filename, code.co_name) == (asyncio.tasks.__file__, "_cancel_and_wait"):  # `wait_for` of 3.11
+            children += _only(Task, gc.get_referents(coroutine))
+    return children
 
 
 def _references(task: Task[Any]) -> list[object]:
