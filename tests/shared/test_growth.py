@@ -155,6 +155,9 @@ async def test_processes_without_an_address_only_connect_once_there_is_another_v
             await host.worker(timeout=0.3)
         with pytest.raises(CopycatError, match=REASON):
             await visits.get(timeout=0.3)
+        with pytest.raises(NoLeaderError, match="copycat status") as raised:
+            await visits.add(timeout=0.3)
+        assert "takes over" not in str(raised.value)
         for words in (["get", "visits"], ["backup", tmp_path / "file"]):
             assert await host.command(*words, "--timeout", "0.3") == 3
             said = capfd.readouterr().err
