@@ -1,0 +1,215 @@
+"""Tests that the runbooks for a full cluster end an incident whose cause is a backlog of jobs that write."""
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from copycat import Copycat
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedQueue, HeldItem
+from copycat.errors import OverloadedError
+from tests.deploy.drill import Runbook
+from tests.deploy.test_typed_drills import Scene
+from tests.process.support import client_of, started
+
+pytest.importorskip("celery")
+pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.nightly]
+
+MIB = 1 << 20
+TASKS = 20
+
+SMALL_DISK = """\
+import contextlib, pathlib
+from copycat.io.storage.disk import OsDisk
+
+def free_space(self, path):
+    free = int(pathlib.Path({size_file!r}).read_text())
+    for file in pathlib.Path({directory!r}).iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            free -= file.stat().st_size
+    return max(0, free)
+
+OsDisk.free_space = free_space
+"""
+
+APPLICATION = """\
+import pathlib, sys, time
+import celery, copycat.celery
+
+app = celery.Celery("shop", broker={url!r}, backend={url!r})
+app.conf.broker_transport_options = {options!r}
+app.conf.result_backend_transport_options = {options!r}
+
+@app.task(name="double")
+def double(number):
+    pathlib.Path("started").touch()
+    while not pathlib.Path("go").exists():
+        time.sleep(0.05)
+    return 2 * number
+
+if sys.argv[1] == "send":
+    for number in range({tasks}):
+        (double.s(number) | double.s().set(task_id=f"chain-{{number}}")).delay()
+elif sys.argv[1] == "check":
+    for number in range({tasks}):
+        assert app.AsyncResult(f"chain-{{number}}").get(timeout=90) == 4 * number
+else:
+    app.worker_main(["worker", "--pool", "solo", "--without-mingle"])
+"""
+
+
+class SmallDisks(Scene):
+    """Three servers whose free space is a chosen size minus the size of their files."""
+
+    def __init__(self, home: Path, **mebibytes: int) -> None:
+        super().__init__(home, ["--free-space-min", "32"])
+        for name, size in mebibytes.items():
+            self.resize(name, size)
+
+    def resize(self, name: str, mebibytes: int) -> None:
+        (self.home / "size").write_text(str(mebibytes * MIB))
+        (self.home / "size").replace(self.home / f"{name}.size")
+
+    def command(self, name: str) -> list[str]:
+        python, flag, program, *arguments = super().command(name)
+        disk = SMALL_DISK.format(size_file=str(self.home / f"{name}.size"), directory=str(self.home / "data" / name))
+        return [python, flag, disk + program, *arguments]
+
+
+@asynccontextmanager
+async def backlog(scene: Scene, problem: str) -> AsyncIterator[Copycat]:
+    """Cause `problem` beside a Celery worker and a `queue.run`. After the block, all accepted work must finish."""
+
+    async def run_application(action: str) -> None:
+        await asyncio.to_thread(subprocess.run, [sys.executable, "shop.py", action], cwd=scene.home, check=True)
+
+    async def send(job: HeldItem[tuple[int, bytes]]) -> None:
+        try:
+            await sent.put(job.item[0], bytes(1000), timeout=2)
+        except OverloadedError:
+            was_refused.set()
+            raise
+
+    url = "copycat://" + ",".join(str(member.address) for member in scene.members.values())
+    options = {"open": {"namespace": "orders"}, "socket_timeout": 60}
+    (scene.home / "shop.py").write_text(APPLICATION.format(url=url, options=options, tasks=TASKS))
+    await run_application("send")
+    worker = await asyncio.create_subprocess_exec(sys.executable, "shop.py", "work", cwd=scene.home)
+    was_refused = asyncio.Event()
+    try:
+        await scene.until(lambda _: (scene.home / "started").exists(), "the first task")
+        async with asyncio.TaskGroup() as tasks, client_of(scene) as client, client_of(scene) as consumer:
+            mail = await consumer.create("orders/mail", DistributedQueue[tuple[int, bytes]])
+            sent = await consumer.create("orders/sent", DistributedMap[int, bytes])
+            count = await fill(mail)
+            await scene.problem(problem)
+            (scene.home / "go").touch()
+            tasks.create_task(mail.run(send))
+            await was_refused.wait()
+
+            yield client
+
+            await mail.join()
+            assert await sent.size() == count
+            await run_application("check")
+            await scene.until(lambda found: is_over(found, problem), f"{problem} to end")
+    finally:
+        worker.kill()
+        await worker.wait()
+
+
+async def fill(mail: DistributedQueue[tuple[int, bytes]]) -> int:
+    """Add items until the refusals have outlasted the peak of a snapshot, and return the number of items."""
+    count = 0
+    while True:
+        before = count
+        with suppress(OverloadedError):
+            while True:
+                await mail.put((count, os.urandom(100_000)), timeout=3)
+                count += 1
+        if count == before:
+            return count
+        await asyncio.sleep(11)
+
+
+def is_over(statuses: dict[str, Any], problem: str) -> bool:
+    problems = [each for status in statuses.values() for each in status["problems"]]
+    return all(each["name"] != problem or each.get("seems_over") for each in problems)
+
+
+async def type_all(scene: Scene, step: str) -> str:
+    """Run each command of a step, and return their output."""
+    return "".join([await scene.type(command.split()) for command in re.findall(r"`copycat ([^`]+)`", step)])
+
+
+async def restart_each(scene: Scene, *options: str) -> None:
+    leader = await scene.leader()
+    for name in sorted(scene.members, key=lambda name: name == leader):
+        scene.own[name] = [*options]
+        await scene.stop(name)
+        scene.start([name])
+        await scene.type(["status", "--wait", "60"])
+
+
+async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
+    runbook = Runbook("low_memory")
+    async with started(Scene(tmp_path, ["--memory-limit", "80"])) as scene, backlog(scene, "low_memory"):
+        runbook.follow("with a larger `--memory-limit`, in MiB, one after another")
+        await restart_each(scene, "--memory-limit", "300")
+        assert "'orders/mail'" in await type_all(scene, runbook.follow("see what has grown"))
+        runbook.follow("Remove what its owners no longer need")  # they need everything
+    assert runbook.steps == []
+
+
+async def test_over_quota_lets_a_backlog_drain_and_keeps_both_limits(tmp_path: Path) -> None:
+    runbook = Runbook("over_quota")
+    async with started(Scene(tmp_path)) as scene:
+        await scene.type(["quota", "set", "--path", "orders", "--entries", "60", "--bytes", "64000000"])
+        async with backlog(scene, "over_quota"):
+            before = await type_all(scene, runbook.follow("who uses how much"))
+            runbook.follow("Ask that team to remove what it does not need")  # it needs everything
+            await scene.type(runbook.command("quota set"))
+            assert (await scene.type(["quota"])).count(" of ") == before.count(" of ") >= 2
+    assert runbook.steps == []
+
+
+async def test_low_space_of_the_leader_lets_a_backlog_drain_after_the_first_step(tmp_path: Path) -> None:
+    runbook = Runbook("low_space")
+    async with started(SmallDisks(tmp_path, a=60, b=1000, c=1000)) as scene:
+        await scene.type(["member", "transfer", "a"])
+        async with backlog(scene, "low_space") as client:
+            await type_all(scene, runbook.follow("1. If the leader's disk is full"))
+            await (await client.get("orders/mail", DistributedQueue)).join()
+            runbook.follow("Free 128 MiB or more")
+            scene.resize("a", 60 + 128)
+            runbook.follow("Start the member if it has ended")
+            runbook.pass_over("--free-space-min", "If the disk cannot grow")
+    assert runbook.steps == []
+
+
+async def test_low_space_of_all_members_ends_with_a_smaller_reserve(tmp_path: Path) -> None:
+    async with started(SmallDisks(tmp_path, a=60, b=60, c=60)) as scene, backlog(scene, "low_space"):
+        Runbook("low_space").follow("with a smaller `--free-space-min`")
+        await restart_each(scene, "--free-space-min", "4")
+
+
+async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> None:
+    async with started(SmallDisks(tmp_path, a=140, b=140, c=140)) as scene:
+        async with client_of(scene) as client:
+            adverts = await client.create("adverts", DistributedQueue[bytes])
+            for _ in range(60):
+                await adverts.put(os.urandom(MIB // 2))
+        async with backlog(scene, "low_space") as client:
+            step = Runbook("low_space").follow("with each full member as the leader")
+            await (await client.get("adverts", DistributedQueue)).clear()
+            for name in scene.members:
+                await scene.type(["member", "transfer", name])
+                await type_all(scene, step)
