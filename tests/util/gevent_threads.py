@@ -134,6 +134,13 @@ def member_leaves_no_close_to_gevent() -> None:
     assert not deferred, deferred
 
 
+def real_thread_closes_a_copycat_of_a_greenlet() -> None:
+    from copycat import blocking
+
+    start(blocking.open(directory).close).join()
+    assert [each.name for each in threading.enumerate() if each.name.startswith("copycat")] == []
+
+
 def thread_runs_without_free_descriptors() -> None:
     gevent.get_hub()
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))

@@ -198,7 +198,7 @@ def served_loops() -> tuple[asyncio.AbstractEventLoop | None, ...]:
 def _close_gevent_hub() -> None:
     """Let this thread's hub, if any, deliver its pending wakeups and close its pending sockets. Then free the hub."""
     if (hub := gevent_hub()) is not None:
-        with hub.loop.timer(0) as next_iteration:
+        with hub.loop.timer(0.001) as next_iteration:  # the shortest timer that libuv supports
             hub.wait(next_iteration)
         hub.destroy(destroy_loop=True)
         hub.throw()  # `destroy` leaves the hub's greenlet suspended, which keeps it from ever being collected
