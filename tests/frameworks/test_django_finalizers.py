@@ -63,3 +63,12 @@ def test_other_thread_cannot_release_outside_a_generator(process):
     with acquired(lock := process.cache_lock()):
         assert isinstance(process.run_on("application", lock.release), LockLostError)
         assert lock.owned()
+
+
+def test_closed_generator_releases_a_lock_that_its_block_has_acquired_again(process):
+    lock = process.cache_lock()
+    rows = stream(lock)
+    lock.release()
+    lock.acquire()
+    rows.close()
+    assert not lock.locked()

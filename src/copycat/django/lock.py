@@ -105,7 +105,9 @@ class CacheLock:
         try:
             own = getattr(self.local, "abandon", None)
             is_held_by_caller = own is not None and own.alive
-            if is_held_by_caller or not is_closing_generator():
+            unreleased = self._oldest_unreleased  # the block may have called `release` and then `acquire`
+            is_reacquired = unreleased is not None and unreleased.token == getattr(self.local, "token", None)
+            if is_held_by_caller or is_reacquired or not is_closing_generator():
                 self.release()
         finally:
             abandon()  # does nothing if `release` has sent its command
