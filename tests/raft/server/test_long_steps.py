@@ -1,6 +1,8 @@
 """Tests that a member of a cluster keeps its role and its sessions while it pickles a large state."""
 
 import asyncio
+from dataclasses import replace
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -18,6 +20,8 @@ from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.loop import Host
 from copycat.util.long_steps import StepTimer
+from copycat_trials.seeds.run import run_seed
+from copycat_trials.seeds.settings import Settings
 from tests.raft.server.test_state_checks import checked
 from tests.raft.server.test_state_repairs import by_role, deploy, driver, repairs
 from tests.seeds import seeds
@@ -326,6 +330,130 @@ def test_stale_read_waits_for_the_pickler_only_if_it_addresses_a_users_class(mon
         await stop(holder)
 
     simulate(scenario, resources=[OLD])
+
+
+def record_threads(monkeypatch, cluster, name):
+    """Return a list that receives "dump" or "trial" for each step that a member gives to a thread."""
+    runner = driver(cluster, name).long_steps
+    start = runner.start
+    started = []
+
+    def record(step, *others):
+        if has_started := start(step, *others):
+            started.append(getattr(step.work, "__name__", "trial"))
+        return has_started
+
+    monkeypatch.setattr(runner, "start", record)
+    return started
+
+
+@pytest.mark.parametrize(
+    ("history", "expected"),
+    [
+        ("quick snapshot", []),
+        ("quick start", []),
+        ("nothing", ["dump", "trial"]),
+        ("slow dump", ["dump", "trial"]),
+        ("slow trial", ["trial"]),
+        ("slow start", ["dump", "trial"]),
+        ("slow dump and repair", ["dump", "trial"]),
+    ],
+)
+def test_measurements_choose_the_thread_of_a_large_attribute(monkeypatch, history, expected):
+    async def scenario(cluster):
+        cluster.invariants.allows_early_snapshots = False
+        bank, holder = await opened(cluster)
+        await stop(holder)
+        leader, name, _ = by_role(cluster)
+        with monkeypatch.context() as patch:
+            if "slow" in history:
+                hook = "on_pickle" if "dump" in history else "on_unpickle"
+                patch.setattr(Ledger, hook, lambda: Host.current().block(0.3))
+            if history != "nothing":
+                await take_snapshot(cluster, name)
+            if "start" in history:
+                await deploy(cluster, name, cls=OLD)
+        if "repair" in history:
+            repair = driver(cluster, name).requests.state_checks.repairs
+            repair.saved_path = "an earlier repair"  # so that no further snapshot measures the dump
+            cluster.nodes[name].host.call(lambda: repair.begin(leader, "it", is_explained=True, changes_builtin=False))
+            await cluster.until(lambda: repair.count, 20, "the repair")
+        started = record_threads(monkeypatch, cluster, name)
+        with monkeypatch.context() as patch:
+            if "slow dump" in history:
+                patch.setattr(Ledger, "on_pickle", lambda: Host.current().block(0.3))
+            await bank.deposit()
+            await cluster.level()
+            await take_snapshot(cluster, name)
+        assert started == expected
+
+    simulate(scenario, resources=[OLD])
+
+
+class Archive(StateMachine, name="test.archive", pickle=True):
+    first: list = []  # noqa: RUF012
+    second: list = []  # noqa: RUF012
+
+    @command
+    def grow(self, count: int) -> None:
+        for _ in range(count):
+            self.first += [bytes(33 << 10), bytes(33 << 10), Ledger()]  # one frame of the pickle
+        self.second = self.first[-1:]
+
+
+@pytest.mark.parametrize(("hook", "expected"), [("on_pickle", ["dump", "trial"]), ("on_unpickle", ["trial"])])
+def test_step_that_has_outgrown_its_measurement_moves_to_the_thread(monkeypatch, hook, expected):
+    async def scenario(cluster):
+        cluster.invariants.allows_early_snapshots = False
+        archive = await (await cluster.client()).create("archive", Archive)
+        await archive.grow(1)
+        await asyncio.sleep(2)
+        leader = cluster.leader()
+        raft = driver(cluster, leader).raft
+        term = raft.term
+        await take_snapshot(cluster, leader)
+        await archive.grow(20)
+        started = record_threads(monkeypatch, cluster, leader)
+        with monkeypatch.context() as patch:
+            patch.setattr(Ledger, hook, lambda: raft.is_in_long_step or Host.current().block(0.1))
+            await take_snapshot(cluster, leader)
+        await asyncio.sleep(1)
+        assert (started, raft.term) == (expected, term)
+        await deploy(cluster, leader, cls=Archive)
+        (host,) = driver(cluster, leader).executor.context.user_defined_hosts.values()
+        assert len(host.machine.first) == 63
+        assert host.machine.second[0] is host.machine.first[-1]
+
+    simulate(scenario, resources=[Archive])
+
+
+def test_calls_are_served_between_the_trials_of_two_resources(monkeypatch):
+    async def scenario(cluster):
+        bank, holder = await opened(cluster)
+        client = await cluster.client()
+        for number in range(5):
+            await (await client.create(f"branch{number}", OLD)).start()
+        slow_down(monkeypatch, cluster, "on_unpickle", 2)
+        began = cluster.now
+        snapshot = take_snapshot(cluster, cluster.leader())
+        while not snapshot.done():
+            await bank.with_timeout(2.5).deposit()
+            await bank.with_timeout(2.5).balance()
+        assert cluster.now > began + 12
+        await snapshot
+        await stop(holder)
+
+    simulate(scenario, resources=[OLD])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", seeds(10, quick=1))
+def test_repairs_under_random_faults_pass_if_every_step_counts_as_slow(monkeypatch, seed):
+    monkeypatch.setattr("copycat.raft.server.long_steps.SLOW_SHARE_OF_ELECTION_TIMEOUT", 0)
+    rng = Random(seed)
+    settings = replace(Settings.draw(rng), bandwidth=0).with_repairs(rng)
+    report = run_seed(seed, seconds=15, settings=settings)
+    assert not report.problems, report
 
 
 @pytest.mark.parametrize("copies_memo", [False, True])
