@@ -5,6 +5,7 @@ Tasks run in Celery's own tracer, against a real member. The worker's pauses and
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from threading import Event
 from types import SimpleNamespace
@@ -25,8 +26,9 @@ celery = pytest.importorskip("celery")
 from celery.app.trace import build_tracer  # noqa: E402
 from celery.beat import ScheduleEntry, Scheduler, SchedulingError  # noqa: E402
 from celery.exceptions import OperationalError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerTerminate  # noqa: E402
+from kombu.exceptions import LimitExceeded  # noqa: E402
 
-from copycat.celery import refusals, role  # noqa: E402
+from copycat.celery import deferred_states, refusals, role  # noqa: E402
 from copycat.celery.consumer import WorkerPool  # noqa: E402
 from copycat.celery.results import ResultMap  # noqa: E402
 
@@ -209,19 +211,32 @@ def test_warm_shutdown_ends_the_wait_only_in_an_outage(app, pauses, monkeypatch,
     assert [each.runbook for each in caplog.records if each.name == refusals.__name__] == ["no_leader", "low_space"]
 
 
-def test_failure_of_a_killed_task_pauses_the_pool_but_not_the_main_loop(app, pauses, make_room):
+def test_waiting_send_leaves_a_connection_for_other_threads(app, pauses, make_room):
+    producers = app.amqp.producer_pool
+    pauses += [lambda: producers.connections.acquire(block=False).release(), make_room]
+    with ExitStack() as other_sends:
+        with suppress(LimitExceeded):
+            for_the_task = producers.connections.acquire()
+            while True:
+                other_sends.enter_context(producers.connections.acquire())
+        for_the_task.release()
+        assert run(app, nothing, {"chain": [app.signature("next")]}).successful()
+
+
+@pytest.mark.parametrize("error", deferred_states.MAIN_LOOP_ERRORS)
+def test_main_loop_defers_a_state_and_only_a_time_limit_pauses_the_pool(app, pauses, make_room, error):
     pool = WorkerPool(None)
     size = SimpleNamespace(max_concurrency=1, num_processes=1)
     pool._worker = SimpleNamespace(controller=size, pool=size, initial_prefetch_count=4, task_buckets={})
     may_make_room = Event()
     pauses += [may_make_room.wait, make_room]
     for _ in range(2):
-        app.backend.mark_as_failure("killed", TimeLimitExceeded(3))
+        app.backend.mark_as_failure(error.__name__, error(3))
     capacity = pool.capacity
     may_make_room.set()
-    while not pool.capacity:
+    while deferred_states._store_by_task_id or not pool.capacity:
         time.sleep(0.01)
-    assert (capacity, app.AsyncResult("killed").state) == (0, "FAILURE")
+    assert (capacity, app.AsyncResult(error.__name__).state) == (0 if error is TimeLimitExceeded else 1, "FAILURE")
 
 
 # -- other writes wait briefly, or not at all --------------------------------------------------------------------------
@@ -267,7 +282,7 @@ def test_writes_outside_a_running_task_do_not_wait(app):
     def error_callback():
         app.backend.mark_as_failure("lost", KeyError())
 
-    for write in (partial(app.backend.mark_as_revoked, "revoked"), error_callback, error_callback.run):
+    for write in (error_callback, error_callback.run):
         with pytest.raises(OverloadedError):
             write()
 

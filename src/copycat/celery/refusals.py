@@ -40,7 +40,7 @@ SMALL_VALUE_BYTES_MAX: Final = 1024
 RESERVE_WRITES_MAX: Final = 10
 """How many writes of one task and purpose may use the reserve of memory. A task that sends more may have filled it."""
 
-_OUTCOMES: Final = (Purpose.RESULT, Purpose.RETRY, Purpose.SUCCESSOR)
+_OUTCOMES: Final = (Purpose.RESULT, Purpose.RETRY, Purpose.SUCCESSOR, Purpose.DEFERRED_STATE)
 _RUNBOOK_BY_REFUSAL_TEXT: Final = {": quota of ": "over_quota", "(memory_limit)": "low_memory", " disk ": "low_space"}
 _OUTAGE_RUNBOOK: Final = "no_leader"
 
@@ -55,6 +55,7 @@ def repeat_until_accepted(
     errors: tuple[type[CopycatError], ...] = TROUBLE,
     is_housekeeping: bool = False,
     purpose: Purpose | None = None,
+    before_pause: Callable[[], None] = lambda: None,
 ) -> T:
     """Call `write`. In a worker or beat, repeat it after `errors` for as long as its purpose allows.
 
@@ -66,6 +67,7 @@ def repeat_until_accepted(
         is_housekeeping: Whether a worker needs the write to keep running, as it needs a declaration. Such a write may
             use the reserve of memory even outside a task.
         purpose: None means the purpose that the call stack shows.
+        before_pause: Called before each pause between attempts.
     """
     began = monotonic()
     wait: _Wait | None = None
@@ -82,6 +84,7 @@ def repeat_until_accepted(
                 is_overdue = timeout is not None and monotonic() >= began + timeout
                 if is_overdue or wait.pause_count >= retries_max or not wait.may_continue(error):
                     raise
+                before_pause()
                 wait.pause(error)
         except SoftTimeLimitExceeded:
             # When the task has an outcome, the limit has nothing left to interrupt, and Celery would drop the write.
@@ -123,7 +126,7 @@ class _Wait:
         if self._may_use_reserve is not None or not _is_lack_of_memory(error):
             return False
         match self._purpose:
-            case Purpose.RESULT | Purpose.RETRY:
+            case Purpose.RESULT | Purpose.RETRY | Purpose.DEFERRED_STATE:
                 self._may_use_reserve = True
             case Purpose.SUCCESSOR | Purpose.TASK_CODE | Purpose.SIGNAL_HANDLER:
                 self._reserve_use.write_counts[self._purpose] += 1

@@ -22,6 +22,7 @@ class Purpose(Enum):
     RESULT = "store the result"
     RETRY = "send the retry"
     SUCCESSOR = "send a successor"  # the next step of a chain, a callback, a chord's body, or a replacement
+    DEFERRED_STATE = "store the state of a revoked or killed task"
     INTERIM_STATE = "store the state STARTED or RETRY"
     TASK_CODE = "finish a call"  # also in hooks such as `on_success`
     SIGNAL_HANDLER = "finish a call in a signal handler"
