@@ -198,6 +198,12 @@ def test_result_waits_for_room_through_a_warm_shutdown_until_a_cold_one(app, pau
         run(app, nothing)
 
 
+def test_pool_process_learns_of_a_cold_shutdown_that_follows_a_warm_one(app, pauses):
+    pauses += [partial(role._on_worker_stopping, how) for how in ("Warm", "Warm", "Cold")]
+    with pytest.raises(WorkerTerminate):
+        run(app, nothing)
+
+
 def test_warm_shutdown_ends_the_wait_only_in_an_outage(app, pauses, monkeypatch, caplog):
     errors = [ConnectError("no contact"), *[OverloadedError(PEER_DISK_FULL_ADVICE)] * 2]
 

@@ -6,6 +6,7 @@ from weakref import WeakKeyDictionary
 
 from celery import signals
 from celery.bootsteps import TERMINATE
+from celery.exceptions import WorkerTerminate
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -19,6 +20,8 @@ _has_queues_option_by_worker: Final["WeakKeyDictionary[WorkController, bool | No
 
 _shutdown_flag = mmap(-1, 1)
 """A byte that a worker sets at its shutdown. Its forked processes share it, because Celery does not tell them."""
+_STOPPING: Final = 1
+_COLD_AFTER_WARM: Final = 2
 
 
 def is_worker_or_beat() -> bool:
@@ -42,6 +45,8 @@ def raise_if_worker_terminates() -> None:
     # The flag is an exit status, so 0 counts as set.
     if state.should_terminate is not None and state.should_terminate is not False:
         state.maybe_shutdown()
+    if _shutdown_flag[0] == _COLD_AFTER_WARM:  # Celery 5.4 then keeps waiting for its processes, and kills none
+        raise WorkerTerminate(1)
 
 
 def has_queues_option(worker: "WorkController") -> bool | None:
@@ -69,8 +74,11 @@ def _on_worker_started(sender: "WorkController", **options: object) -> None:
 
 
 @signals.worker_shutting_down.connect
-def _on_worker_stopping(**options: object) -> None:
-    _shutdown_flag[0] = 1
+def _on_worker_stopping(how: str = "Warm", **options: object) -> None:
+    if not is_worker_stopping():
+        _shutdown_flag[0] = _STOPPING
+    elif how == "Cold":
+        _shutdown_flag[0] = _COLD_AFTER_WARM
 
 
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
