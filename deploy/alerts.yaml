@@ -38,11 +38,15 @@ groups:
           runbook_url: '{{ or $labels.scheme "http" }}://{{ $labels.instance }}/runbooks/low_memory'
 
       # On a large disk, twice the reserve leaves little time, so the trend counts too. 0 means not measured.
+      # The short trend ends before `for` has passed, so that one large copy raises no alert.
       - alert: CopycatDiskNearReserve
         expr: >
           copycat_disk_free_bytes > 0 and copycat_disk_needed_bytes > 0 and (
             copycat_disk_free_bytes < 2 * copycat_disk_needed_bytes
-            or predict_linear((copycat_disk_free_bytes > 0)[30m:1m], 3600) < copycat_disk_needed_bytes
+            or (
+              predict_linear((copycat_disk_free_bytes > 0)[30m:1m], 3600) < copycat_disk_needed_bytes
+              and predict_linear((copycat_disk_free_bytes > 0)[4m:1m], 3600) < copycat_disk_needed_bytes
+            )
           )
         for: 5m # a snapshot has freed the older files by then
         labels: {severity: ticket}

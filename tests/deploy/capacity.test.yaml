@@ -116,3 +116,12 @@ tests:
               runbook: docs/how-to/runbooks.md#items-are-set-aside
               runbook_url: http://a/runbooks/items-are-set-aside
       - {eval_time: 8m, alertname: CopycatItemsSetAside}
+
+  - name: one large copy onto a roomy disk raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'copycat_disk_free_bytes{instance="a:8080"}', values: 20000x30 14000x30}
+      - {series: 'copycat_disk_needed_bytes{instance="a:8080"}', values: 1000x61}
+    alert_rule_test:
+      - {eval_time: 37m, alertname: CopycatDiskNearReserve}
+      - {eval_time: 45m, alertname: CopycatDiskNearReserve}
