@@ -269,6 +269,16 @@ def test_own_call_of_a_task_waits_only_for_the_timeout(app, pauses, where, call)
             run(app, fail, {"errbacks": [inner.s()]})
 
 
+def test_task_with_the_name_of_a_backend_method_gets_the_error_of_its_send(app, pauses):
+    @app.task(bind=True, shared=False, ignore_result=True)
+    def mark_as_done(self):
+        with pytest.raises(OperationalError):
+            app.send_task("next")
+
+    pauses.append(nothing)
+    trace(app.tasks[mark_as_done.name])
+
+
 def test_soft_limit_interrupts_the_own_call_of_a_task(app, pauses, make_room):
     pauses += [exceed_soft_limit, make_room]
     assert isinstance(run(app, lambda _: app.send_task("next")).result, SoftTimeLimitExceeded)

@@ -12,6 +12,9 @@ from traceback import walk_stack
 from types import FrameType
 from typing import TYPE_CHECKING, Final
 
+from celery.backends.base import Backend
+from celery.canvas import Signature
+
 if TYPE_CHECKING:
     from celery.app.task import Context
 
@@ -71,11 +74,23 @@ def find_purpose() -> "tuple[Purpose, Context | None]":
 
 def _find_purpose_in_task(frames: list[FrameType]) -> Purpose:
     """Return the purpose of a write, given the frames between the write and the tracer, innermost first."""
-    names = [each.f_code.co_name for each in frames if _module(each) != _TRACER_MODULE]
+    frames = [each for each in frames if _module(each) != _TRACER_MODULE]
     known = [_PURPOSE_BY_FUNCTION[name] for name in map(_full_name, frames) if name in _PURPOSE_BY_FUNCTION]
-    purpose = known[0] if known else _PURPOSE_BY_TRACER_CALL.get(names[-1], Purpose.TASK_CODE)
+    purpose = known[0] if known else _find_purpose_of_tracer_call(frames[-1])
     # The functions that store a result also send error callbacks, and the body of a chord.
-    return Purpose.SUCCESSOR if purpose is Purpose.RESULT and "apply_async" in names else purpose
+    is_send = any(each.f_code.co_name == "apply_async" for each in frames)
+    return Purpose.SUCCESSOR if purpose is Purpose.RESULT and is_send else purpose
+
+
+def _find_purpose_of_tracer_call(frame: FrameType) -> Purpose:
+    purpose = _PURPOSE_BY_TRACER_CALL.get(frame.f_code.co_name)
+    if purpose is None:
+        return Purpose.TASK_CODE
+    # The tracer also calls the task's function, which may have the same name.
+    is_celery_method = _module(frame) == "celery.app.amqp" or isinstance(
+        frame.f_locals.get("self"), Backend | Signature
+    )
+    return purpose if is_celery_method else Purpose.TASK_CODE
 
 
 def _module(frame: FrameType) -> str | None:
