@@ -270,3 +270,12 @@ def test_importing_a_resource_class_does_not_load_unrelated_packages(name: str, 
     program = f"import sys; from copycat.blocking import open, {name}; sys.exit('copycat.{unused}' in sys.modules)"
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+def test_call_that_is_cancelled_before_its_first_step_leaves_no_unawaited_coroutine() -> None:
+    with blocking.open() as cc:
+        work = cc._bridge.copycat.paths()
+        pending = blocking.Pending(cc._bridge, lambda: work)
+        cc._bridge.wait(lambda: (pending._start_on_loop(), cc._bridge.tasks.cancel_all()))
+
+    assert work.cr_frame is None
