@@ -26,6 +26,7 @@ from copycat.errors import (
     LockLostError,
     NoAnswerError,
     SessionExpiredError,
+    StorageError,
 )
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
@@ -391,3 +392,14 @@ def test_locked_command_does_not_mistake_outage_for_held_lock(place: Location) -
             pytest.raises(NoAnswerError),
         ):
             run()
+
+
+@pytest.mark.parametrize("name", ["load", "aload"])
+def test_session_in_a_directory_that_cannot_be_opened_is_not_taken_for_expired(cache, name) -> None:
+    from copycat.django import sessions
+
+    with patch.object(sessions, "sessions_and_locks_location", return_value=cache._location):
+        session = sessions.SessionStore("a-valid-session-key")
+    with patch.object(Location, "_ensure_open", side_effect=StorageError("no space")), pytest.raises(StorageError):
+        call(session, name)
+    assert session.session_key == "a-valid-session-key"
