@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable
 
 from copycat.util.gate import Gate, new_lock
+from copycat.util.loop_thread import LoopThread
 from copycat.util.open_files import open_protected_from_forks
 from copycat.util.threads import ManagedThread, start_application_thread
 
@@ -99,6 +100,33 @@ def lock_excludes_threads_and_greenlets_while_its_holder_waits() -> None:
     for each in workers:
         each.join()
     assert total == 80
+
+
+def hub_reenters_the_lock_of_its_waiting_greenlet() -> None:
+    lock, has_entered = new_lock(), Gate()
+
+    def handle_signal() -> None:
+        with lock:
+            has_entered.open()
+
+    with lock:
+        gevent.get_hub().loop.run_callback(handle_signal)
+        assert has_entered.wait()
+    start(lock.acquire).join()
+
+
+def interrupted_start_of_a_loop_leaves_no_thread() -> None:
+    def interrupt() -> int:
+        starting = gevent.spawn(LoopThread("copycat-test").start)
+        gevent.sleep(0.05)
+        starting.kill()
+        return os.open(os.devnull, os.O_RDONLY)
+
+    open_protected_from_forks(interrupt)  # meanwhile, the new thread cannot create its hub
+    gevent.sleep(0.05)
+    for each in threading.enumerate():
+        if each.name == "copycat-test":
+            each.join()
 
 
 def children_of_concurrent_forks_can_open_files() -> None:
