@@ -200,8 +200,26 @@ def test_result_waits_for_room_through_a_warm_shutdown_until_a_cold_one(app, pau
 
 def test_pool_process_learns_of_a_cold_shutdown_that_follows_a_warm_one(app, pauses):
     pauses += [partial(role._on_worker_stopping, how) for how in ("Warm", "Warm", "Cold")]
-    with pytest.raises(WorkerTerminate):
+    with pytest.raises(OverloadedError):
         run(app, nothing)
+
+
+def test_cold_shutdown_after_a_warm_one_lets_a_task_handle_its_refusal(app, make_room):
+    def send(_):
+        with pytest.raises(OperationalError):
+            app.send_task("next")
+        make_room()
+
+    for how in ("Warm", "Cold"):
+        role._on_worker_stopping(how)
+    assert run(app, send).state == "SUCCESS"
+
+
+def test_refused_retry_of_a_killed_task_is_not_stored_later(app, monkeypatch):
+    deferred = []
+    monkeypatch.setattr("copycat.celery.results.store_later", lambda *call: deferred.append(call))
+    app.backend.mark_as_retry("killed", celery.exceptions.WorkerLostError())
+    assert not deferred
 
 
 def test_warm_shutdown_ends_the_wait_only_in_an_outage(app, pauses, monkeypatch, caplog):

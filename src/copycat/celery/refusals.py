@@ -19,7 +19,12 @@ from weakref import WeakKeyDictionary
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from copycat.celery.role import is_worker_or_beat, is_worker_stopping, raise_if_worker_terminates
+from copycat.celery.role import (
+    is_cold_after_warm_shutdown,
+    is_worker_or_beat,
+    is_worker_stopping,
+    raise_if_worker_terminates,
+)
 from copycat.celery.write_purpose import Purpose, find_purpose
 from copycat.errors import CopycatError, OverloadedError
 from copycat.plugins import PART_BYTES, TROUBLE, Location, get_call_timeout, request_memory_reserve
@@ -142,6 +147,9 @@ class _Wait:
         is_outage = _runbook_for(error) == _OUTAGE_RUNBOOK
         if is_outage and is_worker_stopping():  # the servers may have stopped for good
             return False
+        if is_cold_after_warm_shutdown():
+            raise_if_worker_terminates()
+            return False  # a pool process must not exit, because Celery would acknowledge its unfinished task
         lacks_reserve = _is_lack_of_memory(error) and not self._may_use_reserve
         call_timeout = get_call_timeout(self._location)
         match self._purpose:

@@ -6,7 +6,6 @@ from weakref import WeakKeyDictionary
 
 from celery import signals
 from celery.bootsteps import TERMINATE
-from celery.exceptions import WorkerTerminate
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -45,8 +44,11 @@ def raise_if_worker_terminates() -> None:
     # The flag is an exit status, so 0 counts as set.
     if state.should_terminate is not None and state.should_terminate is not False:
         state.maybe_shutdown()
-    if _shutdown_flag[0] == _COLD_AFTER_WARM:  # Celery 5.4 then keeps waiting for its processes, and kills none
-        raise WorkerTerminate(1)
+
+
+def is_cold_after_warm_shutdown() -> bool:
+    """Return whether a cold shutdown has followed a warm one. Celery 5.4 then still waits for its processes."""
+    return _shutdown_flag[0] == _COLD_AFTER_WARM
 
 
 def has_queues_option(worker: "WorkController") -> bool | None:
