@@ -228,6 +228,26 @@ def test_only_the_first_substitute_for_the_cancellation_counts_as_cleanup(step):
     run(scenario)
 
 
+def test_each_gathered_task_may_clean_up_after_its_own_timeout():
+    finished = []
+
+    async def consume(seconds):
+        try:
+            await time_out(None)
+        finally:
+            await sleep(seconds)
+            finished.append(seconds)
+
+    async def scenario(cc):
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead():
+                lose_soon(cc)
+                await gather(consume(3), consume(60), return_exceptions=True)
+
+    run(scenario)
+    assert finished == [3, 60]
+
+
 async def start_worker(cc, kind, job):
     """Start a task that runs `job` once, and return the task when the job is running."""
     started = asyncio.Event()

@@ -119,7 +119,8 @@ class LossWatch:
         substitutes: list[BaseException] = [*_only(LostError, causes)]
         if self._seconds_without_error[watched] == 0:
             substitutes += converted
-        return any(each in self._first_substitutes.setdefault(watched, substitutes) for each in substitutes)
+        owner = task if task in self._seconds_without_error else watched  # each task of a `gather` has its own errors
+        return any(each in self._first_substitutes.setdefault(owner, substitutes) for each in substitutes)
 
 
 _watches: Final[WeakValueDictionary[int, LossWatch]] = WeakValueDictionary()  # by the task's id
