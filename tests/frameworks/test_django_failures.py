@@ -27,6 +27,7 @@ from copycat.errors import (
     NoAnswerError,
     SessionExpiredError,
     StorageError,
+    UnknownResourceError,
 )
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
@@ -403,3 +404,13 @@ def test_session_in_a_directory_that_cannot_be_opened_is_not_taken_for_expired(c
     with patch.object(Location, "_ensure_open", side_effect=StorageError("no space")), pytest.raises(StorageError):
         call(session, name)
     assert session.session_key == "a-valid-session-key"
+
+
+@pytest.mark.parametrize("name", ["load", "aload"])
+def test_session_in_a_deleted_map_counts_as_expired(cache, name) -> None:
+    from copycat.django import sessions
+
+    with patch.object(sessions, "sessions_and_locks_location", return_value=cache._location):
+        session = sessions.SessionStore("a-valid-session-key")
+    with patch.object(Location, "_ensure_open", side_effect=UnknownResourceError("deleted")):
+        assert call(session, name) == {}
