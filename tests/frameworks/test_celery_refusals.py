@@ -10,7 +10,9 @@ from functools import partial
 from threading import Event
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
+from weakref import WeakKeyDictionary
 
 import pytest
 
@@ -198,6 +200,14 @@ def test_result_waits_for_room_through_a_warm_shutdown_until_a_cold_one(app, pau
         run(app, nothing)
 
 
+def test_wait_ends_when_the_worker_fails_without_announcing_a_shutdown(app, pauses, monkeypatch):
+    worker = Mock(exitcode=None)
+    monkeypatch.setattr(role, "_has_queues_option_by_worker", WeakKeyDictionary({worker: None}))
+    pauses.append(partial(setattr, worker, "exitcode", 1))
+    with pytest.raises(WorkerTerminate):
+        run(app, nothing)
+
+
 def test_pool_process_learns_of_a_cold_shutdown_that_follows_a_warm_one(app, pauses):
     pauses += [partial(role._on_worker_stopping, how) for how in ("Warm", "Warm", "Cold")]
     with pytest.raises(OverloadedError):
@@ -213,6 +223,14 @@ def test_cold_shutdown_after_a_warm_one_lets_a_task_handle_its_refusal(app, make
     for how in ("Warm", "Cold"):
         role._on_worker_stopping(how)
     assert run(app, send).state == "SUCCESS"
+
+
+def test_refusal_does_not_interrupt_the_main_loop_while_it_stops_the_pool(app, monkeypatch):
+    monkeypatch.setattr("celery.worker.state.should_terminate", 1)
+    for how in ("Warm", "Cold"):
+        role._on_worker_stopping(how)
+    with pytest.raises(OverloadedError):
+        app.backend.mark_as_failure("failed", ValueError())
 
 
 def test_refused_retry_of_a_killed_task_is_not_stored_later(app, monkeypatch):

@@ -147,7 +147,8 @@ class _Wait:
         is_outage = _runbook_for(error) == _OUTAGE_RUNBOOK
         if is_outage and is_worker_stopping():  # the servers may have stopped for good
             return False
-        if is_cold_after_warm_shutdown():
+        # The main loop never waits, and a SystemExit there would interrupt the shutdown of the pool.
+        if is_cold_after_warm_shutdown() and self._purpose is not Purpose.OTHER:
             raise_if_worker_terminates()
             return False  # a pool process must not exit, because Celery would acknowledge its unfinished task
         lacks_reserve = _is_lack_of_memory(error) and not self._may_use_reserve

@@ -6,6 +6,8 @@ from weakref import WeakKeyDictionary
 
 from celery import signals
 from celery.bootsteps import TERMINATE
+from celery.exceptions import WorkerTerminate
+from celery.platforms import EX_FAILURE
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -44,6 +46,11 @@ def raise_if_worker_terminates() -> None:
     # The flag is an exit status, so 0 counts as set.
     if state.should_terminate is not None and state.should_terminate is not False:
         state.maybe_shutdown()
+    # With the thread pool of Celery 5.5 and 5.6, the handler of SIGQUIT fails before it announces the shutdown.
+    exit_statuses = [getattr(worker(), "exitcode", None) for worker in _has_queues_option_by_worker.keyrefs()]
+    has_worker_failed = set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
+    if has_worker_failed:
+        raise WorkerTerminate(EX_FAILURE)
 
 
 def is_cold_after_warm_shutdown() -> bool:
