@@ -3,7 +3,6 @@
 import asyncio
 import errno
 import inspect
-import marshal
 import os
 import signal
 import sys
@@ -11,13 +10,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from signal import Signals
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final
 
 from copycat.util.system import watchdog
 from copycat.util.threads import run_in_new_thread
-
-if TYPE_CHECKING:
-    from importlib.abc import InspectLoader
 
 EXIT_SIGNAL_BASE: Final = 128
 """If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
@@ -154,12 +150,11 @@ class ChildProgram:
 
 
 def _read_watchdog_source() -> str:
-    """Return a Python script that runs the watchdog, and needs none of Copycat's files."""
+    """Return a Python script that runs the watchdog, if possible without any of Copycat's files."""
     try:
         return inspect.getsource(watchdog)
     except OSError:  # only .pyc files are installed
-        code = cast("InspectLoader", watchdog.__spec__.loader).get_code(watchdog.__name__)
-        return f"import marshal; exec(marshal.loads(bytes.fromhex('{marshal.dumps(code).hex()}')))"
+        return f"import runpy; runpy.run_path({os.path.realpath(watchdog.__file__)!r}, run_name='__main__')"
 
 
 # These are read at import, because a deployment may replace the installation during the wait for the lock.
