@@ -225,6 +225,19 @@ def test_cold_shutdown_after_a_warm_one_lets_a_task_handle_its_refusal(app, make
     assert run(app, send).state == "SUCCESS"
 
 
+@pytest.mark.parametrize(("should_terminate", "exitcode"), [(1, None), (None, 1)])
+def test_cold_shutdown_lets_a_thread_handle_its_refusal(app, make_room, monkeypatch, should_terminate, exitcode):
+    def send(_):
+        with pytest.raises(OperationalError):
+            app.send_task("next")
+        make_room()
+
+    worker = Mock(exitcode=exitcode)
+    monkeypatch.setattr(role, "_has_queues_option_by_worker", WeakKeyDictionary({worker: None}))
+    monkeypatch.setattr("celery.worker.state.should_terminate", should_terminate)
+    assert run(app, send).state == "SUCCESS"
+
+
 def test_refusal_does_not_interrupt_the_main_loop_while_it_stops_the_pool(app, monkeypatch):
     monkeypatch.setattr("celery.worker.state.should_terminate", 1)
     for how in ("Warm", "Cold"):

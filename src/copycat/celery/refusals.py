@@ -23,6 +23,7 @@ from copycat.celery.role import (
     is_cold_after_warm_shutdown,
     is_worker_or_beat,
     is_worker_stopping,
+    is_worker_terminating,
     raise_if_worker_terminates,
 )
 from copycat.celery.write_purpose import Purpose, find_purpose
@@ -147,9 +148,10 @@ class _Wait:
         is_outage = _runbook_for(error) == _OUTAGE_RUNBOOK
         if is_outage and is_worker_stopping():  # the servers may have stopped for good
             return False
-        # The main loop never waits, and a SystemExit there would interrupt the shutdown of the pool.
-        if is_cold_after_warm_shutdown() and self._purpose is not Purpose.OTHER:
-            raise_if_worker_terminates()
+        if is_worker_terminating() or is_cold_after_warm_shutdown():
+            # A SystemExit elsewhere would abort a task that can handle the error, or the shutdown of the pool.
+            if self._purpose in _OUTCOMES:
+                raise_if_worker_terminates()
             return False  # a pool process must not exit, because Celery would acknowledge its unfinished task
         lacks_reserve = _is_lack_of_memory(error) and not self._may_use_reserve
         call_timeout = get_call_timeout(self._location)
@@ -171,7 +173,6 @@ class _Wait:
 
     def pause(self, error: CopycatError) -> None:
         """Sleep until the next attempt, and log the reason once a minute."""
-        raise_if_worker_terminates()
         if monotonic() >= self._next_log_at:
             self._next_log_at = monotonic() + LOG_INTERVAL_SECONDS
             runbook = _runbook_for(error)

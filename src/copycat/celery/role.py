@@ -39,17 +39,24 @@ def is_worker_stopping() -> bool:
     return bool(_shutdown_flag[0])
 
 
-def raise_if_worker_terminates() -> None:
-    """During a cold shutdown, raise Celery's SystemExit, which acknowledges nothing. Celery cannot kill a thread."""
+def is_worker_terminating() -> bool:
+    """Return whether a cold shutdown has begun in this process."""
     from celery.worker import state  # a program that only sends tasks need not import the worker
 
     # The flag is an exit status, so 0 counts as set.
     if state.should_terminate is not None and state.should_terminate is not False:
-        state.maybe_shutdown()
+        return True
     # With the thread pool of Celery 5.5 and 5.6, the handler of SIGQUIT fails before it announces the shutdown.
     exit_statuses = [getattr(worker(), "exitcode", None) for worker in _has_queues_option_by_worker.keyrefs()]
-    has_worker_failed = set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
-    if has_worker_failed:
+    return set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
+
+
+def raise_if_worker_terminates() -> None:
+    """During a cold shutdown, raise Celery's SystemExit, which acknowledges nothing. Celery cannot kill a thread."""
+    from celery.worker import state
+
+    if is_worker_terminating():
+        state.maybe_shutdown()
         raise WorkerTerminate(EX_FAILURE)
 
 
