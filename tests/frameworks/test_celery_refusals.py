@@ -3,6 +3,7 @@
 Tasks run in Celery's own tracer, against a real member. The worker's pauses and its clock are scripted.
 """
 
+import logging
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -366,6 +367,26 @@ def test_signal_handler_does_not_wait(app):
     finally:
         celery.signals.task_prerun.disconnect(audit)
     assert refused
+
+
+@pytest.mark.parametrize("process", ["worker", "beat"])
+def test_log_handler_that_sends_a_task_does_not_wait(app, pauses, make_room, monkeypatch, process):
+    records = []
+
+    class Forwarder(logging.Handler):
+        def emit(self, record):
+            records.append(record)
+            assert len(records) == 1, "the handler's send has logged its own wait"
+            with pytest.raises(OperationalError):
+                app.send_task("alert")
+
+    monkeypatch.setattr(refusals._log, "handlers", [Forwarder()])
+    pauses.append(make_room)
+    if process == "worker":
+        assert run(app, nothing).successful()
+    else:
+        Scheduler(app, lazy=True).apply_async(ScheduleEntry("report", "report", schedule=1, app=app))
+    assert len(records) == 1
 
 
 def test_beat_waits_except_for_the_quota_of_one_queue(app, place, pauses, make_room):

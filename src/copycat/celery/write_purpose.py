@@ -28,20 +28,21 @@ class Purpose(Enum):
     DEFERRED_STATE = "store the state of a revoked or killed task"
     INTERIM_STATE = "store the state STARTED or RETRY"
     TASK_CODE = "finish a call"  # also in hooks such as `on_success`
-    SIGNAL_HANDLER = "finish a call in a signal handler"
+    SIGNAL_HANDLER = "finish a call in a signal handler"  # or in a log handler
     SCHEDULE = "send a scheduled task"
     OTHER = "write"  # in the worker's main loop, or in a thread that runs no task
 
 
 _TRACER_MODULE: Final = "celery.app.trace"
-_SEND_SIGNAL: Final = "celery.utils.dispatch.signal.Signal.send"
+_HANDLER_CALLERS: Final = frozenset({"celery.utils.dispatch.signal.Signal.send", "logging.Logger.handle"})
+"""The functions that call signal handlers and log handlers. A wait is logged, so a log handler's wait would recurse."""
 
 _PURPOSE_BY_FUNCTION: Final = {
     "celery.app.task.Task.retry": Purpose.RETRY,
     "celery.app.task.Task.replace": Purpose.SUCCESSOR,
     "celery.app.builtins.add_unlock_chord_task.<locals>.unlock_chord": Purpose.RESULT,
     "celery.canvas.Signature.__call__": Purpose.TASK_CODE,  # an error callback that Celery calls directly
-    _SEND_SIGNAL: Purpose.SIGNAL_HANDLER,
+    **dict.fromkeys(_HANDLER_CALLERS, Purpose.SIGNAL_HANDLER),
     # In the solo pool, the handler of SIGQUIT runs on top of the task's stack.
     "celery.apps.worker._shutdown_handler.<locals>._handle_request": Purpose.OTHER,
 }
@@ -65,7 +66,7 @@ def find_purpose() -> "tuple[Purpose, Context | None]":
     tracers = [each for each in frames if _module(each) == _TRACER_MODULE and each.f_code.co_name == "trace_task"]
     request = tracers[-1].f_locals.get("task_request") if tracers else None
     if request is None or request.is_eager:
-        is_in_beat = "celery.beat" in map(_module, frames) and _SEND_SIGNAL not in map(_full_name, frames)
+        is_in_beat = "celery.beat" in map(_module, frames) and _HANDLER_CALLERS.isdisjoint(map(_full_name, frames))
         return Purpose.SCHEDULE if is_in_beat else Purpose.OTHER, None
     if len(tracers) > 1:  # the task runs another task with `apply`
         return Purpose.TASK_CODE, request
