@@ -389,6 +389,19 @@ def test_log_handler_that_sends_a_task_does_not_wait(app, pauses, make_room, mon
     assert len(records) == 1
 
 
+def test_refused_sent_event_neither_waits_nor_fails_the_task(app, place, make_room):
+    make_room()
+    app.conf.task_send_sent_event = True
+    with app.connection() as connection:
+        channel = connection.default_channel
+        channel.exchange_declare("celeryev", "topic", durable=True)
+        channel.queue_declare("monitor")
+        channel.queue_bind("monitor", "celeryev", "#")
+    place.handle("celery/queue/monitor/filler", DistributedMap).put(0, bytes(20_000))
+    place.copycat.access.set_quota(path="celery/queue/monitor", size_bytes=10_000)
+    assert run(app, nothing, {"callbacks": [app.signature("next")]}).successful()
+
+
 def test_beat_waits_except_for_the_quota_of_one_queue(app, place, pauses, make_room):
     send = partial(Scheduler(app, lazy=True).apply_async, ScheduleEntry("report", "report", schedule=1, app=app))
     place.copycat.access.set_quota(path=f"celery/queue/{app.conf.task_default_queue}", entries=1)

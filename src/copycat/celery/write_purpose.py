@@ -29,11 +29,13 @@ class Purpose(Enum):
     INTERIM_STATE = "store the state STARTED or RETRY"
     TASK_CODE = "finish a call"  # also in hooks such as `on_success`
     SIGNAL_HANDLER = "finish a call in a signal handler"  # or in a log handler
+    EVENT = "send an event"  # which must not wait, because Celery holds a lock that other sends need
     SCHEDULE = "send a scheduled task"
     OTHER = "write"  # in the worker's main loop, or in a thread that runs no task
 
 
 _TRACER_MODULE: Final = "celery.app.trace"
+_PUBLISH_EVENT: Final = "celery.events.dispatcher.EventDispatcher.publish"
 _HANDLER_CALLERS: Final = frozenset({"celery.utils.dispatch.signal.Signal.send", "logging.Logger.handle"})
 """The functions that call signal handlers and log handlers. A wait is logged, so a log handler's wait would recurse."""
 
@@ -42,6 +44,7 @@ _PURPOSE_BY_FUNCTION: Final = {
     "celery.app.task.Task.replace": Purpose.SUCCESSOR,
     "celery.app.builtins.add_unlock_chord_task.<locals>.unlock_chord": Purpose.RESULT,
     "celery.canvas.Signature.__call__": Purpose.TASK_CODE,  # an error callback that Celery calls directly
+    _PUBLISH_EVENT: Purpose.EVENT,
     **dict.fromkeys(_HANDLER_CALLERS, Purpose.SIGNAL_HANDLER),
     # In the solo pool, the handler of SIGQUIT runs on top of the task's stack.
     "celery.apps.worker._shutdown_handler.<locals>._handle_request": Purpose.OTHER,
@@ -67,6 +70,8 @@ def find_purpose() -> "tuple[Purpose, Context | None]":
     request = tracers[-1].f_locals.get("task_request") if tracers else None
     if request is None or request.is_eager:
         is_in_beat = "celery.beat" in map(_module, frames) and _HANDLER_CALLERS.isdisjoint(map(_full_name, frames))
+        if is_in_beat and _PUBLISH_EVENT in map(_full_name, frames):
+            return Purpose.EVENT, None
         return Purpose.SCHEDULE if is_in_beat else Purpose.OTHER, None
     if len(tracers) > 1:  # the task runs another task with `apply`
         return Purpose.TASK_CODE, request
