@@ -25,6 +25,7 @@ import psutil
 from copycat import blocking
 from copycat.errors import LockLostError
 from copycat.plugins import Location, get_generation
+from copycat.shared.opening import import_server
 from copycat.testing.processes import free_ports
 from copycat.web import Collector
 from copycat.web.overview import ClientBackend
@@ -153,6 +154,7 @@ def find_growth(before):
     return {kind: growth for kind, growth in (count_all() - before).items() if growth >= ROUNDS - 1}
 
 
+import_server()  # otherwise a background thread imports these modules at some point between the counts
 with closing(globals()[ending]()) as rounds:
     for _ in range(WARM_UP_ROUNDS):
         next(rounds)
