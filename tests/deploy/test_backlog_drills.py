@@ -69,8 +69,8 @@ else:
 class SmallDisks(Scene):
     """Three servers whose free space is a chosen size minus the size of their files."""
 
-    def __init__(self, home: Path, **mebibytes: int) -> None:
-        super().__init__(home, ["--free-space-min", "32"])
+    def __init__(self, home: Path, reserve: int = 32, **mebibytes: int) -> None:
+        super().__init__(home, ["--free-space-min", str(reserve)])
         for name, size in mebibytes.items():
             self.resize(name, size)
 
@@ -196,7 +196,8 @@ async def test_low_space_of_the_leader_lets_a_backlog_drain_after_the_first_step
 
 
 async def test_low_space_of_all_members_ends_with_a_smaller_reserve(tmp_path: Path) -> None:
-    async with started(SmallDisks(tmp_path, a=60, b=60, c=60)) as scene, backlog(scene, "low_space"):
+    # The reserve must have room for snapshots of the backlog, which a restart can make due.
+    async with started(SmallDisks(tmp_path, 128, a=156, b=156, c=156)) as scene, backlog(scene, "low_space"):
         Runbook("low_space").follow("with a smaller `--free-space-min`")
         await restart_each(scene, "--free-space-min", "4")
 
