@@ -1,0 +1,90 @@
+"""Tests that prefetching consumers take turns, and that a large prefetch count is cheap while the queues are empty."""
+
+import asyncio
+
+import pytest
+from kombu.utils.scheduling import cycle_by_name
+
+from copycat.celery.consumer import Consumer, MessageOutcome, WorkerPool
+from copycat.celery.queues import Queue
+from copycat.testing.simulator.cluster import simulate
+from tests.coordination.test_queue_selection import count_commands
+
+MESSAGE = {"body": "", "properties": {"delivery_info": {}}}
+
+
+async def start_consumer(cluster, names, prefetch):
+    """Return a consumer that acknowledges nothing, and the list of its messages."""
+    cc, received = await cluster.client(), []
+    consumer = Consumer(
+        lambda _, message: received.append(message),
+        lambda error: pytest.fail(repr(error)),
+        attempts=5,
+        get_pool=lambda: WorkerPool(None),
+        claim_report=None,
+        get_parts=None,
+        on_lost_body=None,
+    )
+    for name in names:
+        consumer.consume(name, [await cc.create(name, Queue)], cycle_by_name("priority")())
+    consumer.set_prefetch_limit(prefetch)
+    consumer.request_messages()
+    return consumer, received
+
+
+def acknowledge_all(consumer, received):
+    while received:
+        consumer.settle(received.pop()["properties"]["delivery_tag"], MessageOutcome.REMOVED)
+
+
+@pytest.mark.parametrize("names", ["a a a", "ab ab ab", "a ab cba"])
+def test_idle_consumers_take_turns_although_one_has_worked_off_a_backlog(names):
+    async def scenario(cluster):
+        queue = await (await cluster.client()).create("a", Queue)
+        await queue.put_all([MESSAGE] * 12)
+        consumers = []
+        for each in names.split():
+            consumers.append(await start_consumer(cluster, each, prefetch=16))
+            await asyncio.sleep(1)
+            acknowledge_all(*consumers[-1])
+        for _ in range(6):
+            await queue.put(MESSAGE)
+            await asyncio.sleep(0.1)
+        assert [len(received) for _, received in consumers] == [2, 2, 2]
+        for consumer, _ in consumers:
+            await consumer.close()
+
+    simulate(scenario, members=1)
+
+
+def test_the_cost_of_a_message_does_not_grow_with_the_prefetch_count(monkeypatch):
+    async def scenario(cluster):
+        cc, counts = await cluster.client(), count_commands(monkeypatch)
+        consumer, received = await start_consumer(cluster, "abc", prefetch=4000)
+        for name in "abcabc":
+            await asyncio.sleep(0.2)
+            await (await cc.create(name, Queue)).put(MESSAGE)
+        await asyncio.sleep(0.2)
+        assert len(received) == 6
+        assert counts.total() < 50
+        await consumer.close()
+
+    simulate(scenario, members=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("names", ["a", "ba"])
+@pytest.mark.parametrize("outage_seconds", [0, 40])
+def test_a_backlog_fills_the_prefetch_count_in_few_round_trips(names, outage_seconds):
+    async def scenario(cluster):
+        await (await (await cluster.client()).create("a", Queue)).put_all([MESSAGE] * 700)
+        consumer, received = await start_consumer(cluster, names, prefetch=300)
+        await asyncio.sleep(0.6)
+        assert len(received) == 300
+        cluster.later(outage_seconds, cluster.pause("a"))
+        acknowledge_all(consumer, received)
+        await asyncio.sleep(outage_seconds + 10)
+        assert len(received) == 300
+        await consumer.close()
+
+    simulate(scenario, members=1)
