@@ -14,7 +14,16 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.log import PreallocationJob
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import decode_records
-from tests.io.storage.helpers import DIRECTORY, all_blocks, append, flush, make_disk, next_block, open_log
+from tests.io.storage.helpers import (
+    DIRECTORY,
+    all_blocks,
+    append,
+    chain_checksum_at,
+    flush,
+    make_disk,
+    next_block,
+    open_log,
+)
 
 
 def make_logs() -> list[BaseLog]:
@@ -62,13 +71,13 @@ def test_term_is_available_at_every_index_and_chain_hash_only_at_block_ends(log:
     first = append(log, b"one", count=2, term=3)
     second = append(log, b"two", count=2, term=5)
     assert [log.term_at(index) for index in range(5)] == [0, 3, 3, 5, 5]
-    assert (log.chain_checksum_at(0), log.chain_checksum_at(2), log.chain_checksum_at(4)) == (
+    assert (chain_checksum_at(log, 0), chain_checksum_at(log, 2), chain_checksum_at(log, 4)) == (
         0,
         first.chain,
         second.chain,
     )
     with pytest.raises(LogError):
-        log.chain_checksum_at(1)
+        chain_checksum_at(log, 1)
     with pytest.raises(LogError):
         log.term_at(5)
 
@@ -131,7 +140,7 @@ def test_old_blocks_are_read_from_disk_across_segments_and_generations() -> None
     assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks]
     for block in blocks:
         assert log.read(block.last_index, block.last_index, 1) == [block]
-        assert log.chain_checksum_at(block.last_index) == block.chain
+        assert chain_checksum_at(log, block.last_index) == block.chain
         assert log.term_at(block.first_index) == block.term
     log.truncate_after(blocks[3].last_index)
     assert (log.last_time, log.last_chain_checksum) == (blocks[3].time, blocks[3].chain)

@@ -16,6 +16,7 @@ from tests.io.storage.helpers import (
     all_blocks,
     append,
     base_after,
+    chain_checksum_at,
     header_at,
     make_disk,
     open_log,
@@ -251,7 +252,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         assert log.first_index == log.base.index + 1
         assert log.last_index == self.model.last_index
         assert log.base.index <= log.durable_index <= log.last_index
-        assert (log.term_at(log.base.index), log.chain_checksum_at(log.base.index)) == (log.base.term, log.base.chain)
+        assert (log.term_at(log.base.index), chain_checksum_at(log, log.base.index)) == (log.base.term, log.base.chain)
 
     @precondition(lambda self: self.log.last_index > self.log.base.index)
     @rule(place=st.floats(0, 1))
@@ -259,7 +260,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         blocks = all_blocks(self.log)
         block = blocks[int(place * (len(blocks) - 1))]
         assert self.log.read(block.last_index, block.last_index, 1) == [block]
-        assert self.log.chain_checksum_at(block.last_index) == block.chain
+        assert chain_checksum_at(self.log, block.last_index) == block.chain
         assert self.log.term_at(block.first_index) == block.term
 
 

@@ -15,6 +15,7 @@ from tests.io.storage.helpers import (
     DIRECTORY,
     all_blocks,
     append,
+    chain_checksum_at,
     flush,
     make_disk,
     open_log,
@@ -65,7 +66,7 @@ def test_read_before_the_first_index_raises_invariant_error(log: BaseLog) -> Non
 
 
 def test_term_at_and_chain_at_reject_indices_outside_the_log(log: BaseLog) -> None:
-    assert (log.term_at(0), log.term_at(10), log.chain_checksum_at(0), log.chain_checksum_at(10)) == (
+    assert (log.term_at(0), log.term_at(10), chain_checksum_at(log, 0), chain_checksum_at(log, 10)) == (
         0,
         1,
         0,
@@ -75,9 +76,9 @@ def test_term_at_and_chain_at_reject_indices_outside_the_log(log: BaseLog) -> No
         with pytest.raises(LogError, match=f"index {index} is outside the log, which ends at 10"):
             log.term_at(index)
         with pytest.raises(LogError, match=f"index {index} does not end a block"):
-            log.chain_checksum_at(index)
+            chain_checksum_at(log, index)
     with pytest.raises(LogError, match="index 3 does not end a block"):
-        log.chain_checksum_at(3)
+        chain_checksum_at(log, 3)
 
 
 def test_blocks_info_lists_the_metadata_of_every_block(log: BaseLog) -> None:

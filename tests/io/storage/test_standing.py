@@ -20,6 +20,7 @@ from tests.io.storage.helpers import (
     all_blocks,
     append,
     base_after,
+    chain_checksum_at,
     flush,
     make_disk,
     newest_segment,
@@ -84,7 +85,7 @@ def test_discard_before_drops_only_whole_blocks_below_the_index(log: BaseLog) ->
         assert log.base == (base_after(blocks[kept - 1]) if kept else EMPTY_LOG_BASE)
         assert all_blocks(log) == blocks[kept:]
         assert [info[0] for info in log.iter_block_info()] == [block.first_index for block in blocks[kept:]]
-    assert (log.term_at(8), log.chain_checksum_at(8), log.term_at(9)) == (4, blocks[3].chain, 5)
+    assert (log.term_at(8), chain_checksum_at(log, 8), log.term_at(9)) == (4, blocks[3].chain, 5)
     assert (log.last_index, log.durable_index, log.last_chain_checksum) == (16, 16, blocks[-1].chain)
 
 
@@ -96,8 +97,8 @@ def test_accessing_a_discarded_index_raises_a_compacted_error(log: BaseLog) -> N
         lambda: log.read_records(1, 16, 1),
         lambda: log.term_at(7),
         lambda: log.term_at(0),
-        lambda: log.chain_checksum_at(6),
-        lambda: log.chain_checksum_at(0),
+        lambda: chain_checksum_at(log, 6),
+        lambda: chain_checksum_at(log, 0),
     ):
         with pytest.raises(LogError, match="was compacted: the log begins at 9, after a snapshot"):
             use()
@@ -237,7 +238,7 @@ def test_reset_drops_all_blocks_and_advances_durable_index_to_the_new_base(log: 
     log.reset(FAR)
     assert (log.base, log.first_index, log.last_index, log.durable_index) == (FAR, 101, 100, 100)
     assert (log.last_term, log.last_chain_checksum, log.last_time, log.unflushed_bytes) == (7, 4711, 9_000, 0)
-    assert (log.term_at(100), log.chain_checksum_at(100), all_blocks(log)) == (7, 4711, [])
+    assert (log.term_at(100), chain_checksum_at(log, 100), all_blocks(log)) == (7, 4711, [])
     assert list(log.iter_block_info()) == []
     with pytest.raises(LogError, match="term 6, the log has reached 7"):
         log.append(next_block(log, term=6))

@@ -8,6 +8,10 @@ from copycat.raft.core.membership_log import quorum_size, quorum_value
 from copycat.raft.core.progress import BYTES_PER_MS_MIN, INITIAL_BYTES_PER_MS, FlowControl, Progress
 
 
+def available_bytes(flow):
+    return max(0, flow.window_bytes - flow.in_transit_bytes)
+
+
 @pytest.fixture
 def streaming() -> Progress:
     """A member that has accepted an append, and has two more of 100 bytes on the way."""
@@ -110,7 +114,7 @@ class Way:
                 if number > self.flow.acknowledged_round:  # else its disk was slow, and a later round has been answered
                     self.longest = max(self.longest, self.now - sent)
                     self.flow.record_response(number, self.now - sent, self.now, TRANSIT)
-            while self.flow.available_bytes > 0:
+            while available_bytes(self.flow) > 0:
                 self._send(self.block)
             if self.now % 100 == 0:
                 self._send(0)
@@ -183,14 +187,14 @@ def test_bandwidth_estimate_recovers_after_a_brief_delay() -> None:
 def test_large_block_uses_the_whole_send_window() -> None:
     flow = FlowControl()
     flow.record_append(1_000_000, 1, 0, confirm=True)
-    assert flow.available_bytes == 0
+    assert available_bytes(flow) == 0
 
 
 def test_other_traffic_counts_as_in_flight_until_the_next_append_response() -> None:
     flow = FlowControl()
-    room = flow.available_bytes
+    room = available_bytes(flow)
     flow.record_other_traffic(50_000)
-    assert flow.available_bytes == room - 50_000
+    assert available_bytes(flow) == room - 50_000
     flow.record_append(0, 1, 0, confirm=True)
     assert flow.in_transit_bytes > 50_000
     flow.record_response(1, 45, 45, TRANSIT)
@@ -212,4 +216,4 @@ def test_heartbeats_alone_never_fill_the_send_window() -> None:
     flow = FlowControl(bytes_per_ms=BYTES_PER_MS_MIN)
     for round in range(10):
         flow.record_append(0, round, 100 * round, confirm=True)
-    assert flow.available_bytes > 0
+    assert available_bytes(flow) > 0

@@ -362,16 +362,6 @@ class BaseLog:
             raise self._out_of_range_error(index)
         return self._term_by_index.value_at(index)
 
-    def chain_checksum_at(self, index: int) -> int:
-        """Return the running checksum of the log at `index`, which is 0 for index 0.
-
-        Raises:
-            LogError: If `index` is neither the last index of a block nor the log's base.
-        """
-        if index == self.last_index:
-            return self.last_chain_checksum
-        return self._header_of_block_ending_at(index).chain
-
     def mark_committed(self, index: int) -> None:
         """Mark the entries up to `index` as committed, so that truncating them is an error.
 

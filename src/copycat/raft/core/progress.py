@@ -160,11 +160,6 @@ class FlowControl(Struct):
             int(bytes_per_ms * (self._queueing_delay_max_ms + self.idle_rtt_ms)), SMALL_MESSAGE_BYTES
         )
 
-    @property
-    def available_bytes(self) -> int:
-        """The number of bytes that can be sent now without delaying later messages for too long."""
-        return max(0, self.window_bytes - self.in_transit_bytes)
-
 
 class Progress(Struct, kw_only=True):
     """The leader's view of how much of the log one follower has, and of the appends in flight to it.
