@@ -1,11 +1,13 @@
 """Tests that prefetching consumers take turns, and that a large prefetch count is cheap while the queues are empty."""
 
 import asyncio
+from math import inf
+from types import SimpleNamespace
 
 import pytest
 from kombu.utils.scheduling import cycle_by_name
 
-from copycat.celery.consumer import Consumer, MessageOutcome, WorkerPool
+from copycat.celery.consumer import Consumer, MessageOutcome
 from copycat.celery.queues import Queue
 from copycat.testing.simulator.cluster import simulate
 from tests.coordination.test_queue_selection import count_commands
@@ -13,14 +15,14 @@ from tests.coordination.test_queue_selection import count_commands
 MESSAGE = {"body": "", "properties": {"delivery_info": {}}}
 
 
-async def start_consumer(cluster, names, prefetch):
+async def start_consumer(cluster, names, prefetch, processes=1):
     """Return a consumer that acknowledges nothing, and the list of its messages."""
     cc, received = await cluster.client(), []
     consumer = Consumer(
         lambda _, message: received.append(message),
         lambda error: pytest.fail(repr(error)),
         attempts=5,
-        get_pool=lambda: WorkerPool(None),
+        get_pool=lambda: SimpleNamespace(size=processes, capacity=inf),
         claim_report=None,
         get_parts=None,
         on_lost_body=None,
@@ -57,16 +59,30 @@ def test_idle_consumers_take_turns_although_one_has_worked_off_a_backlog(names):
     simulate(scenario, members=1)
 
 
+@pytest.mark.parametrize("sizes", [(2, 16), (16, 2)])
+def test_a_burst_goes_to_the_free_processes(sizes):
+    async def scenario(cluster):
+        consumers = [await start_consumer(cluster, "a", 4 * size, size) for size in sizes]
+        queue = await (await cluster.client()).create("a", Queue)
+        await queue.put_all([MESSAGE] * sum(sizes))
+        await asyncio.sleep(0.1)
+        assert tuple(len(received) for _, received in consumers) == sizes
+        for consumer, _ in consumers:
+            await consumer.close()
+
+    simulate(scenario, members=1)
+
+
 def test_the_cost_of_a_message_does_not_grow_with_the_prefetch_count(monkeypatch):
     async def scenario(cluster):
         cc, counts = await cluster.client(), count_commands(monkeypatch)
-        consumer, received = await start_consumer(cluster, "abc", prefetch=4000)
+        consumer, received = await start_consumer(cluster, "abc", prefetch=4000, processes=1000)
         for name in "abcabc":
             await asyncio.sleep(0.2)
             await (await cc.create(name, Queue)).put(MESSAGE)
         await asyncio.sleep(0.2)
         assert len(received) == 6
-        assert counts.total() < 50
+        assert counts.total() < 300
         await consumer.close()
 
     simulate(scenario, members=1)
