@@ -146,6 +146,13 @@ SPECIAL_CONDITION_PREDICATES: dict[str, Callable[["Settings"], bool]] = {
 RARELY_POSSIBLE_FAULTS = ("rot", "wipe", "join", "remove", "change-vote")
 """The faults whose preconditions are seldom met. To compensate, twice as many seeds enable them."""
 
+ALL_FAULTS_SEED_INTERVAL = 12
+"""One of this many consecutive seeds enables all GENERAL_FAULTS, and injects them frequently.
+
+Most other seeds are dedicated to a few faults. By chance alone, a general fault would occur in less than a tenth of
+them, and some ranges of seeds would hardly test it.
+"""
+
 WORKLOADS_PER_SEED = 4
 """The number of standard workloads in a seed. Running all of them would take twice as long and find fewer bugs."""
 STABLE_LEADER_SECONDS = 5.0
@@ -216,7 +223,8 @@ class Settings:
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
         """Return the random settings that `seed` determines."""
-        drawn = cls.draw(Random(f"{seed}/settings"))
+        has_all_faults = (seed + 1) % ALL_FAULTS_SEED_INTERVAL == 0
+        drawn = cls.draw(Random(f"{seed}/settings"), has_all_faults=has_all_faults)
         rng = Random(f"{seed}/repairs")
         if rng.random() < REPAIR_SEED_FRACTION and not drawn.bandwidth:  # seeds with narrow links are too rare to spare
             return drawn.with_repairs(rng)
@@ -230,7 +238,7 @@ class Settings:
         return drawn.with_long_scans(rng) if rng.random() < LONG_SCAN_SEED_FRACTION else drawn
 
     @classmethod
-    def draw(cls, rng: Random) -> "Settings":
+    def draw(cls, rng: Random, *, has_all_faults: bool = False) -> "Settings":
         """Draw random settings for the cluster, the standard workloads and the faults."""
         election = rng.choice((300, 500, 1000, 2000))
         beats = rng.choice((3, 5, 8))  # heartbeats per election timeout
@@ -256,6 +264,11 @@ class Settings:
             ),
             work=tuple(sorted(rng.sample(list(STANDARD_WORKLOADS), WORKLOADS_PER_SEED))),
         )
+        if has_all_faults:
+            drawn = replace(
+                drawn, members=max(3, drawn.members), fault_pause=0.5, fault_length=1.0, faults=GENERAL_FAULTS
+            )
+            return drawn._with_random_conditions(rng)
         kind = rng.random()
         if kind < DUAL_LEADER_SEED_FRACTION:
             drawn = drawn._with_dual_leaders(rng)

@@ -11,6 +11,7 @@ import copycat
 from copycat_trials.seeds.knobs import KNOBS, Knob, override_knobs, parse_knobs
 from copycat_trials.seeds.run import Settings
 from copycat_trials.seeds.script import Script, ScriptError, parse
+from copycat_trials.seeds.settings import GENERAL_FAULTS
 
 PACKAGE = Path(copycat.__file__).parent
 
@@ -63,6 +64,15 @@ def test_seeds_draw_default_minimal_and_intermediate_values_for_every_knob() -> 
         values = [each[name] for each in drawn if name in each]
         assert 0 < len(values) < len(drawn), name
         assert min(values) < 1.1 * knob.minimum < max(values), name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [0, 49_000_000])
+def test_a_tenth_of_200_seeds_enable_each_general_fault_on_enough_members(first):
+    drawn = [Settings.of_seed(seed) for seed in range(first, first + 200)]
+
+    for name in GENERAL_FAULTS:
+        assert sum(name in each.faults and each.members >= 3 for each in drawn) >= 20, name
 
 
 def test_knobs_and_intervals_round_trip_through_a_script() -> None:
