@@ -140,6 +140,6 @@ def put_file(disk: FaultyDisk, path: str, data: bytes) -> None:
     disk.sync_directory(DIRECTORY)
 
 
-def chain_checksum_at(log, index):
+def chain_checksum_at(log: BaseLog, index: int) -> int:
     """Return the running checksum at `index`, which must be the last index of a block or the log's base."""
     return log.last_chain_checksum if index == log.last_index else log._header_of_block_ending_at(index).chain
