@@ -88,6 +88,48 @@ def test_partial_update_keeps_which_fields_were_set(fields):
     assert [each.last[0].model_dump(exclude_unset=True) for each in cluster.machines] == [fields] * 2
 
 
+class NestedUpdate(pydantic.BaseModel):
+    title: str | None = None
+    owner: Update | None = None
+
+
+class Request(pydantic.BaseModel):
+    id: int
+    update: NestedUpdate
+
+
+@dataclass
+class Envelope:
+    updates: list[Update]
+
+
+class Updates(pydantic.RootModel[list[Update]]):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (NestedUpdate, NestedUpdate(owner=Update(name="ann"))),
+        (Request, Request(id=1, update=NestedUpdate(title=None, owner=Update()))),
+        (list[Update], [Update(name="ann"), Update(email=None)]),
+        (dict[str, Update], {"b": Update(name=None), "a": Update(email=None)}),
+        (tuple[int, Update], (1, Update(name="ann"))),
+        (Envelope, Envelope([Update(name="ann")])),
+        (Updates, Updates([Update(name="ann")])),
+    ],
+)
+def test_nested_partial_update_keeps_which_fields_were_set(kind, value, caplog):
+    cls, dump = echo(kind), pydantic.TypeAdapter(kind).dump_python
+    cluster = Members(cls, cls)
+    cluster.call(cls.send(value))
+
+    for each in cluster.machines:
+        assert dump(each.last[0], exclude_unset=True) == dump(value, exclude_unset=True)
+    assert [message for message in caplog.messages if "result" not in message] == []
+    cluster.check()
+
+
 @pytest.mark.parametrize("level", [Level.MODELS_IN_MACHINES, Level.PLAIN_MACHINES - 1])
 def test_parameter_accepts_its_default_none_from_the_level_on(level):
     cls = echo(int)
