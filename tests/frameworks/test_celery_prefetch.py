@@ -73,6 +73,24 @@ def test_a_burst_goes_to_the_free_processes(sizes):
     simulate(scenario, members=1)
 
 
+def test_messages_outside_the_pool_leave_its_processes_free():
+    async def scenario(cluster):
+        queue = await (await cluster.client()).create("a", Queue)
+        large, received = await start_consumer(cluster, "a", prefetch=32, processes=8)
+        await queue.put_all([MESSAGE] * 8)
+        await asyncio.sleep(0.1)
+        while received:
+            large.on_delivered(received.pop()["properties"]["delivery_tag"], inf)
+        small, _ = await start_consumer(cluster, "a", prefetch=8, processes=2)
+        await asyncio.sleep(0.1)
+        await queue.put_all([MESSAGE] * 8)
+        await asyncio.sleep(0.1)
+        assert len(received) == 8
+        await asyncio.gather(large.close(), small.close())
+
+    simulate(scenario, members=1)
+
+
 def test_the_cost_of_a_message_does_not_grow_with_the_prefetch_count(monkeypatch):
     async def scenario(cluster):
         cc, counts = await cluster.client(), count_commands(monkeypatch)
@@ -101,6 +119,25 @@ def test_a_backlog_fills_the_prefetch_count_in_few_round_trips(names, outage_sec
         acknowledge_all(consumer, received)
         await asyncio.sleep(outage_seconds + 10)
         assert len(received) == 300
+        await consumer.close()
+
+    simulate(scenario, members=1)
+
+
+@pytest.mark.slow
+def test_polls_that_time_out_in_an_outage_keep_the_order_of_the_queue():
+    async def scenario(cluster):
+        queue = await (await cluster.client()).create("a", Queue)
+        await queue.put_all([{**MESSAGE, "body": number} for number in range(80)])
+        consumer, received = await start_consumer(cluster, "a", prefetch=20, processes=20)
+        await asyncio.sleep(0.5)
+        cluster.crash("a")
+        consumer.set_prefetch_limit(80)  # the pool is full, so this starts polls
+        acknowledge_all(consumer, received)  # the free processes add waiting requests behind them
+        await asyncio.sleep(3)
+        cluster.start("a")
+        await asyncio.sleep(5)
+        assert [each["body"] for each in received] == [*range(20, 80)]
         await consumer.close()
 
     simulate(scenario, members=1)
