@@ -1,0 +1,38 @@
+"""Tests of edits and serializers on servers that run one state machine, without resources."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from copycat.io.serializer import Serializer
+from tests.raft.client.loops import virtual
+from tests.raft.server.cluster import Cluster, add
+
+
+@pytest.mark.parametrize("followers_totals", [(0, 10), (10, 20)])
+@virtual
+async def test_members_that_compute_other_data_are_repaired(followers_totals):
+    async with Cluster(faulty=True, check_interval=1) as cluster:
+        client = await cluster.client()
+        cluster.machines["b"].total, cluster.machines["c"].total = followers_totals
+        for _ in range(8):
+            await add(client, 1)
+            await asyncio.sleep(1)
+
+        assert [each.failure for each in cluster.servers.values()] == [None] * 3
+        assert [each.driver.executor.machines.hosts[0].machine.total for each in cluster.servers.values()] == [8] * 3
+
+
+@dataclass
+class Money:
+    cents: int
+
+
+@virtual
+async def test_server_warns_only_of_registered_types_that_it_stores(caplog):
+    serializer = Serializer().register(Money, id=2000)
+    async with Cluster(1, faulty=True, serializer=Serializer()), Cluster(1, serializer=serializer):
+        assert "cannot decode" not in caplog.text
+    async with Cluster(1, faulty=True, serializer=serializer):
+        assert "cannot decode the types of this server's serializer (Money)" in caplog.text
