@@ -19,6 +19,7 @@ from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock
 from copycat.errors import UnknownResourceError
+from copycat.etcd.store import EtcdStore
 from copycat.io.storage import Storage
 from copycat.io.storage.segment import segment_file_name
 from copycat.io.transport.local import LocalTransport
@@ -324,3 +325,14 @@ async def test_restore_warns_of_an_id_that_a_removed_replacement_may_have_had_in
 
     assert status == 0
     assert re.findall(r"(\S+) was removed from the old cluster", capsys.readouterr().err) == reused
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resource", [EtcdStore, Users])
+async def test_restore_warns_that_the_leases_of_etcd_clients_return(resource, tmp_path, capsys):
+    async with CopycatReplica(STANDALONE_MEMBER, [STANDALONE_MEMBER], transport=LocalTransport()) as cc:
+        await cc.create("etcd", resource)
+        await cc.backup(tmp_path / "backup")
+
+    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "data")]) == 0
+    assert ("patronictl remove" in capsys.readouterr().err) == (resource is EtcdStore)

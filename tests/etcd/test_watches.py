@@ -113,6 +113,21 @@ def test_watch_from_a_compacted_revision_is_cancelled_with_the_compact_revision(
     on_a_gateway(scenario)
 
 
+@pytest.mark.slow
+def test_deletion_that_exceeds_the_history_cancels_watches_with_a_warning(caplog):
+    async def scenario(etcd):
+        for number in range(12):
+            await etcd.post("kv/put", key=text(f"b{number}"), value=text("x" * 750_000))
+        async with etcd.stream(WATCH, create()) as stream:
+            assert await stream.result() == {"created": True}
+            await asyncio.sleep(1)
+            await etcd.post("kv/deleterange", key=B, range_end=Z)
+            assert (await stream.result())["canceled"]
+
+    on_a_gateway(scenario)
+    assert caplog.text.count("the watches of etcd's clients are cancelled") == 1
+
+
 def test_watch_cancelled_while_replaying_history_sends_only_one_cancel_response() -> None:
     async def scenario(etcd: Caller) -> None:
         await put(etcd, A, A, A)
