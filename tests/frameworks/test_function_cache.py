@@ -276,6 +276,17 @@ async def test_functions_with_one_qualified_name_need_names(memoize: Any) -> Non
     assert (await double(5), await multiplier(3, name="triple")(5)) == (10, 15)
 
 
+async def test_cell_of_a_notebook_can_run_again_and_be_edited(memoize):
+    notebook = {"__name__": "__main__", "memoize": memoize, "calls": []}
+    for step in (1, 1, 2):
+        exec(f"@memoize()\nasync def load(x: int) -> int:\n    calls.append(x)\n    return x + {step}", notebook)
+        assert await notebook["load"](10) == 10 + step
+
+    assert notebook["calls"] == [10, 10]
+    with pytest.raises(ConfigurationError, match="give each a name="):
+        exec("for _ in range(2):\n    @memoize()\n    async def other() -> int: ...", notebook)
+
+
 def test_module_can_be_reloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "reloaded.py").write_text(
         "import copycat\n"
