@@ -46,16 +46,8 @@ RUNS = (
     PublishedRun("cache", "--rounds 3", 2.25),
     PublishedRun("calls", "--rounds 5", 3.0),
     PublishedRun("takeover", "--rounds 3", 1.0),
-    # These are shown only in benchmarks/results/README.md.
+    # This one is shown only in benchmarks/results/README.md.
     PublishedRun("gateway", "--rounds 3 --seconds 1", 3.0),
-    PublishedRun("reads", "--rounds 3 --seconds 1", 2.0),
-    PublishedRun("latency", "--rounds 3 --seconds 1", 1.25),
-    PublishedRun("topics", "--rounds 3 --seconds 1", 1.25),
-    PublishedRun("ratios", "--rounds 3 --seconds 1", 2.5),
-    PublishedRun("large_state", "--rounds 3", 7.0),
-    PublishedRun("cache_growth", "--rounds 3", 3.75),
-    PublishedRun("scale", "--rounds 3", 7.0),
-    PublishedRun("sustained", "--rounds 1", 7.5),  # a round has ten million puts
 )
 
 

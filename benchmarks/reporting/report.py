@@ -22,8 +22,8 @@ PAGE_HEADER = """\
 # Benchmarks
 
 The results of `make bench`; see [how to measure](../../docs/reference/performance.md#measure-your-own). Compare
-figures within a table, not between tables or machines. *Ceiling* is a [minimal baseline](../ceiling.py): the lowest
-cost of a replicated write in Python, without elections, sessions or snapshots.
+figures within a table, not between tables or machines. *Ceiling* is a [minimal baseline](../ceiling.py): a
+replicated write in Python, without elections, sessions or snapshots.
 
 A ratio is computed within each round, and its table shows the median and the range over the rounds. That median can
 differ from the quotient of the two results above it, because their medians may come from different rounds.
