@@ -235,6 +235,8 @@ class StateRepairs:
         cause = "The members have run different code" if repair.is_explained else "No edit of the class explains that"
         if not repair.is_explained:
             cause += ". A common cause is a dict or a list that is filled from a set: iterate over sorted(the_set)"
+            if not self._driver.executor.has_users_types:
+                cause = "An edited command of a server with machine= needs a new version, and must be deterministic"
         text = (
             f"{self._driver.raft.member_id} has replaced its state with that of {repair.leader} at index "
             f"{self._driver.executor.applied_index}, because they differed in {repair.difference}. {cause}"
