@@ -95,6 +95,24 @@ tests:
               runbook: docs/how-to/runbooks.md#low_space
               runbook_url: http://a/runbooks/low_space
 
+  - name: a follower that can store no entries is a page
+    interval: 1m
+    input_series:
+      - {series: 'copycat_problem{instance="a", problem="low_space"}', values: "1x9"}
+      - {series: 'copycat_role{instance="a", role="leader"}', values: "0x9"}
+      - {series: 'copycat_disk_free_bytes{instance="a"}', values: "100x4 31x4"}
+      - {series: 'copycat_disk_needed_bytes{instance="a"}', values: "128x9"}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: CopycatCannotWrite}
+      - eval_time: 8m
+        alertname: CopycatCannotWrite
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a, problem: low_space}
+            exp_annotations:
+              summary: "a: low_space, and writes are refused or wait"
+              runbook: docs/how-to/runbooks.md#low_space
+              runbook_url: http://a/runbooks/low_space
+
   - name: items that are set aside raise one alert for each queue, and a member without a leader is ignored
     interval: 1m
     input_series:

@@ -613,3 +613,26 @@ def test_failed_free_space_query_is_logged_and_retried(caplog: pytest.LogCapture
 
 def test_memory_disk_reports_ample_free_space() -> None:
     assert MemoryDisk().free_space(".") > 1024 * MARK
+
+
+@pytest.mark.slow
+def test_clients_of_a_full_follower_move_on_and_get_their_locks():
+    async def scenario(cluster):
+        holder, _ = await opened(cluster)
+        await (held := await holder.create("lock", DistributedLock)).lock()
+
+        async def take_turn(cc):
+            async with await cc.create("lock", DistributedLock):
+                pass
+
+        waiters = [asyncio.create_task(take_turn(await cluster.client())) for _ in range(8)]
+        await asyncio.sleep(1)
+        followers = {name: node.server.driver for name, node in cluster.nodes.items() if name != cluster.leader()}
+        full = next(name for name, driver in followers.items() if driver.requests.event_delivery._cursors)
+        fill(cluster, full, left=MARK // 8)
+        await asyncio.sleep(A_LOOK)
+        await held.unlock()
+        await asyncio.wait_for(asyncio.gather(*waiters), 20)
+        fill(cluster, full, left=8 * MARK)
+
+    simulate(scenario, storage=STORAGE, seed=8)
