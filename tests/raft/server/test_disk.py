@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from random import Random
 from typing import Any
 from zlib import crc32
 
@@ -616,10 +617,21 @@ def test_memory_disk_reports_ample_free_space() -> None:
 
 
 @pytest.mark.slow
-def test_clients_of_a_full_follower_move_on_and_get_their_locks():
+@pytest.mark.parametrize("lacks_snapshot", [False, True])
+def test_clients_of_a_full_follower_move_on_and_get_their_locks(lacks_snapshot):
     async def scenario(cluster):
         holder, _ = await opened(cluster)
         await (held := await holder.create("lock", DistributedLock)).lock()
+        full = next(name for name in cluster.nodes if name != cluster.leader())
+        if lacks_snapshot:
+            cluster.crash(full)
+            blobs = await holder.create("blobs", DistributedMap)
+            for key in range(12):
+                await blobs.put(key, Random(key).randbytes(MARK // 4))
+                await asyncio.sleep(0.5)
+            fill(cluster, full, left=2 * MARK)
+            cluster.start(full)
+            await asyncio.sleep(3)
 
         async def take_turn(cc):
             async with await cc.create("lock", DistributedLock):
@@ -627,12 +639,11 @@ def test_clients_of_a_full_follower_move_on_and_get_their_locks():
 
         waiters = [asyncio.create_task(take_turn(await cluster.client())) for _ in range(8)]
         await asyncio.sleep(1)
-        followers = {name: node.server.driver for name, node in cluster.nodes.items() if name != cluster.leader()}
-        full = next(name for name, driver in followers.items() if driver.requests.event_delivery._cursors)
-        fill(cluster, full, left=MARK // 8)
+        if not lacks_snapshot:
+            fill(cluster, full, left=MARK // 8)
         await asyncio.sleep(A_LOOK)
         await held.unlock()
         await asyncio.wait_for(asyncio.gather(*waiters), 20)
-        fill(cluster, full, left=8 * MARK)
+        fill(cluster, full, left=64 * MARK)
 
-    simulate(scenario, storage=STORAGE, seed=8)
+    simulate(scenario, storage={**STORAGE, "snapshot_log_size": 32 * KIBIBYTE}, seed=8)

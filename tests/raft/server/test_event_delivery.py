@@ -130,6 +130,15 @@ def test_events_are_sent_once_on_the_connection_of_their_session(stage: Stage) -
     assert sent(pipe) == [(0, [3, 5]), (5, [8])]
 
 
+def test_local_clients_are_not_sent_to_other_servers(stage):
+    stage.session()
+    client, pipe = stage.client()
+    client.is_local = True
+    stage.delivery.bind(1, client)
+
+    assert (stage.delivery.disconnect_clients(), pipe.frames) == (0, [])
+
+
 def test_new_connection_receives_all_unacknowledged_events(stage: Stage) -> None:
     session = stage.session()
     old, old_pipe = stage.client()

@@ -451,6 +451,7 @@ def on_snapshot_receive_failed(raft: Raft, role: Follower, event: SnapshotReceiv
     """
     if role.incoming_snapshot is not None and role.incoming_snapshot.snapshot == event.snapshot:
         role.incoming_snapshot = None
+        role.failed_snapshot_index = event.snapshot.index
 
 
 def on_snapshot_received(raft: Raft, role: Follower, event: SnapshotReceived) -> None:
