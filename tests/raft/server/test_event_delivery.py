@@ -136,7 +136,7 @@ def test_local_clients_are_not_sent_to_other_servers(stage):
     client.is_local = True
     stage.delivery.bind(1, client)
 
-    assert (stage.delivery.disconnect_clients(), pipe.frames) == (0, [])
+    assert (stage.delivery.disconnect_clients(keeps_local=True), pipe.frames) == (0, [])
 
 
 def test_new_connection_receives_all_unacknowledged_events(stage: Stage) -> None:
