@@ -32,10 +32,10 @@ FOUND = {
     "A scanning leader forgets that a session is closing": 0,
     "A scanning leader acknowledges keep-alives early at any level": 9,
     "An overflow ends a session at once": 0,
-    "A state check ignores the lineages": 0,
+    "A state check ignores the lineages": 9,
     "A repair discards the entries after its snapshot": 0,
     "A repair ignores a snapshot whose entries are committed": 0,
-    "A leader that needs a repair after a transaction evicts no session": 73,
+    "A leader that needs a repair after a transaction evicts no session": 56,
 }
 """Of each kind one that its seed finds within a few seconds."""
 
