@@ -30,7 +30,7 @@ def home(request: HttpRequest) -> HttpResponse:
         visits = place.handle("visits", blocking.DistributedCounter)
         return HttpResponse(f"visit {visits.add()}\n")
     except (*TROUBLE, ClosedError) as error:  # `error.outcome` says whether a retry is safe
-        place.tell("the counter is unavailable", error)  # logs once for each outage
+        place.tell("the counter is unavailable", error)  # logs once, until a call succeeds
         return HttpResponse("unavailable\n", status=503)
 
 
