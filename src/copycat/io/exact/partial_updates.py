@@ -15,7 +15,9 @@ def is_partial_update(cls: Any) -> bool:
 
 
 def remove_unset_fields(value: Any, form: Any, depth_max: float) -> bool:
-    """Remove the unset fields of the partial updates in `value` from `form`, and return whether there were any.
+    """Remove the fields that pydantic models left unset from an encoded value, and return whether any was removed.
+
+    Only models without required fields are affected.
 
     Args:
         form: The dicts and lists as which `value` is encoded. The caller must check that they still decode to `value`.
