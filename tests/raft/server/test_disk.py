@@ -647,3 +647,29 @@ def test_clients_of_a_full_follower_move_on_and_get_their_locks(lacks_snapshot):
         fill(cluster, full, left=64 * MARK)
 
     simulate(scenario, storage={**STORAGE, "snapshot_log_size": 32 * KIBIBYTE}, seed=8)
+
+
+def test_client_that_reaches_only_a_full_follower_loses_no_lock_and_no_call(monkeypatch):
+    async def scenario(cluster):
+        full = next(name for name in cluster.nodes if name != cluster.leader())
+
+        def pinned_client(members, **options):
+            return CopycatClient([each for each in members if each.id == full], discover=False, **options)
+
+        with monkeypatch.context() as patch:
+            patch.setattr("copycat.testing.simulator.cluster.CopycatClient", pinned_client)
+            cc = await cluster.client(session_timeout=1)
+        states = set()
+        cc.on_state_change(lambda state: states.add(state.name))
+        numbers = await cc.create("numbers", DistributedMap)
+        async with await cc.create("lock", DistributedLock) as held:
+            fill(cluster, full, left=MARK // 8)
+            for number in range(300):
+                await numbers.put("last", number)
+                assert await numbers.get("last") == number
+                await asyncio.sleep(0.1)
+            assert not held.lost
+        assert states == {"SUSPENDED", "CONNECTED"}
+        fill(cluster, full, left=64 * MARK)
+
+    simulate(scenario, storage=STORAGE)
