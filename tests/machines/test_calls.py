@@ -108,7 +108,7 @@ class Updates(pydantic.RootModel[list[Update]]):
 
 
 @pytest.mark.parametrize(
-    ("kind", "value"),
+    ("inner_kind", "inner"),
     [
         (NestedUpdate, NestedUpdate(owner=Update(name="ann"))),
         (Request, Request(id=1, update=NestedUpdate(title=None, owner=Update()))),
@@ -119,7 +119,9 @@ class Updates(pydantic.RootModel[list[Update]]):
         (Updates, Updates([Update(name="ann")])),
     ],
 )
-def test_nested_partial_update_keeps_which_fields_were_set(kind, value, caplog):
+def test_nested_partial_update_keeps_which_fields_were_set(inner_kind, inner, caplog):
+    kind = pydantic.create_model("Outer", __module__=__name__, inner=(inner_kind | None, None))
+    value = kind(inner=inner)
     cls, dump = echo(kind), pydantic.TypeAdapter(kind).dump_python
     cluster = Members(cls, cls)
     cluster.call(cls.send(value))
@@ -128,6 +130,18 @@ def test_nested_partial_update_keeps_which_fields_were_set(kind, value, caplog):
         assert dump(each.last[0], exclude_unset=True) == dump(value, exclude_unset=True)
     assert [message for message in caplog.messages if "result" not in message] == []
     cluster.check()
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"), [(list[Update], [Update(name="ann")]), (Request, Request(id=1, update=NestedUpdate()))]
+)
+def test_partial_update_inside_another_argument_is_sent_whole_with_a_warning(kind, value, caplog):
+    cls, dump = echo(kind), pydantic.TypeAdapter(kind).dump_python
+    cluster = Members(cls)
+    cluster.call(cls.send(value))
+
+    assert dump(cluster.machines[0].last[0], exclude_unset=True) == dump(value)
+    assert any("exclude_unset" in message and "result" not in message for message in caplog.messages)
 
 
 @pytest.mark.parametrize("level", [Level.MODELS_IN_MACHINES, Level.PLAIN_MACHINES - 1])

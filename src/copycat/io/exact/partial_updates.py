@@ -17,7 +17,7 @@ def is_partial_update(cls: Any) -> bool:
 def remove_unset_fields(value: Any, form: Any, depth_max: float) -> bool:
     """Remove the fields that pydantic models left unset from an encoded value, and return whether any was removed.
 
-    Only models without required fields are affected.
+    Only models without required fields are affected, and only their fields that default to None.
 
     Args:
         form: The dicts and lists as which `value` is encoded. The caller must check that they still decode to `value`.
