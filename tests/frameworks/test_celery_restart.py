@@ -24,10 +24,13 @@ from copycat.testing.processes import clean_environment, free_ports
 from copycat.util.waiting import Backoff
 from tests.forked import Popen
 from tests.frameworks.redis_server import RedisServer
-from tests.frameworks.test_celery_broker_against_redis import SOON, Messaging, command, compare, outcome
 
 celery = pytest.importorskip("celery")
 kombu = pytest.importorskip("kombu")
+pytest.importorskip("redis")  # without it, the next module is skipped before it has defined these names
+
+from tests.frameworks.test_celery_broker_against_redis import SOON, Messaging, command, compare, outcome  # noqa: E402
+
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
 
 OUTAGE_SECONDS = float(os.environ.get("CELERY_OUTAGE_SECONDS", "2"))
