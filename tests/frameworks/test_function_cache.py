@@ -276,7 +276,16 @@ async def test_functions_with_one_qualified_name_need_names(memoize: Any) -> Non
     assert (await double(5), await multiplier(3, name="triple")(5)) == (10, 15)
 
 
-async def test_cell_of_a_notebook_can_run_again_and_be_edited(memoize):
+def test_console_of_a_package_refuses_a_second_definition_instead_of_returning_old_results(memoize, monkeypatch):
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", importlib.machinery.ModuleSpec("asyncio.__main__", None))
+    console = {"__name__": "__main__", "memoize": memoize}
+    exec("@memoize()\nasync def load() -> int: return 1", console)
+    with pytest.raises(ConfigurationError, match="give each a name="):
+        exec("@memoize()\nasync def load() -> int: return 2", console)
+
+
+async def test_cell_of_a_notebook_can_run_again_and_be_edited(memoize, monkeypatch):
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)
     notebook = {"__name__": "__main__", "memoize": memoize, "calls": []}
     for step in (1, 1, 2):
         exec(f"@memoize()\nasync def load(x: int) -> int:\n    calls.append(x)\n    return x + {step}", notebook)
