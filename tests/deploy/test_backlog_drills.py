@@ -190,7 +190,7 @@ async def test_low_space_of_the_leader_lets_a_backlog_drain_after_the_first_step
             await (await client.get("orders/mail", DistributedQueue)).join()
             runbook.follow("Free 128 MiB or more")
             scene.resize("a", 60 + 128)
-            runbook.follow("Start the member if it has ended")
+            runbook.follow("Restart each member or program that has failed")
             runbook.pass_over("--free-space-min", "If the disk cannot grow")
     assert runbook.steps == []
 

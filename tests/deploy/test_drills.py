@@ -206,7 +206,7 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     )
     runbook.follow("Free 128 MiB or more on the disk that is named")
     cluster.nodes["a"].disk.free_bytes = 128 * MIB
-    runbook.follow("Start the member if it has ended")
+    runbook.follow("Restart each member or program that has failed")
     cluster.start("a")
     await writing
     runbook.pass_over("--free-space-min", "If the disk cannot grow")  # see test_backlog_drills.py
