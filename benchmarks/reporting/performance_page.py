@@ -49,9 +49,9 @@ CLUSTER_TEMPLATE: Final = """\
 | And when the leader freezes? | \
 {failover: leader stopped, a client of any server: median_ms: ,.0f} ms; \
 {failover: leader stopped, a client of any server: worst_ms: ,.0f} ms at worst |
-| What do idle clients cost? | 10,000 take \
-{sessions: idle sessions with a connection each 10,000: percent_leader: .0f} % of the leader's processor, and \
-{sessions: idle sessions with a connection each 10,000: kib_per_session: .1f} KiB of its memory each |
+| What do idle clients cost? | 2,500 take \
+{sessions: idle sessions with a connection each 2,500: percent_leader: .0f} % of the leader's processor, and \
+{sessions: idle sessions with a connection each 2,500: kib_per_session: .1f} KiB of its memory each |
 """
 TAKEOVER_TEMPLATE: Final = """\
 | Writes when the keeper is killed | Time until the next put returns |

@@ -31,6 +31,7 @@ from copycat.raft.inquiry import fetch_member_status
 SESSION_COUNTS = (100, 1_000, 10_000)
 TINY_SESSION_COUNTS = (3,)
 SESSIONS_PER_PROCESS = 2_500
+CONNECTIONS_MAX = 2_500  # with 10,000, the clients and servers together can saturate two cores
 MEASUREMENT_SECONDS_MIN = 10.0  # long enough for several keep-alives from every session
 
 CPU_LEADER = Column("percent_leader", "leader, % of a CPU", 1)
@@ -102,11 +103,12 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
     async def measure_separate_connections() -> Measurements:
         await stack.aclose()  # stop the other cluster, which would compete for the CPUs
         async with cluster_with_idle_sessions(options, separate_connections=True) as idle:
-            return await measure(idle, counts[-1], seconds)
+            return await measure(idle, connections, seconds)
 
     counts = options.full_or_tiny(SESSION_COUNTS, TINY_SESSION_COUNTS)
+    connections = min(counts[-1], CONNECTIONS_MAX)
     async with stack:
-        apart = Case(f"idle sessions with a connection each {counts[-1]:,}", measure_separate_connections)
+        apart = Case(f"idle sessions with a connection each {connections:,}", measure_separate_connections)
         yield Plan([*map(case, counts), apart], start_new_cluster)
 
 
