@@ -176,7 +176,7 @@ class ManagedThread(threading.Thread):
 
 
 class ServingThread(ManagedThread):
-    """A thread that runs Copycat's event loop, or work for it. A blocking call to Copycat from it could deadlock."""
+    """A thread that runs Copycat's event loop or blocking I/O. It could deadlock if it waited for a Copycat call."""
 
     def start(self) -> None:
         self._served_loops = (*served_loops(), running_loop())

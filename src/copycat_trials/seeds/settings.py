@@ -147,7 +147,7 @@ RARELY_POSSIBLE_FAULTS = ("rot", "wipe", "join", "remove", "change-vote")
 """The faults whose preconditions are seldom met. To compensate, twice as many seeds enable them."""
 
 ALL_FAULTS_SEED_INTERVAL = 12
-"""The interval between the seeds that enable all GENERAL_FAULTS, and inject them frequently.
+"""Every Nth simulation seed enables all GENERAL_FAULTS and injects them frequently, where N is this number.
 
 Most other seeds are dedicated to a few faults. By chance alone, a general fault would occur in less than a tenth of
 them, and some ranges of seeds would hardly test it.
