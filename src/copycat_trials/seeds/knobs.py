@@ -76,7 +76,7 @@ KNOBS: Final = {
     "sorted-keys": Knob("SORT_BATCH_KEYS", ("collections.watched_machine",)),
     "page-changes": Knob("PAGE_CHANGES_MAX", ("resource.state",)),
     "result-part-bytes": Knob("RESULTS_PART_BYTES", ("raft.protocol.entries", "raft.machine.executor"), 16),
-    "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery",), 64),
+    "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery", "raft.server.event_relay"), 64),
 }
 
 KNOB_LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)
