@@ -12,5 +12,5 @@ def send_invoices(run: PeriodicRun) -> None:
 
 
 if __name__ == "__main__":  # a process pool in the job imports this file again
-    with blocking.open("data/", shared=True) as cc:
+    with blocking.open("~/shop-data", shared=True) as cc:  # a path that outlasts deployments
         cc.run_periodic("billing", send_invoices, cron="0 3 * * *", timezone="Europe/Rome")

@@ -24,5 +24,5 @@ def schedule(term: Term) -> None:
     scheduler.shutdown()
 
 
-with blocking.open("data/", shared=True) as cc:
+with blocking.open("~/shop-data", shared=True) as cc:  # a path that outlasts deployments
     cc.create("scheduler", DistributedLeaderElection).keep(schedule)

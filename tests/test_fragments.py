@@ -33,7 +33,6 @@ ELSEWHERE: Final = {
     "docs/how-to/limit-rates.md": "tests/frameworks",
     "docs/how-to/run-on-one-worker.md": "lines of examples that tests/process runs; one line names hosts",
     "docs/how-to/run-a-periodic-job.md": "tests/frameworks/test_periodic_page.py",
-    "docs/ways-to-run.md": "names hosts",
     "docs/tutorial.md": "names hosts and servers",
     "docs/topics/logging.md": "changes how this process logs",
 }
@@ -73,7 +72,7 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
             known |= {each: getattr(module, each) for each in dir(module)}  # also what is loaded at its first use
         known |= {each.__name__: each for each in IMPORTED}
         known |= {"Bank": bank, "Color": Order, "cc": cc, "order": Order(), "orders": orders}
-        known |= {"User": User, "show": print, "users": users}
+        known |= {"User": User, "show": print, "users": users, "supervisor": copycat.Supervisor(tmp_path)}
         for page in PAGES:
             if name(page) not in ELSEWHERE and not name(page).startswith(INTERNAL) and page != GROWING:
                 names = dict(known)

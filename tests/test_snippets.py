@@ -95,10 +95,7 @@ async def test_snippets_on_resource_pages_run(page: str, deeds: set[str]) -> Non
 
 
 @pytest.mark.long
-async def test_documented_console_example_admits_only_administrator(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+async def test_documented_console_example_admits_only_administrator(home: Path) -> None:
     (program,) = blocks(ROOT / "docs" / "how-to" / "use-the-console.md")
     names: dict[str, Any] = {}
     exec(program, names)
@@ -107,10 +104,13 @@ async def test_documented_console_example_admits_only_administrator(
     async def logged_in(scope: dict[str, Any], receive: Any, send: Any) -> None:
         await app({**scope, "session": {"user": "admin"}}, receive, send)
 
-    async with names["lifespan"](app):
-        refused, page = await ask(app, "/copycat/"), await ask(logged_in, "/copycat/")
+    for _ in range(2):
+        assert (await ask(logged_in, "/copycat/resources.json")).status == 503
+        async with names["lifespan"](app):
+            await names["supervisor"].opened(timeout=None)
+            refused, page = await ask(app, "/copycat/"), await ask(logged_in, "/copycat/resources.json")
 
-    assert (refused.status, page.status) == (403, 200)
+        assert (refused.status, page.status) == (403, 200)
 
 
 class Store:

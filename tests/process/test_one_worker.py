@@ -62,13 +62,14 @@ class Story:
 async def told(program: Program, directory: Path) -> Story:
     """Start it, wait until two workers are there, kill the one that works, and see who goes on."""
     story = Story()
+    sessions = 4 if program.count == 1 else 2  # the supervisor of a web server's worker has two
     reader, output = os.pipe()
     lines = asyncio.StreamReader()
     environment = clean_environment()
-    for file in EXAMPLES.glob("*.py"):  # some keep their data beside themselves
+    for file in EXAMPLES.glob("*.py"):
         shutil.copy(file, directory)
     environment["PYTHONPATH"] = os.pathsep.join([str(directory), environment.get("PYTHONPATH", "")])
-    environment["HOME"] = str(directory)  # gunicorn opens a socket there
+    environment["HOME"] = str(directory)  # for the data, and gunicorn's socket
     command = [sys.executable, *program.command]
     processes = [
         await asyncio.create_subprocess_exec(
@@ -91,7 +92,7 @@ async def told(program: Program, directory: Path) -> Story:
 
     try:
         async with asyncio.timeout(PATIENCE_SECONDS):
-            while await next_worker() and len(os.listdir(directory / "data" / LAST_WILLS_DIRECTORY)) < 2:
+            while await next_worker() and len([*directory.glob(f"*data/{LAST_WILLS_DIRECTORY}/*")]) < sessions:
                 pass
             first = await next_worker()
             os.kill(first, signal.SIGKILL)

@@ -48,7 +48,7 @@ def test_edited_job_runs_after_reload_and_never_in_reloader_parent(server: str, 
     with subprocess.Popen(
         [sys.executable, *arguments],
         cwd=tmp_path,
-        env=clean_environment() | {"PORT": "0"},
+        env=clean_environment() | {"PORT": "0", "HOME": str(tmp_path)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -144,6 +144,7 @@ class ShopCampaign:
         self._log_path = directory / "log"
         # A coalescing job may skip runs, which would hide a run that is lost.
         source = (EXAMPLES / "shop.py").read_text(encoding="utf-8").replace("coalesce=True", "coalesce=False")
+        source = source.replace('"~/shop-data"', repr(str(directory / "data")))
         (directory / "shop.py").write_text(source, encoding="utf-8")
         command = [sys.executable, "-m", "uvicorn", "shop:app", "--app-dir", str(directory), "--no-access-log"]
         command += ["--host", "127.0.0.1", "--port", str(self._port), "--workers", str(WORKERS)]

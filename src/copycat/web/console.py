@@ -31,6 +31,7 @@ from copycat.errors import (
     PermissionDeniedError,
     SerializationError,
     TooLargeError,
+    UnavailableError,
     UnknownResourceError,
 )
 from copycat.io.http import (
@@ -48,6 +49,7 @@ from copycat.io.http import (
 from copycat.periodic.status import list_jobs
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
+from copycat.supervision import SupervisorBase
 from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
@@ -84,7 +86,7 @@ class Console:
     """An ASGI application that shows a cluster in a browser: `app.mount("/copycat", Console(cc))`.
 
     Args:
-        cc: A Copycat from `copycat` or `copycat.blocking`, which may be opened later, or a RaftServer.
+        cc: A Copycat from `copycat` or `copycat.blocking`, which may be opened later; a `Supervisor`; or a RaftServer.
         allow: Decides whether a request is allowed. It is called with the request's ASGI scope and the name of an
             action, or None for read-only access, and may be a coroutine function. By default, only callers on this host
             have access.
@@ -96,9 +98,21 @@ class Console:
     """
 
     def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
-        self._backend = create_backend(cc)
+        self._source = cc
+        # A supervisor has no Copycat yet, and another one after each start.
+        self._backend_by_copycat = {} if isinstance(cc, SupervisorBase) else {cc: create_backend(cc)}
         self._allow_callback = allow
         self._actions_enabled = acts
+
+    @property
+    def _backend(self) -> ConsoleBackend:
+        try:
+            cc = self._source._require_copycat() if isinstance(self._source, SupervisorBase) else self._source
+        except UnavailableError as error:
+            raise HttpError(503, str(error)) from error
+        if cc not in self._backend_by_copycat:
+            self._backend_by_copycat = {cc: create_backend(cc)}
+        return self._backend_by_copycat[cc]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one ASGI request."""

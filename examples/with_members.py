@@ -1,0 +1,51 @@
+"""One of three instances, each a member of the cluster. On the first host:
+
+MEMBER=a MEMBERS=a=h1:5001,b=h2:5001,c=h3:5001 uvicorn with_members:app
+"""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import FastAPI, Request, Response
+
+import copycat
+from copycat.collections import DistributedMap
+from copycat.errors import ClosedError, NotYetSupportedError, UnknownResourceTypeError
+from copycat.plugins import TROUBLE
+
+MEMBER = os.environ["MEMBER"]
+supervisor = copycat.Supervisor(f"~/shop-{MEMBER}", id=MEMBER, members=os.environ["MEMBERS"], tls=f"{MEMBER}.pem")
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    async with supervisor:
+        yield
+
+
+async def refuse(request: Request, error: Exception) -> Response:
+    return Response(status_code=503)  # a write may still take effect
+
+
+UNAVAILABLE = (*TROUBLE, ClosedError, NotYetSupportedError, UnknownResourceTypeError)  # outages and deployments
+app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys(UNAVAILABLE, refuse))
+
+
+@app.post("/flags/{name}")
+async def set_flag(name: str, on: bool) -> None:
+    cc = await supervisor.opened()
+    flags = await cc.create("flags", DistributedMap[str, bool], timeout=3)
+    await flags.put(name, on, timeout=3)
+
+
+@app.get("/readyz")
+async def readiness() -> Response:
+    health = await supervisor.health()
+    return Response(status_code=200 if health.ready else 503)
+
+
+@app.get("/livez")
+async def liveness() -> Response:
+    health = await supervisor.health()
+    return Response(status_code=200 if health.live else 503)
