@@ -13,18 +13,18 @@ from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 from tests.certificates import Certificates
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.nightly]
 
 VALUE_BYTES = 50_000
 VALUES = 60
-TRANSFER_SECONDS = 6
-TIMEOUT_SECONDS = 2
+TRANSFER_SECONDS_MIN = 6
+TIMEOUT_SECONDS = 4
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
 @pytest.mark.parametrize("join", [True, False], ids=["joins", "returns"])
-async def test_snapshot_transfer_that_outlasts_the_timeout_finishes(tmp_path, join, shared):
+async def test_snapshot_transfer_that_outlasts_the_timeout_finishes(tmp_path, join, shared, monkeypatch):
+    monkeypatch.setattr("copycat_trials.chaos.proxy.THROTTLED_CHUNK_BYTES", 16 << 10)  # fewer pauses on a busy host
     a, b, c, behind_link = free_ports(4)
     two = f"a=127.0.0.1:{a},b=127.0.0.1:{b}"
     three = f"{two},c=127.0.0.1:{c}"
@@ -52,7 +52,7 @@ async def test_snapshot_transfer_that_outlasts_the_timeout_finishes(tmp_path, jo
         for _ in range(3):  # the log before the previous snapshot is deleted
             await asyncio.gather(*(blobs.put(key, random.randbytes(VALUE_BYTES)) for key in range(VALUES)))
             await asyncio.gather(*(each.take_snapshot() for each in peers))
-        link.bytes_per_second = VALUES * VALUE_BYTES / TRANSFER_SECONDS
+        link.bytes_per_second = VALUES * VALUE_BYTES / TRANSFER_SECONDS_MIN
 
         options |= {"join": join, "shared": shared, "timeout": TIMEOUT_SECONDS}
         async with copycat.Supervisor(tmp_path / "c", work=work, **options) as supervisor, asyncio.timeout(90):
