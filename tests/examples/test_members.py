@@ -154,4 +154,3 @@ def test_deployments_add_a_class_and_a_method_while_a_quorum_takes_writes(start,
         users = json.loads(request(instance.port, "/seats/last", {})[1])
         assert set() < seated <= set(users)
         assert "early" not in users
-    print(len(acknowledged), "flags and", len(seated), "seats were acknowledged")
