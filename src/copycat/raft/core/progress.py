@@ -19,6 +19,7 @@ from copycat.errors import broken
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.effects import Replicate
 from copycat.raft.core.snapshot_transfer import OutgoingSnapshot
+from copycat.raft.protocol.messages import PreVoteRequest
 
 if TYPE_CHECKING:
     from copycat.raft.core.leader import Leader
@@ -36,6 +37,13 @@ SMALL_MESSAGE_BYTES = 4096
 # How long a bandwidth estimate stays valid without being confirmed. This is longer than a slow disk takes to flush.
 BANDWIDTH_EXPIRY_MS = 1000
 APPEND_OVERHEAD_BYTES = 100  # the approximate size of an append without blocks
+
+RELAY_PING = PreVoteRequest(term=1, last_index=0, last_term=0)
+"""Shows that the events which a leader has relayed before it have arrived. See `raft.server.event_relay`.
+
+A follower refuses this pre-vote without using its disk. The response repeats the term, which distinguishes this ping
+from the liveness ping for term 0.
+"""
 
 
 class FlowControl(Struct):
@@ -77,6 +85,11 @@ class FlowControl(Struct):
     - the number of bytes sent since the previous request for a confirmation;
     - `_delivered_bytes` and `_delivered_at_ms` as they were when the append was sent.
     """
+
+    @property
+    def measured_window_bytes(self) -> int:
+        """The window that the latest measurement alone would justify."""
+        return int(self._last_bytes_per_ms * (self._queueing_delay_max_ms + self.idle_rtt_ms))
 
     def needs_confirmation(self, size: int) -> bool:
         """Return whether an append of `size` bytes should ask the follower to confirm its arrival immediately.
@@ -180,6 +193,7 @@ class Progress(Struct, kw_only=True):
         inflight: The last index and the size in bytes of each unacknowledged append.
         last_activity_ms: The time of the follower's latest response or other activity. Only CheckQuorum uses it,
             because it proves nothing for reads and leases.
+        is_relay_ping_in_flight: Whether the follower has yet to respond to a `RELAY_PING`.
     """
 
     next_index: int
@@ -198,6 +212,7 @@ class Progress(Struct, kw_only=True):
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
     flow: FlowControl = field(default_factory=FlowControl)
     last_activity_ms: int = 0
+    is_relay_ping_in_flight: bool = False
 
     @property
     def in_transit_bytes(self) -> int:
