@@ -1,8 +1,29 @@
-"""Mistakes that let one stalled disk harm clients."""
+"""Mistakes that let one stalled or full disk harm clients."""
 
 from tests.canaries.canary import Canary
 
+NO_RELAY = Canary(
+    name="A leader sends no events for a stuck follower",
+    module="copycat.raft.server.event_relay",
+    before="self.stuck_members = stuck",
+    after="",
+    danger="a program that embeds the follower wins a lock without learning of it, and all others wait behind it",
+    judges=("34",),
+    simulation="sick",
+)
+NO_HAND_OVER = Canary(
+    name="A leader without disk space stays the leader",
+    module="copycat.raft.server.room",
+    before="driver.post(LeadershipTransferRequested(successor))",
+    after="",
+    danger="one low disk stops the writes of all clients",
+    judges=("34",),
+    simulation="sick",
+)
+
 STALLS = (
+    NO_RELAY,
+    NO_HAND_OVER,
     Canary(
         name="A leader proposes nothing while its flush stalls",
         module="copycat.raft.server.driver",
@@ -19,5 +40,6 @@ STALLS = (
         danger="a client is granted a lock without learning of it, and all others wait behind it",
         judges=("34",),
         simulation="stalls",
+        also=NO_RELAY,
     ),
 )

@@ -188,6 +188,7 @@ class Settings:
         disk_stall: How long the leader's disk stalls at the very end, which must cost no session. 0 skips this check.
         final_scan: How long all members scan their state at the end, which must cost no session. 0 skips this check.
         ignores_downtime: 1 if the members run with `count_downtime=False`.
+        free_space_min: The bytes that each member keeps free on its disk. 0 means that free space is not measured.
     """
 
     members: int = 3
@@ -219,6 +220,7 @@ class Settings:
     disk_stall: float = 0.0
     final_scan: float = 0.0
     ignores_downtime: int = 0
+    free_space_min: int = 0
 
     @classmethod
     def of_seed(cls, seed: int) -> "Settings":
