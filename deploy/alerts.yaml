@@ -5,15 +5,12 @@
 groups:
   - name: copycat
     rules:
-      # A follower's low space stops no writes, until it is too low to store entries. Programs that embed that member then
-      # keep others waiting for locks and jobs. If too many disks are full, the leader reports low_space, too.
+      # A follower's low space stops no writes. A leader hands over within seconds if a majority has room. If too many
+      # disks are full, the leader keeps reporting low_space.
       - alert: CopycatCannotWrite
         expr: >
           copycat_problem{problem=~"halted|no_leader|low_space|low_memory"} == 1
-          unless (
-            copycat_problem{problem="low_space"} and ignoring (problem, role) copycat_role{role="leader"} == 0
-            unless ignoring (problem) copycat_disk_free_bytes < copycat_disk_needed_bytes / 3
-          )
+          unless (copycat_problem{problem="low_space"} and ignoring (problem, role) copycat_role{role="leader"} == 0)
         for: 30s # an election is over by then
         labels: {severity: page}
         annotations:

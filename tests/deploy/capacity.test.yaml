@@ -95,7 +95,7 @@ tests:
               runbook: docs/how-to/runbooks.md#low_space
               runbook_url: http://a/runbooks/low_space
 
-  - name: a follower that can store no entries is a page
+  - name: a follower that can store no entries is only a ticket
     interval: 1m
     input_series:
       - {series: 'copycat_problem{instance="a", problem="low_space"}', values: "1x9"}
@@ -103,13 +103,13 @@ tests:
       - {series: 'copycat_disk_free_bytes{instance="a"}', values: "100x4 31x4"}
       - {series: 'copycat_disk_needed_bytes{instance="a"}', values: "128x9"}
     alert_rule_test:
-      - {eval_time: 3m, alertname: CopycatCannotWrite}
+      - {eval_time: 8m, alertname: CopycatCannotWrite}
       - eval_time: 8m
-        alertname: CopycatCannotWrite
+        alertname: CopycatProblem
         exp_alerts:
-          - exp_labels: {severity: page, instance: a, problem: low_space}
+          - exp_labels: {severity: ticket, instance: a, problem: low_space}
             exp_annotations:
-              summary: "a: low_space, and writes are refused or wait"
+              summary: "a: low_space"
               runbook: docs/how-to/runbooks.md#low_space
               runbook_url: http://a/runbooks/low_space
 

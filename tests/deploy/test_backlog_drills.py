@@ -147,7 +147,7 @@ def is_over(statuses: dict[str, Any], problem: str) -> bool:
 
 async def type_all(scene: Scene, step: str) -> str:
     """Run each command of a step, and return their output."""
-    return "".join([await scene.type(command.split()) for command in re.findall(r"`copycat ([^`]+)`", step)])
+    return "".join([await scene.type(command.split()) for command in re.findall(r"(?:`|&& )copycat ([^`&]+)", step)])
 
 
 async def restart_each(scene: Scene, *options: str) -> None:
@@ -181,15 +181,16 @@ async def test_over_quota_lets_a_backlog_drain_and_keeps_both_limits(tmp_path: P
     assert runbook.steps == []
 
 
-async def test_low_space_of_the_leader_lets_a_backlog_drain_after_the_first_step(tmp_path: Path) -> None:
+async def test_low_space_of_a_majority_lets_a_backlog_drain_after_the_first_step(tmp_path: Path) -> None:
     runbook = Runbook("low_space")
-    async with started(SmallDisks(tmp_path, a=60, b=1000, c=1000)) as scene:
+    async with started(SmallDisks(tmp_path, a=60, b=1000, c=58)) as scene:
         await scene.type(["member", "transfer", "a"])
         async with backlog(scene, "low_space") as client:
-            await type_all(scene, runbook.follow("1. If the leader's disk is full"))
+            await type_all(scene, runbook.follow("1. If the full member still leads"))
             await (await client.get("orders/mail", DistributedQueue)).join()
             runbook.follow("Free 128 MiB or more")
-            scene.resize("a", 60 + 128)
+            for name in "ac":
+                scene.resize(name, 60 + 128)
             runbook.follow("Restart each member or program that has failed")
             runbook.pass_over("--free-space-min", "If the disk cannot grow")
     assert runbook.steps == []
@@ -209,8 +210,9 @@ async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> 
             for _ in range(60):
                 await adverts.put(os.urandom(MIB // 2))
         async with backlog(scene, "low_space") as client:
-            step = Runbook("low_space").follow("with each full member as the leader")
+            step = Runbook("low_space").follow("then the first two commands again")
             await (await client.get("adverts", DistributedQueue)).clear()
             for name in scene.members:
-                await scene.type(["member", "transfer", name])
-                await type_all(scene, step)
+                commands = step.replace("transfer a", f"transfer {name}")
+                await type_all(scene, commands)
+                await type_all(scene, commands.partition("`copycat resources`")[0])

@@ -196,7 +196,14 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await type_in(cluster, ["member", "transfer", "a"])
     cluster.nodes["a"].disk.free_bytes = MIB // 2
     assert (await begun(cluster, "low_space")).member == "a"
-    await type_in(cluster, runbook.command("member transfer"))
+    await write(cluster, 3)
+    assert cluster.leader() != "a"
+
+    cluster.nodes["c"].disk.free_bytes = MIB // 2  # no majority has room now
+    await type_in(cluster, ["member", "transfer", "a"])
+    await asyncio.sleep(15)
+    assert cluster.leader() == "a"
+    await type_in(cluster, runbook.command("member transfer", step="If the full member still leads"))
     await write(cluster, 3)
     await type_in(cluster, ["member", "transfer", "a"])
     cluster.nodes["a"].disk.free_bytes = 100
@@ -205,7 +212,8 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
         lambda: "finds no room on the disk" in problems(cluster, "low_space")[0].text, 30, "a full disk"
     )
     runbook.follow("Free 128 MiB or more on the disk that is named")
-    cluster.nodes["a"].disk.free_bytes = 128 * MIB
+    for name in "ac":
+        cluster.nodes[name].disk.free_bytes = 128 * MIB
     runbook.follow("Restart each member or program that has failed")
     cluster.start("a")
     await writing
