@@ -94,7 +94,8 @@ class Programs:
             client = await cluster.client(name)
             topic = await client.create("turns", DistributedTopic[int])
             await topic.on_message(self._messages.setdefault(name, []).append)
-        await (await client.create("items", DistributedQueue[str])).put("item")
+        producer = cluster.clients[max(self._messages)]
+        await (await producer.create("items", DistributedQueue[str])).put("item")
         for name in self._messages:
             for work in (self._take_locks, self._take_items):
                 self._tasks.append(cluster.run_on(name, self._report_errors(name, work)))
