@@ -87,6 +87,71 @@ def test_ctrl_c_ends_a_wait_that_has_begun(tmp_path, program):
     check_locked(tmp_path, True)
 
 
+FIRST = "first = blocking.open(os.path.abspath('data'), shared=True, timeout=20)\n"
+SHARED_USE = OPEN.format("shared=True")
+TWO_COPYCATS = {
+    "exit": FIRST + SHARED_USE,
+    "user closes first": FIRST + SHARED_USE + "cc.close(); first.close(); os._exit(0)",
+    "server closes first": FIRST + SHARED_USE + "first.close(); cc.close(); os._exit(0)",
+    "server closes before the use": FIRST + SHARED_USE.replace("; ", "; first.close(); "),
+    "second takes over": SHARED_USE
+    + """
+from copycat.resource import StateMachine
+class Empty(StateMachine, name='test.empty', version=1):
+    def configure(self, executor): pass
+    def snapshot(self): return iter(())
+    def restore(self, records): pass
+assert blocking.open('data', shared=True, resources=[Empty])._awaited.holds
+""",
+}
+SUPERVISORS = {
+    "blocking": """
+import threading
+is_used = threading.Event()
+def work(cc):
+    cc.create('lock', blocking.DistributedLock)
+    is_used.set()
+with blocking.Supervisor('data', work=work, shared={}):
+    is_used.wait()
+""",
+    "asyncio": """
+is_used = asyncio.Event()
+async def work(cc):
+    await cc.create('lock', copycat.coordination.DistributedLock)
+    is_used.set()
+async def main():
+    async with copycat.Supervisor('data', work=work, shared={}):
+        await is_used.wait()
+asyncio.run(main())
+""",
+}
+
+
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("name", TWO_COPYCATS)
+def test_short_run_with_two_copycats_outlasts_a_killed_holder(tmp_path, name):
+    kill_holder(tmp_path, "session_timeout=3")  # it leaves no last will, as after a reboot
+    run(tmp_path, TWO_COPYCATS[name])
+    check_locked(tmp_path, False)
+
+
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("name", SUPERVISORS)
+def test_short_run_of_a_supervisor_outlasts_a_killed_holder(tmp_path, name, is_shared):
+    kill_holder(tmp_path, "session_timeout=3")
+    run(tmp_path, SUPERVISORS[name].format(is_shared))
+    check_locked(tmp_path, False)
+
+
+@pytest.mark.nightly
+def test_resources_of_another_directory_are_not_awaited(tmp_path):
+    kill_holder(tmp_path, "session_timeout=30")
+    use_copy = "import shutil; shutil.copytree('data', 'copy')\n" + FIRST + SHARED_USE.replace("data", "copy")
+    run(tmp_path, use_copy + "first.close(); os._exit(0)")
+    check_locked(tmp_path, True)
+
+
 def test_session_that_holds_nothing_is_not_awaited(tmp_path):
     run(tmp_path, OPEN.format("session_timeout=30") + "os._exit(0)")
     assert "closing waits" not in run(tmp_path, USE)

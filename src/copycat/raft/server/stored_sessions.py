@@ -48,6 +48,10 @@ class StoredSessions:
         if self._sessions and self._driver.now_ms() < self._opened_ms + RUN_MS_MAX:
             self._resource_ids.add(resource_id)
 
+    def share_resources(self, resource_ids: set[int]) -> None:
+        """Keep the program's resources in a set to which its other Copycats add, too. Call this first."""
+        self._resource_ids = resource_ids
+
     async def wait(self) -> None:
         """Wait until the holders of the program's resources have reconnected or expired, unless it is interrupted."""
         is_interrupted = is_cancelled() or isinstance(sys.exception(), KeyboardInterrupt)
