@@ -1,6 +1,7 @@
 """Tests of DistributedMap entry versions, and of the conditional writes and updates that use them."""
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
@@ -117,6 +118,26 @@ async def test_update_removes_key_if_function_returns_none(users: DistributedMap
     await users.put("ann", 41)
     assert await users.update("ann", lambda age: None) is None
     assert await users.is_empty()
+
+
+async def test_update_warns_once_of_each_function_that_adds_and_returns_none(
+    users: DistributedMap[Any, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    cases: list[tuple[Any, Any, int]] = [
+        ([1], lambda items: items.append(2), 1),
+        ({}, lambda items: items.update(a=1), 1),
+        ({1}, partial(lambda item, items: items.add(item), 2), 1),
+        ([], partial(lambda item, items: items.append(item), 2), 1),
+        ([1], lambda items: items.clear(), 0),
+        ([1], lambda items: None, 0),
+    ]
+    for value, function, warnings in cases:
+        caplog.clear()
+        for _ in range(2):
+            await users.put("ann", value)
+            await users.update("ann", function)
+            assert await users.get("ann") is None
+        assert sum(f"removes the value: the function at {__file__}" in each for each in caplog.messages) == warnings
 
 
 async def test_concurrent_updates_are_all_applied(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
