@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -25,6 +25,7 @@ from copycat.errors import (
     IndeterminateError,
     LockLostError,
     NoAnswerError,
+    OverloadedError,
     SessionExpiredError,
     StorageError,
     UnknownResourceError,
@@ -135,6 +136,38 @@ def test_failed_write_hides_old_value_and_removes_it_after_outage(cache, entries
 
     wait_until(lambda: entries.get(":1:price") is None)
     assert entries.get(":1:other") == 1
+
+
+@pytest.fixture
+def raising(cache: Cache, place: Location) -> Cache:
+    """The same cache, with `RAISE_ERRORS`."""
+    return Cache(str(place), {"OPTIONS": {"PATH": cache._path, "RAISE_ERRORS": True}})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("write", WRITES)
+def test_refused_write_removes_the_old_value_before_it_raises(raising, entries, write) -> None:
+    full = OverloadedError("the disk is full")
+    refusals = dict.fromkeys(["_set", "_set_if_present", "_touch"], Mock(side_effect=full))
+    with late_removals(), patch.multiple(raising, **refusals):
+        with pytest.raises(OverloadedError):
+            WRITES[write](raising)
+        assert entries.get_many([":1:price", ":1:other"]) == {":1:other": 1}
+
+
+@pytest.mark.slow
+def test_only_raise_errors_makes_calls_report_an_outage(raising, place) -> None:
+    ignoring = Cache(str(place), {"OPTIONS": {"PATH": raising._path, "IGNORE_EXCEPTIONS": False}})
+    calls = {"add": ["new", 1], "get": ["cold"], "get_many": [["cold"]], "has_key": ["cold"], "set": ["price", 1]}
+    with (
+        patch.object(Cache, "_entries", side_effect=ConnectError("connection refused")),
+        patch.dict("copycat.django.cache._handles_for_local_reads", clear=True),
+    ):
+        for prefix, name in itertools.product(["", "a"], calls):
+            assert not call(ignoring, prefix + name, *calls[name])
+            with pytest.raises(ConnectError):
+                call(raising, prefix + name, *calls[name])
+    raising.delete("price")
 
 
 def test_caches_with_equivalent_locations_share_stale_key_tracking(cache, place, tmp_path) -> None:
