@@ -16,7 +16,7 @@ import limits
 
 from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, ConflictError, CopycatError, OverloadedError
-from copycat.plugins import PATIENCE_SECONDS, FrameworkLocation, check_framework, stored_key, stored_ttl
+from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, check_framework, stored_key, stored_ttl
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -50,6 +50,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         uri: A directory, such as copycat:///srv/shop/data, or the URL of servers.
         open: Additional arguments for `copycat.open`.
         socket_timeout: The seconds after which calls fail while the cluster is unreachable or unresponsive.
+            Unless it is given, calls wait up to 10 seconds for a takeover of the directory.
         durable: With False, hits in a data directory do not wait for the disk, and a power loss resets all limits.
     """
 
@@ -60,7 +61,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         uri: str | None = None,
         wrap_exceptions: bool = False,
         open: Mapping[str, Any] | None = None,
-        socket_timeout: float = PATIENCE_SECONDS,
+        socket_timeout: float = DEFAULT_SOCKET_TIMEOUT,
         durable: bool = True,
         **options: Any,
     ) -> None:

@@ -18,7 +18,7 @@ from channels.layers import BaseChannelLayer
 from copycat.channels.inboxes import Message
 from copycat.channels.router import QUEUE_PATH_PREFIX, Router, owning_process_id, retry_until_available
 from copycat.errors import ClosedError, ConnectError, CopycatError, OverloadedError, QueueFullError, TooLargeError
-from copycat.plugins import PATIENCE_SECONDS, FrameworkLocation, Location, check_framework, is_switching, key_text
+from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, Location, check_framework, is_switching, key_text
 from copycat.util.threads import start_application_thread, to_thread
 from copycat.util.waiting import Backoff
 
@@ -42,6 +42,7 @@ class Layer(BaseChannelLayer):
             channel leaves its groups only after it has had no consumer and no `group_add` for this long. None means
             never.
         socket_timeout: The seconds that calls wait for an unreachable cluster. `receive` waits without a limit.
+            Unless it is given, calls wait up to 10 seconds for a takeover of the directory.
     """
 
     extensions = ["groups", "flush"]  # noqa: RUF012  # Channels specifies a list
@@ -55,7 +56,7 @@ class Layer(BaseChannelLayer):
         capacity: int = 100,
         channel_capacity: Mapping[Any, int] | None = None,
         group_expiry: float | None = 86400,
-        socket_timeout: float = PATIENCE_SECONDS,
+        socket_timeout: float = DEFAULT_SOCKET_TIMEOUT,
     ) -> None:
         super().__init__(expiry=expiry, capacity=capacity)
         self.channel_capacity = self.compile_capacities(channel_capacity or {})

@@ -29,7 +29,7 @@ from copycat.errors import (
     Outcome,
     UsageError,
 )
-from copycat.plugins import TROUBLE, Location, Loop, stored_key, stored_ttl
+from copycat.plugins import TROUBLE, Location, Loop, limit_takeover_wait, stored_key, stored_ttl
 from copycat.util.clock import monotonic
 from copycat.util.tasks import is_closing_generator, shielded
 
@@ -90,13 +90,17 @@ class CacheLock:
     def _locks(self) -> LockMap:
         return self._location.handle(self._path, LockMap)
 
+    def _locks_until(self, deadline: float) -> LockMap:
+        """Return a handle whose calls do not wait for a takeover beyond `deadline`, which may be infinite."""
+        return limit_takeover_wait(None if deadline == inf else deadline - monotonic(), lambda: self._locks)
+
     def __enter__(self) -> Self:
         """Acquire the lock.
 
         Raises:
             LockTimeoutError: If the lock did not become free in time.
         """
-        if not self._acquire(self.sleep, self.blocking_timeout if self.blocking else 0, None, is_scoped=True):
+        if not self._acquire(self.sleep, self.blocking, self.blocking_timeout, None, is_scoped=True):
             raise LockTimeoutError(f"the lock {self.name!r} has another holder")
         return self
 
@@ -140,11 +144,12 @@ class CacheLock:
             if blocking_timeout is None
             else _validate_seconds("blocking_timeout", blocking_timeout)
         )
-        if not (self.blocking if blocking is None else blocking):
-            seconds = 0
-        return self._acquire(pause, seconds, _stored_token(token) if token else None, is_scoped=False)
+        is_blocking = self.blocking if blocking is None else blocking
+        return self._acquire(pause, is_blocking, seconds, _stored_token(token) if token else None, is_scoped=False)
 
-    def _acquire(self, pause: float, seconds: float | None, token: str | None, *, is_scoped: bool) -> bool:
+    def _acquire(
+        self, pause: float, is_blocking: bool, seconds: float | None, token: str | None, *, is_scoped: bool
+    ) -> bool:
         deadline = inf if seconds is None else monotonic() + seconds
         acquisition = _Acquisition(self._location.loop, self.name, token, self.timeout)
         thread = threading.get_ident()
@@ -152,9 +157,9 @@ class CacheLock:
         try:
             while True:
                 began = monotonic()
-                if acquisition.insert(self._locks):
+                if acquisition.insert(self._locks_until(deadline)):
                     break
-                if not self._wait_until_free(pause, deadline):
+                if not (is_blocking and self._wait_until_free(pause, deadline)):
                     return False
             self.local.token = acquisition.token
             self.local.unique_token = acquisition.token if token is None else None
@@ -174,7 +179,7 @@ class CacheLock:
         """Poll until the lock is free, using queries to avoid writes. Return False if the deadline passes first."""
         while (rest := deadline - monotonic()) > 0:
             time.sleep(min(pause, rest))
-            if not self.locked():
+            if not self._location.loop.call(self._locks_until(deadline).contains_key, self.name):
                 return True
         return False
 

@@ -199,3 +199,37 @@ def test_prepared_call_keeps_its_fail_fast_timeout() -> None:
     left = PreparedCall(b"", check_timeout(FAST), None, "get").seconds_left
     assert isinstance(left, FailFast)
     assert (left.outage_seconds, left.limit) == (1.5, 30.0)
+
+
+@pytest.mark.parametrize(
+    ("has_successor", "limit", "takeover_seconds", "expected"),
+    [(True, 30, 10, 10), (False, 30, 10, 1.5), (True, 30, 0, 1.5), (True, 30, 4, 4), (True, 3, 10, 3)],
+)
+@virtual
+async def test_call_waits_for_a_successor_within_its_limits(
+    has_successor: bool, limit: float, takeover_seconds: float, expected: float
+) -> None:
+    timeout = FailFast.create(1.5, limit, takeover_seconds)
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60, has_successor=lambda: has_successor)
+        await cluster.a.close()
+        await reach(client, ClientState.SUSPENDED)
+
+        waited = await failure(say(client, "a", timeout=timeout), CopycatError, "refused")
+        assert waited == pytest.approx(expected, abs=AT_ONCE)
+        await asyncio.sleep(10 - expected)
+        assert await failure(say(client, "b", timeout=timeout), CopycatError, "refused") < AT_ONCE
+
+
+@virtual
+async def test_each_takeover_is_awaited_anew() -> None:
+    timeout = FailFast.create(1.5, 30, 10).with_remaining(0.01)
+    async with Cluster() as cluster:
+        client = await cluster.client(session_timeout=60, has_successor=lambda: True)
+        for count in (1, 2):
+            await cluster.a.close()
+            await asyncio.sleep(3)
+            calls = asyncio.gather(say(client, f"w{count}", timeout=timeout), ask(client, timeout=timeout))
+            await asyncio.sleep(4)
+            await cluster.a.open()
+            assert (await calls)[1] == count
