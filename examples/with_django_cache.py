@@ -17,7 +17,13 @@ settings.configure(  # yours are in settings.py
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
     INSTALLED_APPS=["copycat.django"],  # checks the next two
-    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": DATA}},
+    CACHES={
+        "default": {
+            "BACKEND": "copycat.django.Cache",
+            "LOCATION": DATA,
+            "OPTIONS": {"RAISE_ERRORS": True},  # an outage is not a miss
+        }
+    },
     SESSION_ENGINE="copycat.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
 )
