@@ -7,7 +7,9 @@ import pytest
 from tools.host_simulator.disk import DIRECTORY
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
+from copycat.errors import DirectoryGoneError
 from copycat.io.storage.disk import OsDisk
+from copycat.raft.client.options import ClientState
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server import directory as beginning
 from copycat.raft.server.memory import MemoryMonitor
@@ -18,6 +20,7 @@ from copycat.shared.holder import (
     SUCCESSOR_CLAIM_FILE,
     SUCCESSOR_GRACE_SECONDS,
     ServingPriority,
+    SupersededError,
     TakeoverPolicy,
 )
 from tests.shared.test_standing import hold
@@ -151,5 +154,23 @@ def test_dead_or_paused_successor_delays_other_processes_only_briefly(how: str) 
             await asyncio.sleep(1)
             assert machine.serving_process() == "new"
         assert await lock(machine, "a")
+
+    simulate_machine(scenario)
+
+
+@pytest.mark.slow
+def test_client_sees_a_successor_although_it_learns_late_of_earlier_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        client = await machine.client("a")
+        host = client._replica_host
+        assert not client._has_successor()
+
+        monkeypatch.setattr(type(host), "lock_owner_name", "the successor")
+        client._remember_serving_process(ClientState.CONNECTED)  # the former server's confirmation of the session
+        assert client._has_successor()
+        host._start_cooldown(SupersededError("better suited"), 0)  # the end of this process's own server
+        assert client._has_successor()
+        host._start_cooldown(DirectoryGoneError("moved"), 0)
+        assert not client._has_successor()
 
     simulate_machine(scenario)
