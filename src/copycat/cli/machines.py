@@ -45,9 +45,7 @@ STATE_MACHINE_SETTINGS = (
     Setting(name="serializer", metavar="MODULE:NAME", help="with --machine: the Serializer object of those servers"),
 )
 
-OPTIONS_ADVICE = (
-    "Check that --machine names the servers' class or factory, and --serializer their serializer"
-)
+OPTIONS_ADVICE = "Check that --machine names the servers' class or factory, and --serializer their serializer"
 
 
 class ReplayedMachine(SingleMachine):
@@ -68,7 +66,7 @@ class ReplayedMachine(SingleMachine):
         if not isinstance(machine, StateMachine):
             raise TypeError(f"{type(machine).__name__} is not a StateMachine class")
         super().__init__(machine, context, codec)
-        self._unreported_defaults = [*signature(factory).parameters] if isinstance(factory, type) else []
+        self._unreported_defaults = _constructor_parameters(machine) if isinstance(factory, type) else []
         self._on_skipped = on_skipped
         self._has_skipped = False
 
@@ -95,6 +93,12 @@ class ReplayedMachine(SingleMachine):
     def _may_have_run(self, operation: WireOperation) -> bool:
         """Return whether the leader accepted the command, or wrote the log at a feature level without verdicts."""
         return is_acceptance(operation[-1]) or not self._context.has_level(Level.EXACT_STATE)
+
+
+def _constructor_parameters(machine: StateMachine) -> list[str]:
+    # The signature of the class itself may be that of `StateMachine.__new__`, which takes any arguments.
+    constructor = type(machine).__init__
+    return [] if constructor is object.__init__ else [*signature(constructor).parameters][1:]
 
 
 def _is_unreadable_command(result: object) -> bool:
