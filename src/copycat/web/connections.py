@@ -253,6 +253,8 @@ class HttpConnection(asyncio.Protocol):
             await self._loop.connect_accepted_socket(lambda: self, self._socket, ssl=tls)
         except OSError as error:
             _log.debug("a TLS handshake failed: %r", error)
+            # The traceback is a reference cycle with asyncio's TLS protocol, whose buffers take about 300 KB.
+            error.__traceback__ = None
             self._listener.connections.discard(self)
 
     def abort(self) -> None:

@@ -576,6 +576,7 @@ class FramedConnection(asyncio.Protocol):
         self._current_frame_handler = self._handler = _ignore_frames
         self._accept_callback = None
         self._transport = None
+        self._error = None  # its traceback refers to this connection, and to the buffers of the TLS layer
 
     # Stages
 
