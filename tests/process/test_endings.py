@@ -22,6 +22,21 @@ ENDINGS = {
     "scrape_of_other_process": pytest.mark.long,
     "lost_session": pytest.mark.nightly,
     "replaced_cluster": pytest.mark.nightly,
+    "start_at_busy_port": pytest.mark.long,
+    "shared_start_at_busy_port": pytest.mark.nightly,
+    "start_without_quorum": pytest.mark.nightly,
+    "start_on_full_disk": pytest.mark.nightly,
+    "replay_on_full_disk": pytest.mark.nightly,
+    "start_with_damaged_log": pytest.mark.nightly,
+    "start_without_class": pytest.mark.nightly,
+    "replay_without_class": pytest.mark.nightly,
+    "start_with_edited_class": pytest.mark.nightly,
+    "replay_with_edited_class": pytest.mark.nightly,
+    "handshakes_of_member": pytest.mark.long,
+    "handshakes_of_http": pytest.mark.nightly,
+    "handshakes_of_etcd": pytest.mark.nightly,
+    "handshakes_of_etcd_without_uvloop": pytest.mark.nightly,
+    "handshakes_of_client": pytest.mark.nightly,
 }
 
 
