@@ -291,6 +291,9 @@ def replay_with_edited_class():
 @contextmanager
 def member_with_tls():
     logging.disable()
+    # asyncio would keep up to 100 cancelled timers, which look like growth.
+    asyncio.base_events._MIN_SCHEDULED_TIMER_HANDLES = 0
+    asyncio.base_events._MIN_CANCELLED_TIMER_HANDLES_FRACTION = 0
     issued = datetime.now(UTC) - timedelta(days=3)
     authority = CertificateAuthority.new(issued)
     Path("member.pem").write_bytes(authority.issue(Role.MEMBER, "a", issued))
@@ -349,8 +352,6 @@ def handshakes_of_etcd():
 
 def handshakes_of_etcd_without_uvloop():
     sys.modules["uvloop"] = None
-    # asyncio would keep up to 100 cancelled timers, which look like growth.
-    asyncio.base_events._MIN_SCHEDULED_TIMER_HANDLES = asyncio.base_events._MIN_CANCELLED_TIMER_HANDLES_FRACTION = 0
     yield from handshakes_of_etcd()
 
 

@@ -32,7 +32,7 @@ ENDINGS = {
     "replay_without_class": pytest.mark.nightly,
     "start_with_edited_class": pytest.mark.nightly,
     "replay_with_edited_class": pytest.mark.nightly,
-    "handshakes_of_member": pytest.mark.long,
+    "handshakes_of_member": pytest.mark.nightly,
     "handshakes_of_http": pytest.mark.nightly,
     "handshakes_of_etcd": pytest.mark.nightly,
     "handshakes_of_etcd_without_uvloop": pytest.mark.nightly,
