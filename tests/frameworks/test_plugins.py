@@ -23,7 +23,7 @@ from copycat.util.waiting import Backoff
 FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")
 OF_FRAMEWORKS = {
-    *("_callbacks", "_parent_pid", "_consume_from", "_reload_current_worker", "_ready"),
+    *("_callbacks", "_parent_pid", "_consume_from", "_reload_current_worker", "_ready", "_pending_operations"),
     *("_cache", "_maybe_set_cache", "_maybe_reraise_parent_error"),
 }
 """Private names of Celery, kombu and billiard, which offer no others."""

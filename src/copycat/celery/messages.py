@@ -1,5 +1,6 @@
 """The stored form of kombu's messages, and the headers and properties that the broker interprets."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -14,6 +15,8 @@ from copycat.util.clock import CENTURY_SECONDS
 
 Message = dict[str, Any]
 """A kombu message as a dict with the keys "body", "headers", "properties", "content-type" and "content-encoding"."""
+MessageCallback = Callable[["ReceivedMessage"], object]
+"""The callback that a kombu consumer passes to `basic_consume`."""
 
 JSON_FIELDS_KEY: Final = "json_fields"
 """The key under which a stored message holds, as JSON, the headers and properties that Copycat cannot serialize.

@@ -8,10 +8,7 @@ No signal of Celery distinguishes a restart from an exit, during which other han
 therefore wraps Celery's handler.
 """
 
-import sys
 from collections.abc import Callable
-from functools import partial
-from typing import Any
 
 from celery import signals
 
@@ -19,11 +16,9 @@ from celery import signals
 @signals.worker_init.connect
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signal
 def _wrap_restart_handler(**options: object) -> None:
-    worker_module: Any = sys.modules.get("celery.apps.worker")  # an embedded worker lacks it, and handles no signals
-    restart = getattr(worker_module, "_reload_current_worker", None)
-    is_wrapped = getattr(restart, "func", None) is _close_and_restart
-    if restart is not None and not is_wrapped:
-        worker_module._reload_current_worker = partial(_close_and_restart, restart)
+    from copycat.celery.internals import wrap_restart_handler  # imported late, because only workers need it
+
+    wrap_restart_handler(_close_and_restart)
 
 
 def _close_and_restart(restart: Callable[[], object]) -> None:

@@ -6,8 +6,6 @@ from weakref import WeakKeyDictionary
 
 from celery import signals
 from celery.bootsteps import TERMINATE
-from celery.exceptions import WorkerTerminate
-from celery.platforms import EX_FAILURE
 
 if TYPE_CHECKING:
     from celery.worker import WorkController
@@ -30,34 +28,18 @@ def is_worker_or_beat() -> bool:
 
     Do not cache the result, because Celery creates connections and backends before it signals the role of the process.
     """
+    return bool(_permanent_roles) or any(map(_is_running, get_workers()))
+
+
+def get_workers() -> "list[WorkController | None]":
+    """Return the workers that this process has started. None stands for a worker that has just been collected."""
     # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
-    return bool(_permanent_roles) or any(_is_running(worker()) for worker in _has_queues_option_by_worker.keyrefs())
+    return [worker() for worker in _has_queues_option_by_worker.keyrefs()]
 
 
 def is_worker_stopping() -> bool:
     """Return whether this process's worker has received a signal to shut down."""
     return bool(_shutdown_flag[0])
-
-
-def is_worker_terminating() -> bool:
-    """Return whether a cold shutdown has begun in this process."""
-    from celery.worker import state  # a program that only sends tasks need not import the worker
-
-    # The flag is an exit status, so 0 counts as set.
-    if state.should_terminate is not None and state.should_terminate is not False:
-        return True
-    # With the thread pool of Celery 5.5 and 5.6, the handler of SIGQUIT fails before it announces the shutdown.
-    exit_statuses = [getattr(worker(), "exitcode", None) for worker in _has_queues_option_by_worker.keyrefs()]
-    return set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
-
-
-def raise_if_worker_terminates() -> None:
-    """During a cold shutdown, raise Celery's SystemExit, which acknowledges nothing. Celery cannot kill a thread."""
-    from celery.worker import state
-
-    if is_worker_terminating():
-        state.maybe_shutdown()
-        raise WorkerTerminate(EX_FAILURE)
 
 
 def is_cold_after_warm_shutdown() -> bool:
