@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 MAIN_LOOP_ERRORS: Final = (TimeLimitExceeded, WorkerLostError, TaskRevokedError, NotRegistered, Reject)
 """The errors that a worker's main loop stores as the results of tasks."""
 DEFERRED_STATES_MAX: Final = 1000
-"""The limit on deferred states, which keep their tasks' arguments in memory. Time limits count separately."""
+"""The limit on deferred states, which keep tasks' arguments in memory. Timed-out tasks have a separate allowance."""
 
 _lock: Final = RLock()
 _store_by_task_id: Final[dict[str, Callable[[], object]]] = {}  # the thread runs while this is not empty
@@ -43,7 +43,7 @@ def store_later(task_id: str, error: Exception, store: Callable[[], object]) -> 
 
 
 def should_pause_pool(process_count: int) -> bool:
-    """Return whether a pool of this size must get no tasks until the cluster accepts the failure of a time limit."""
+    """Return whether the unstored timeouts have reached the pool's size."""
     return len(_timed_out_task_ids) >= min(process_count, DEFERRED_STATES_MAX)
 
 

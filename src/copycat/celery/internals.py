@@ -196,13 +196,12 @@ def is_worker_terminating() -> bool:
     return set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
 
 
-def raise_if_worker_terminates() -> None:
-    """During a cold shutdown, raise Celery's SystemExit, which acknowledges nothing. Celery cannot kill a thread."""
+def raise_worker_terminate() -> None:
+    """Raise the SystemExit of a cold shutdown, which acknowledges nothing. Celery cannot kill a thread."""
     from celery.worker import state
 
-    if is_worker_terminating():
-        state.maybe_shutdown()
-        raise WorkerTerminate(EX_FAILURE)
+    state.maybe_shutdown()
+    raise WorkerTerminate(EX_FAILURE)
 
 
 def wrap_restart_handler(wrapper: Callable[[Callable[[], object]], None]) -> None:

@@ -27,6 +27,7 @@ from copycat.raft.protocol.rights import PATH_QUOTA_SCOPE, USER_QUOTA_SCOPE, Quo
 from copycat.raft.protocol.rights import describe_quota_key as in_words
 from copycat.raft.protocol.status import QuotaUsageRow
 from copycat.raft.server.usage import PathUsage, QuotaVerdict, Scanner, UsageMeter
+from copycat.util.refusal_texts import QUOTA_TEXT
 
 REFUSAL_REPORT_DURATION_MS: Final = 10_000
 """How long a quota refusal is reported as a health problem."""
@@ -168,7 +169,7 @@ class TeamQuota:
         quota = self.quota
         usage = self.usage
         if quota.commands and not self.command_rate_bucket.can_consume(commands, now_ms):
-            return self._describe_limit(f"{quota.commands:,} commands a second"), []
+            return self.describe_limit(f"{quota.commands:,} commands a second"), []
         undecided = []
         for meter, amount, limit, unit in (
             (usage.entries, usage.estimate_added_entries(commands, paths), quota.entries, "entries"),
@@ -176,13 +177,14 @@ class TeamQuota:
         ):
             fit = meter.check_limit(amount, limit, ticket, now_ms) if limit else QuotaVerdict.FITS
             if fit is QuotaVerdict.EXCEEDS:
-                return self._describe_limit(f"{limit:,} {unit}"), []
+                return self.describe_limit(f"{limit:,} {unit}"), []
             if fit is QuotaVerdict.UNKNOWN:
                 undecided.append(meter)
         return "", undecided
 
-    def _describe_limit(self, what: str) -> str:
-        return f"{in_words(self.name)}: quota of {what}"
+    def describe_limit(self, what: str) -> str:
+        """Return the reason for a refusal, given the exceeded limit with its unit."""
+        return f"{in_words(self.name)}{QUOTA_TEXT}{what}"
 
     def record_refusal(self, why: str, now_ms: int) -> str:
         """Record a refusal with the reason `why` for the statistics and the health check, and return `why`."""
@@ -363,7 +365,7 @@ class Quotas:
         team = self._current_teams().get(quota_key(USER_QUOTA_SCOPE, user))
         if team is None or not team.quota.sessions or count() < team.quota.sessions:
             return ""
-        return team.record_refusal(f"{in_words(team.name)}: quota of {team.quota.sessions:,} sessions", self._now_ms())
+        return team.record_refusal(team.describe_limit(f"{team.quota.sessions:,} sessions"), self._now_ms())
 
     def _current_teams(self) -> dict[str, TeamQuota]:
         quotas = self._executor.access.quotas
