@@ -108,6 +108,44 @@ def test_leader_is_cancelled_again_only_if_it_has_dropped_the_error(work, wrap):
     run(scenario)
 
 
+def finishes_after_a_loss(work, *wraps):
+    """Return whether `work` runs to its end in a replaced leader, which awaits it through `wraps`, outermost first."""
+    finished = []
+
+    async def scenario(cc):
+        with pytest.raises(LeadershipLostError):
+            async with (await cc.create("election", DistributedLeaderElection)).lead():
+                lose_soon(cc)
+                wrapped = work(finished)
+                for wrap in reversed(wraps):
+                    wrapped = wrap(wrapped)
+                await wrapped
+        await sleep(100)
+
+    run(scenario)
+    return bool(finished)
+
+
+@pytest.mark.parametrize("outer", [directly, in_group, in_gather, in_wait_for])
+@pytest.mark.parametrize("middle", [in_group, in_wait_for])
+@pytest.mark.parametrize("work", [drop, clean_up])
+def test_nested_gather_is_cancelled_again_only_if_it_has_dropped_the_error(outer, middle, work):
+    assert finishes_after_a_loss(work, outer, middle, in_gather) == (work is clean_up)
+
+
+@pytest.mark.parametrize("outer", [directly, in_group, in_wait_for])
+@pytest.mark.parametrize("inner", [in_group, in_gather, in_wait_for])
+def test_shielded_work_is_never_cancelled(outer, inner):
+    async def save(finished):
+        await sleep(60)
+        finished.append(True)
+
+    async def in_shield(work):
+        await asyncio.shield(work)
+
+    assert finishes_after_a_loss(save, outer, in_shield, inner)
+
+
 @pytest.mark.parametrize("is_strict", [True, None])
 def test_block_of_several_locks_is_logged_once_and_cancelled_again_if_strict(is_strict, caplog):
     async def scenario(cc):
