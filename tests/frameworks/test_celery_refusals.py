@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from copycat.blocking import DistributedMap, DistributedQueue
-from copycat.errors import ConnectError, OverloadedError
+from copycat.errors import ClosedError, ConnectError, OverloadedError
 from copycat.plugins import Location
 from copycat.raft.server.disk import PEER_DISK_FULL_ADVICE
 from copycat.raft.server.memory import ProcessMemory
@@ -32,7 +32,8 @@ from celery.exceptions import OperationalError, SoftTimeLimitExceeded, TimeLimit
 from kombu.exceptions import LimitExceeded  # noqa: E402
 
 from copycat.celery import deferred_states, refusals, role  # noqa: E402
-from copycat.celery.consumer import WorkerPool  # noqa: E402
+from copycat.celery.internals import WorkerPool  # noqa: E402
+from copycat.celery.queues import StoredQueues  # noqa: E402
 from copycat.celery.results import ResultMap  # noqa: E402
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Exception raised outside body")]
@@ -293,6 +294,74 @@ def test_main_loop_defers_a_state_and_only_a_time_limit_pauses_the_pool(app, pau
     while deferred_states._store_by_task_id or not pool.capacity:
         time.sleep(0.01)
     assert (capacity, app.AsyncResult(error.__name__).state) == (0 if error is TimeLimitExceeded else 1, "FAILURE")
+
+
+# -- a new cluster ends the outage -------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def next_errors(app, make_room, monkeypatch):
+    """The errors of the next attempts to store a state or a message, in a process that has left a cluster."""
+    errors = []
+
+    def failing(write):
+        def attempt(*arguments, **options):
+            if errors:
+                raise errors.pop(0)("scripted")
+            write(*arguments, **options)
+
+        return attempt
+
+    make_room()
+    monkeypatch.setattr(refusals, "get_generation", lambda _: 1)
+    for owner, name in (app.backend, "_put_unless_succeeded"), (StoredQueues, "put"):
+        monkeypatch.setattr(owner, name, failing(getattr(owner, name)))
+    yield errors
+    assert not errors
+
+
+def test_result_survives_two_switches(app, pauses, next_errors):
+    next_errors += [ClosedError, ConnectError, ClosedError]
+    pauses += [nothing] * 3
+    assert run(app, nothing).successful()
+
+
+@pytest.mark.parametrize("sender", ["chain", "retry", "task", "beat"])
+def test_send_survives_a_switch(app, place, pauses, next_errors, sender):
+    next_errors.append(ClosedError)
+    pauses.append(nothing)
+    match sender:
+        case "chain":
+            run(app, nothing, {"chain": [app.signature("next")]})
+        case "retry":
+            run(app, lambda task: task.retry(countdown=0))
+        case "task":
+            run(app, lambda _: app.send_task("next").id)
+        case "beat":
+            Scheduler(app, lazy=True).apply_async(ScheduleEntry("entry", "next", schedule=1, app=app))
+    assert count_sent(app, place) == 1
+
+
+def test_switch_skips_the_state_started(app, next_errors):
+    next_errors.append(ClosedError)
+    assert run(app, nothing, track_started=True).successful()
+
+
+def test_switch_defers_a_state_of_the_main_loop(app, next_errors, monkeypatch):
+    next_errors.append(ClosedError)
+    monkeypatch.setattr("copycat.celery.results.store_later", lambda _id, _error, store: store())
+    app.backend.mark_as_revoked("revoked at a switch")
+    assert app.AsyncResult("revoked at a switch").state == "REVOKED"
+
+
+@pytest.mark.parametrize("generation", [0, 1])
+def test_closed_client_is_awaited_only_briefly_and_only_after_a_switch(
+    app, pauses, next_errors, monkeypatch, generation
+):
+    monkeypatch.setattr(refusals, "get_generation", lambda _: generation)
+    next_errors += [ClosedError] * (1 + generation)
+    pauses += [nothing] * generation
+    assert run(app, nothing).failed()
 
 
 # -- other writes wait briefly, or not at all --------------------------------------------------------------------------
