@@ -10,6 +10,7 @@ a result can be lost. tests/frameworks/test_celery_releases.py therefore runs wo
 Workers of other brokers import this module too, so it must not import the rest of Copycat.
 """
 
+import signal
 import sys
 from collections.abc import Callable
 from enum import Enum
@@ -17,7 +18,7 @@ from functools import partial
 from inspect import currentframe
 from math import inf
 from traceback import walk_stack
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, Final
 
 from celery.app.task import Context
@@ -75,8 +76,10 @@ class WorkerPool:
     @property
     def is_in_killed_greenlet(self) -> bool:
         """Whether a cold shutdown has killed the caller's task. A gevent pool reports a success without a run time."""
-        if self._worker is None or not getattr(self._worker.pool, "is_green", False) or not is_worker_terminating():
+        if self._worker is None or not getattr(self._worker.pool, "is_green", False):
             return False
+        if not (_has_handled_cold_signal() or is_worker_terminating()):
+            return False  # a greenlet that `revoke` has killed must not run again
         callers = (frame for frame, _ in walk_stack(currentframe()) if frame.f_code.co_name == "on_success")
         return any(frame.f_locals.get("runtime", 0) is None for frame in callers)
 
@@ -194,6 +197,19 @@ def is_worker_terminating() -> bool:
     # With the thread pool of Celery 5.5 and 5.6, the handler of SIGQUIT fails before it announces the shutdown.
     exit_statuses = [getattr(worker, "exitcode", None) for worker in get_workers()]
     return set(exit_statuses) == {EX_FAILURE} and not is_worker_stopping()
+
+
+def _has_handled_cold_signal() -> bool:
+    """Return whether the signal handler of a cold shutdown has begun, in Celery 5.5 or later.
+
+    That handler announces the shutdown only after it has killed the tasks. If it waits in between, as it does to store
+    a state, the killed greenlets finish first. The only earlier sign is that it replaces the callback for SIGQUIT.
+    """
+    handler = signal.getsignal(signal.SIGQUIT) if hasattr(signal, "SIGQUIT") else None
+    if not isinstance(handler, FunctionType) or handler.__module__ != "celery.apps.worker":
+        return False
+    names = [getattr(cell.cell_contents, "__name__", None) for cell in handler.__closure__ or ()]
+    return "during_soft_shutdown" in names or "on_hard_shutdown" in names
 
 
 def raise_worker_terminate() -> None:
