@@ -150,9 +150,12 @@ def test_lost_event_is_relayed_again(monkeypatch):
     assert lost
 
 
-def test_healthy_follower_is_never_considered_stuck():
+@pytest.mark.parametrize("is_stalled", [False, True])
+def test_follower_that_applies_all_entries_is_never_considered_stuck(is_stalled):
     async def scenario(cluster):
         values = await create_at(cluster, "a", DistributedMap[int, int])
+        if is_stalled:
+            cluster.stall_disk("a", 4, ["sync"])
         for number in range(30):
             await values.put(0, number)
             assert not cluster.nodes["b"].server.driver.requests.event_relay.stuck_members
