@@ -104,15 +104,31 @@ def test_only_calls_without_a_timeout_of_the_user_wait_for_a_takeover(server, tm
     location = Location(tmp_path, setting="OWN", patience=1.5)
     hasty["cache without RAISE_ERRORS"] = partial(cache.delete_many, ["page"])
     hasty["Location"] = lambda: location.handle("hits", blocking.DistributedCounter).add()
+    caches = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": tmp_path, "OPTIONS": {"SOCKET_TIMEOUT": 1.5}}}
+    with override_settings(CACHES=caches, COPYCAT_SOCKET_TIMEOUT=None):
+        hasty["session with the cache's timeout"] = SessionStore().create
     if is_first_use:
         del hasty["task"], hasty["routed task"]  # two Celery applications would share one attempt to load the routes
     else:
         connection = Connection(f"copycat://{tmp_path}")  # kombu passes no timeout to a new connection's declarations
         hasty["timeout of a task"] = partial(patient["task"], timeout=2, connection=connection)
+        events = Connection(f"copycat://{tmp_path}")
+        monitor = Celery(set_as_current=False).events
+        monitor.Receiver(events).queue(events.default_channel).declare()
+        heartbeats = monitor.Dispatcher(Connection(f"copycat://{tmp_path}"), buffer_while_offline=False)
+        hasty["heartbeat"] = partial(heartbeats.send, "worker-heartbeat")
         for call in [*patient.values(), *hasty.values()]:
             call()
     app = Celery(backend=f"copycat://{tmp_path}", set_as_current=False)
     hasty["result"] = partial(app.AsyncResult("missing").get, timeout=0.1)
+    strict_cache = Cache(tmp_path, {"OPTIONS": {"RAISE_ERRORS": True, "PATH": "unused"}})
+    is_loop_free = threading.Event()
+
+    async def read_beside_other_work():
+        asyncio.get_running_loop().call_soon(is_loop_free.set)
+        await strict_cache.aget("page")
+
+    patient["first asynchronous call"] = lambda: asyncio.run(read_beside_other_work())
     hasty["blocking_timeout"] = cache.lock("other", blocking_timeout=2.5).acquire
     patient["long blocking_timeout"] = cache.lock("third", blocking_timeout=50).acquire
     is_loading = threading.Event()
@@ -132,6 +148,7 @@ def test_only_calls_without_a_timeout_of_the_user_wait_for_a_takeover(server, tm
             waiting = {name: pool.submit(call) for name, call in patient.items()}
             failing = {name: pool.submit(call) for name, call in hasty.items()}
             assert find_outcomes(failing) == dict.fromkeys(hasty, "outage")
+            assert is_loop_free.wait(WAIT_SECONDS)
         finally:
             may_load.set()
         assert find_outcomes(waiting) == dict.fromkeys(patient, "done")
