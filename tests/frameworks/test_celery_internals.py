@@ -24,7 +24,7 @@ def test_greenlet_counts_as_killed_before_celery_announces_the_cold_shutdown(mon
     pool._worker = SimpleNamespace(pool=SimpleNamespace(is_green=True))
     worker = Mock(consumer=Mock(connection=None))
 
-    def on_success(runtime):  # as in Celery's Request
+    def on_success(runtime, self=None):  # as in Celery's Request
         return pool.is_in_killed_greenlet
 
     worker_module.install_worker_term_hard_handler(worker)
@@ -33,6 +33,9 @@ def test_greenlet_counts_as_killed_before_celery_announces_the_cold_shutdown(mon
         callback(worker)
     assert on_success(None)
     assert not on_success(0.5)
+    monkeypatch.setattr("celery.worker.state.revoked", {"revoked"})
+    assert on_success(None, SimpleNamespace(id="other"))
+    assert not on_success(None, SimpleNamespace(id="revoked"))
 
 
 def test_no_other_module_reads_frames_or_the_private_state_of_a_worker():

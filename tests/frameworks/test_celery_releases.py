@@ -185,7 +185,7 @@ def test_gevent_pool_has_its_full_size_and_defers_no_acknowledgement(shop):
     shop.run("for number in range(30): echo.delay(number)")
     shop.start_worker(*GREENLETS)
     shop.wait_until(lambda: shop.read("pool").count("\n") == 30)
-    assert set(shop.read("pool").split()) == {"5,10,0"}
+    assert set(shop.read("pool").split()) in ({"5,5,0"}, {"5,10,0"})  # before Celery 5.7, and since
 
 
 @pytest.mark.parametrize("how", ["warm", "cold", "cold while busy"])

@@ -79,9 +79,13 @@ class WorkerPool:
         if self._worker is None or not getattr(self._worker.pool, "is_green", False):
             return False
         if not (_has_handled_cold_signal() or is_worker_terminating()):
-            return False  # a greenlet that `revoke` has killed must not run again
+            return False
+        from celery.worker import state
+
         callers = (frame for frame, _ in walk_stack(currentframe()) if frame.f_code.co_name == "on_success")
-        return any(frame.f_locals.get("runtime", 0) is None for frame in callers)
+        killed = [frame.f_locals.get("self") for frame in callers if frame.f_locals.get("runtime", 0) is None]
+        # A task that `revoke` has killed must not run again.
+        return any(getattr(request, "id", None) not in state.revoked for request in killed)
 
     def stop_deferring_acknowledgements(self, message_class: type) -> None:
         """Make a worker without an event loop, as with gevent, acknowledge each message at once.
@@ -161,6 +165,9 @@ class WorkerPool:
             return inf  # the worker has no prefetch limit
         if any(tuple(worker.task_buckets.values())):
             return inf  # rate-limited tasks wait in the worker without occupying the pool
+        is_before_celery_5_7 = isinstance(getattr(worker, "_pending_operations", None), list)
+        if is_before_celery_5_7 and getattr(worker.pool, "is_green", False):
+            return float(processes)  # a further task would block the main loop, in which Celery 5.4 notices SIGQUIT
         return float(processes * (TASKS_PER_POOL_PROCESS if processes > 1 else 1))
 
 
