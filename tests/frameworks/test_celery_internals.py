@@ -17,7 +17,7 @@ worker_module = pytest.importorskip("celery.apps.worker")
 def test_greenlet_counts_as_killed_before_celery_announces_the_cold_shutdown(monkeypatch, signal_count):
     handlers = {}
     monkeypatch.setattr("celery.platforms.signals", handlers)
-    monkeypatch.setattr(internals, "signal", Mock(SIGQUIT="SIGQUIT", getsignal=handlers.get))
+    monkeypatch.setattr(internals, "signals", Mock(__getitem__=lambda _, name: handlers.get(name)))
     monkeypatch.setattr(internals, "is_worker_terminating", lambda: False)
     monkeypatch.setattr("celery.worker.state.should_terminate", None)
     pool = internals.WorkerPool(None)

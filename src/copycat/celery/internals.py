@@ -10,7 +10,6 @@ a result can be lost. tests/frameworks/test_celery_releases.py therefore runs wo
 Workers of other brokers import this module too, so it must not import the rest of Copycat.
 """
 
-import signal
 import sys
 from collections.abc import Callable
 from enum import Enum
@@ -26,7 +25,7 @@ from celery.app.task import Task as CeleryTask
 from celery.backends.base import Backend
 from celery.canvas import Signature
 from celery.exceptions import WorkerTerminate
-from celery.platforms import EX_FAILURE
+from celery.platforms import EX_FAILURE, signals
 
 from copycat.celery.deferred_states import should_pause_pool
 from copycat.celery.role import get_workers, has_queues_option, is_worker_stopping
@@ -212,7 +211,7 @@ def _has_handled_cold_signal() -> bool:
     That handler announces the shutdown only after it has killed the tasks. If it waits in between, as it does to store
     a state, the killed greenlets finish first. The only earlier sign is that it replaces the callback for SIGQUIT.
     """
-    handler = signal.getsignal(signal.SIGQUIT) if hasattr(signal, "SIGQUIT") else None
+    handler = signals["SIGQUIT"] if signals.supported("SIGQUIT") else None
     if not isinstance(handler, FunctionType) or handler.__module__ != "celery.apps.worker":
         return False
     names = [getattr(cell.cell_contents, "__name__", None) for cell in handler.__closure__ or ()]
