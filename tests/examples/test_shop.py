@@ -18,9 +18,8 @@ def test_example_has_at_most_a_hundred_lines() -> None:
 
 
 @pytest.mark.long
-async def test_shop_ships_an_order_and_counts_sales_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_shop_ships_an_order_and_counts_sales_once(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("fastapi")
-    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
     # A busy machine must not count as an outage, or outlast the time to live.
     monkeypatch.setattr(function_cache, "_FAIL_FAST", FailFast.create(60, 60))
@@ -28,7 +27,7 @@ async def test_shop_ships_an_order_and_counts_sales_once(tmp_path: Path, monkeyp
     memoize = function_cache.FunctionCache.memoize
     monkeypatch.setattr(function_cache.FunctionCache, "memoize", lambda cache, ttl: memoize(cache, ttl=None))
     shop = import_module("examples.shop")
-    monkeypatch.setattr(shop, "store", shop.Location(tmp_path / "data", setting="shop"))
+    monkeypatch.setattr(shop, "store", shop.Location(shop.DATA, setting="shop"))
     order = shop.Order(id="a", quantity=2)
 
     async with shop.lifespan(shop.app):
