@@ -35,7 +35,7 @@ FOUND = {
     "A state check ignores the lineages": 9,
     "A repair discards the entries after its snapshot": 0,
     "A repair ignores a snapshot whose entries are committed": 0,
-    "A leader that needs a repair after a transaction evicts no session": 56,
+    "A leader that needs a repair after a transaction evicts no session": 206,
 }
 """Of each kind one that its seed finds within a few seconds."""
 
