@@ -84,7 +84,8 @@ def test_links_to_sections_become_absolute_and_code_is_unchanged() -> None:
 
 
 def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
-    latest, *earlier = re.findall(r"^## (.+)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    changes = "".join((ROOT / page).read_text("utf-8") for page in ("CHANGELOG.md", "internals/earlier-changes.md"))
+    latest, *earlier = re.findall(r"^## (.+)$", changes, re.MULTILINE)
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
     assert earlier == [f"0.{minor}.0" for minor in range(16, 0, -1)]

@@ -43,30 +43,7 @@ from tests.web.support import ask
 HEAD: Final = """\
 ## Members that are behind
 
-A member that is joining, catching up, restarting or out of disk space may have missed a change of the rules: of the
-mode, a grant, or a revocation. It asks the leader for the last change, and is unavailable until it has applied that
-change. A member that lacks only data keeps serving, and so does every member of a cluster without permissions.
-
-| Request | At a member that does not know the current rules |
-|---|---|
-| Commands, reads, administration | Forwarded: the leader judges the caller. A revoked certificate gets no session. |
-| Calls of etcd | Status 503, or `UNAVAILABLE`; open streams end. `/health` and `/version` still answer. |
-| Metrics at `--metrics` | Status 503. `--http` still serves them. |
-| The status | Users see only id, role, term, leader, and why the member is not ready. |
-| Stale reads | Answered by rights that are as old as the data. |
-
-These are the limits:
-
-- Operators must see why a member is behind. It therefore shows its status by its old rules to `admin`, to members, and
-  to callers without a certificate.
-- While no leader answers, a member shows its status and metrics by the rules that it knew last, and lists the members
-  to clients of etcd.
-- A restarted member without a leader shows its status and metrics by the rules in its snapshot, or by none. It is
-  unavailable instead if its log holds a later change of the mode or a later revocation, if it has never caught up since
-  it joined, or if it knows that it has lost data.
-- Where neither the member nor a client of etcd has a certificate, the very first administrative action of the cluster
-  applies to that client up to two heartbeats late.
-
+These members follow [the rules for members that are behind](../../docs/reference/refusals.md#members-that-are-behind).
 Each table has the answers for a user with all rights, and for a user whose certificate was revoked.
 
 - **member**: the member's own port, for a client that knows no other member. Commands and the console use this port.

@@ -1,6 +1,6 @@
 """Every act, by every door, for users in six situations: who is let in, and what who is refused gets to read.
 
-`python -m tools.generate.refusals` writes the results to docs/reference/refusals.md, and a test fails if that page is
+`python -m tools.generate.refusals` writes the results to tests/doors/answers.md, and a test fails if that page is
 out of date.
 
 Three members run in this process. The doors are those of a follower. The end of the page, about members that are
@@ -45,19 +45,19 @@ from tests.etcd.cluster import call
 from tests.io.transport.support import wait_until
 from tests.web.support import HOST, ask
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "reference" / "refusals.md"
+PAGE: Final = Path(__file__).with_name("answers.md")
 
 HEAD: Final = """\
-# Who is refused, and how
+# The answer to each request at each port
 
-The cluster judges each command as the user who sent it, by whichever port it came. This is what a follower's ports
-answer a user. "done": nothing is refused.
+These tables show what a follower's ports answer a user. "done": nothing is refused.
 
 - **Python**: what a call raises.
-- **gRPC**, **JSON**: the status that [clients of etcd](../resources/etcd.md) get.
-- **console**: the status of the [page's](../how-to/use-the-console.md) request.
-- **command**: the exit status of [`copycat`](command-line.md).
-- **metrics**: the status at the [port for Prometheus](../how-to/watch-a-cluster.md#let-prometheus-scrape-over-tls).
+- **gRPC**, **JSON**: the status that [clients of etcd](../../docs/resources/etcd.md) get.
+- **console**: the status of the [page's](../../docs/how-to/use-the-console.md) request.
+- **command**: the exit status of [`copycat`](../../docs/reference/command-line.md).
+- **metrics**: the status at the
+  [port for Prometheus](../../docs/how-to/watch-a-cluster.md#let-prometheus-scrape-over-tls).
 
 <!-- .venv/bin/python -m tools.generate.refusals writes this page -->
 """

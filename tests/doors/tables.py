@@ -1,4 +1,4 @@
-"""Renders the tables of docs/reference/refusals.md."""
+"""Renders the tables of tests/doors/answers.md."""
 
 
 def render_tables(introduction, heading_mark, columns, rows_by_title):

@@ -1,4 +1,4 @@
-"""Generate docs/reference/refusals.md from the answers of a running cluster.
+"""Generate tests/doors/answers.md from the answers of a running cluster.
 
 A test fails if the page is out of date. `make fix` does not run this generator, because it starts two clusters.
 """

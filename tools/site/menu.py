@@ -59,8 +59,10 @@ MENU: Final[Entries] = [
                 "For contributors": [
                     {"Contributing": "internals/contributing.md"},
                     {"Architecture": "architecture.md"},
+                    *_pages("internals", "work-per-iteration", "private-interfaces"),
                     "reference/protocol.md",
-                    *_pages("internals", "reliability", "promises", "paper", "benchmarks", "measurements"),
+                    *_pages("internals", "reliability", "promises", "paper", "answers", "benchmarks", "measurements"),
+                    *_pages("internals", "earlier-changes", "earlier-upgrades"),
                     {"Decisions": []},  # filled with a page for each design decision
                 ]
             },
