@@ -313,6 +313,47 @@ def test_large_result_overwrites_earlier_state_unless_task_already_succeeded(app
     app.backend.forget("replaced")
 
 
+@pytest.mark.parametrize("newer", [None, "SUCCESS", "FAILURE"])
+def test_retry_does_not_replace_a_state_that_the_next_attempt_stores_meanwhile(app, monkeypatch, newer):
+    backend, task_id = app.backend, f"raced-{newer}"
+    backend.store_result(task_id, None, "STARTED")
+
+    def finish_next_attempt(*arguments):
+        monkeypatch.undo()
+        if newer is not None:
+            backend.store_result(task_id, ValueError() if newer == "FAILURE" else 1, newer)
+        return backend._must_keep(*arguments)
+
+    monkeypatch.setattr(backend, "_must_keep", finish_next_attempt)
+    backend.mark_as_retry(task_id, ValueError("again"))
+
+    assert backend.get_task_meta(task_id, cache=False)["status"] == (newer or "RETRY")
+
+
+@pytest.mark.parametrize("final", ["FAILURE", "REVOKED"])
+@pytest.mark.parametrize("seconds_later", [-3600, 0, 50, 70])
+def test_retry_replaces_only_the_final_state_of_an_earlier_task_with_its_id(app, monkeypatch, final, seconds_later):
+    task_id = f"late-{final}-{seconds_later}"
+    app.backend.store_result(task_id, ValueError("no attempt is left"), final)
+    later = app.now() + timedelta(seconds=seconds_later)
+    monkeypatch.setattr(app, "now", lambda: later)
+
+    app.backend.mark_as_retry(task_id, ValueError("again"))
+
+    assert app.backend.get_task_meta(task_id, cache=False)["status"] == ("RETRY" if seconds_later > 60 else final)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("size", [600_000, 1 << 20])
+def test_large_retry_replaces_a_large_state(app, place, size):
+    app.backend.store_result("retried", "a" * size, "BUSY")
+    app.backend.mark_as_retry("retried", ValueError("b" * size))
+
+    assert app.backend.get_task_meta("retried", cache=False)["status"] == "RETRY"
+    app.backend.forget("retried")
+    assert parts(place, "results") == 0
+
+
 @pytest.mark.long
 def test_result_set_can_exceed_response_size_limit(app: Any) -> None:
     ids = [f"many-{number}" for number in range(17)]
