@@ -11,7 +11,7 @@ from fastapi import FastAPI, Request, Response
 
 import copycat
 from copycat.collections import DistributedMap
-from copycat.errors import ClosedError, NotYetSupportedError, UnknownResourceTypeError
+from copycat.errors import ClosedError, NotYetSupportedError, UnknownResourceError, UnknownResourceTypeError
 from copycat.plugins import TROUBLE
 
 MEMBER = os.environ["MEMBER"]
@@ -32,10 +32,17 @@ UNAVAILABLE = (*TROUBLE, ClosedError, NotYetSupportedError, UnknownResourceTypeE
 app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys(UNAVAILABLE, refuse))
 
 
+async def find_flags() -> DistributedMap[str, bool]:
+    cc = await supervisor.opened()
+    try:
+        return await cc.get("flags", DistributedMap[str, bool], timeout=3)  # unlike `create`, it works on full disks
+    except UnknownResourceError:
+        return await cc.create("flags", DistributedMap[str, bool], timeout=3)
+
+
 @app.post("/flags/{name}")
 async def set_flag(name: str, on: bool) -> None:
-    cc = await supervisor.opened()
-    flags = await cc.create("flags", DistributedMap[str, bool], timeout=3)
+    flags = await find_flags()
     await flags.put(name, on, timeout=3)
 
 
