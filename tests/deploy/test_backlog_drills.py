@@ -204,7 +204,8 @@ async def test_low_space_of_all_members_ends_with_a_smaller_reserve(tmp_path: Pa
 
 
 async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> None:
-    async with started(SmallDisks(tmp_path, a=140, b=140, c=140)) as scene:
+    # The reserve must have room for two snapshots of the backlog, because the first may free no segment of the log.
+    async with started(SmallDisks(tmp_path, 64, a=172, b=172, c=172)) as scene:
         async with client_of(scene) as client:
             adverts = await client.create("adverts", DistributedQueue[bytes])
             for _ in range(60):
