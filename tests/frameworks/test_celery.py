@@ -313,45 +313,54 @@ def test_large_result_overwrites_earlier_state_unless_task_already_succeeded(app
     app.backend.forget("replaced")
 
 
+LARGE = pytest.param(1 << 20, marks=pytest.mark.long)
+
+
+@pytest.mark.parametrize("size", [1, LARGE])
+@pytest.mark.parametrize("has_started", [False, True])
 @pytest.mark.parametrize("newer", [None, "SUCCESS", "FAILURE"])
-def test_retry_does_not_replace_a_state_that_the_next_attempt_stores_meanwhile(app, monkeypatch, newer):
-    backend, task_id = app.backend, f"raced-{newer}"
-    backend.store_result(task_id, None, "STARTED")
+def test_retry_keeps_a_state_that_the_next_attempt_stores_meanwhile(app, place, monkeypatch, newer, has_started, size):
+    backend = app.backend
+    if has_started:
+        backend.store_result("raced", "a" * size, "STARTED")
 
     def finish_next_attempt(*arguments):
         monkeypatch.undo()
         if newer is not None:
-            backend.store_result(task_id, ValueError() if newer == "FAILURE" else 1, newer)
-        return backend._must_keep(*arguments)
+            backend.store_result("raced", ValueError() if newer == "FAILURE" else 1, newer)
+        backend._put_in_parts_if_large(*arguments)
 
-    monkeypatch.setattr(backend, "_must_keep", finish_next_attempt)
-    backend.mark_as_retry(task_id, ValueError("again"))
+    monkeypatch.setattr(backend, "_put_in_parts_if_large", finish_next_attempt)
+    backend.mark_as_retry("raced", ValueError("b" * size))
 
-    assert backend.get_task_meta(task_id, cache=False)["status"] == (newer or "RETRY")
+    assert backend.get_task_meta("raced", cache=False)["status"] == (newer or "RETRY")
+    backend.forget("raced")
+    assert size == 1 or parts(place, "results") == 0
 
 
 @pytest.mark.parametrize("final", ["FAILURE", "REVOKED"])
-@pytest.mark.parametrize("seconds_later", [-3600, 0, 50, 70])
-def test_retry_replaces_only_the_final_state_of_an_earlier_task_with_its_id(app, monkeypatch, final, seconds_later):
-    task_id = f"late-{final}-{seconds_later}"
-    app.backend.store_result(task_id, ValueError("no attempt is left"), final)
+@pytest.mark.parametrize(
+    ("its_retries", "seconds_later", "stays"),
+    [
+        pytest.param(2, 0, True, id="next attempt"),
+        pytest.param(2, 50, True, id="stalled worker"),
+        pytest.param(2, -3600, True, id="wrong clock"),
+        pytest.param(2, 70, False, id="reused id"),
+        pytest.param(1, 0, False, id="own update_state"),
+        pytest.param(0, 0, False, id="earlier attempt"),
+    ],
+)
+def test_retry_keeps_only_the_failure_of_a_later_attempt(app, monkeypatch, final, its_retries, seconds_later, stays):
+    app.backend.forget("late")
+    app.backend.store_result("late", ValueError("failed"), final, request=celery.app.task.Context(retries=its_retries))
     later = app.now() + timedelta(seconds=seconds_later)
     monkeypatch.setattr(app, "now", lambda: later)
 
-    app.backend.mark_as_retry(task_id, ValueError("again"))
+    app.backend.mark_as_retry("late", ValueError("again"), request=celery.app.task.Context(retries=1))
 
-    assert app.backend.get_task_meta(task_id, cache=False)["status"] == ("RETRY" if seconds_later > 60 else final)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("size", [600_000, 1 << 20])
-def test_large_retry_replaces_a_large_state(app, place, size):
-    app.backend.store_result("retried", "a" * size, "BUSY")
-    app.backend.mark_as_retry("retried", ValueError("b" * size))
-
-    assert app.backend.get_task_meta("retried", cache=False)["status"] == "RETRY"
-    app.backend.forget("retried")
-    assert parts(place, "results") == 0
+    meta = app.backend.get_task_meta("late", cache=False)
+    assert meta["status"] == (final if stays else "RETRY")
+    assert meta.keys() == {"status", "result", "traceback", "children", "date_done", "task_id"}
 
 
 @pytest.mark.long

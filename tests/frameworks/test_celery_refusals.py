@@ -261,7 +261,7 @@ def test_warm_shutdown_ends_the_wait_only_in_an_outage(app, pauses, monkeypatch,
     def write(*_):
         raise errors.pop(0) if errors else ConnectError("no contact")
 
-    monkeypatch.setattr(app.backend, "_put_state", write)
+    monkeypatch.setattr(app.backend, "_put_unless_succeeded", write)
     pauses += [role._on_worker_stopping, nothing, nothing]
     with pytest.raises(ConnectError):
         run(app, nothing)
@@ -314,7 +314,7 @@ def next_errors(app, make_room, monkeypatch):
 
     make_room()
     monkeypatch.setattr(refusals, "get_generation", lambda _: 1)
-    for owner, name in (app.backend, "_put_state"), (StoredQueues, "put"):
+    for owner, name in (app.backend, "_put_unless_succeeded"), (StoredQueues, "put"):
         monkeypatch.setattr(owner, name, failing(getattr(owner, name)))
     yield errors
     assert not errors
