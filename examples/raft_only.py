@@ -23,7 +23,7 @@ class Lines(Query[list[str]], id=2):
 
 
 class Journal(StateMachine, name="example.journal", version=1):
-    """The same lines in the same order on every server."""
+    """The same lines in the same order on every server. Each new or changed command needs a new version."""
 
     lines: list[str]  # annotated, so that it is in snapshots
 
