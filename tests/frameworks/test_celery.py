@@ -1,5 +1,6 @@
 """Tests of Copycat as Celery's broker, result backend and beat schedule, with a real in-process worker."""
 
+import itertools
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from threading import Thread
@@ -339,28 +340,27 @@ def test_retry_keeps_a_state_that_the_next_attempt_stores_meanwhile(app, place, 
 
 
 @pytest.mark.parametrize("final", ["FAILURE", "REVOKED"])
-@pytest.mark.parametrize(
-    ("its_retries", "seconds_later", "stays"),
-    [
-        pytest.param(2, 0, True, id="next attempt"),
-        pytest.param(2, 50, True, id="stalled worker"),
-        pytest.param(2, -3600, True, id="wrong clock"),
-        pytest.param(2, 70, False, id="reused id"),
-        pytest.param(1, 0, False, id="own update_state"),
-        pytest.param(0, 0, False, id="earlier attempt"),
-    ],
-)
-def test_retry_keeps_only_the_failure_of_a_later_attempt(app, monkeypatch, final, its_retries, seconds_later, stays):
-    app.backend.forget("late")
-    app.backend.store_result("late", ValueError("failed"), final, request=celery.app.task.Context(retries=its_retries))
-    later = app.now() + timedelta(seconds=seconds_later)
-    monkeypatch.setattr(app, "now", lambda: later)
+@pytest.mark.parametrize("is_of_next_attempt", [False, True])
+def test_retry_replaces_only_a_final_state_from_before_its_send(app, monkeypatch, final, is_of_next_attempt):
+    from celery.app.trace import trace_task
 
-    app.backend.mark_as_retry("late", ValueError("again"), request=celery.app.task.Context(retries=1))
+    task_id = f"late-{final}-{is_of_next_attempt}"
+    seconds = itertools.count()
+    monkeypatch.setattr(app, "now", lambda: datetime.now(UTC) + timedelta(seconds=next(seconds)))  # never the same
 
-    meta = app.backend.get_task_meta("late", cache=False)
-    assert meta["status"] == (final if stays else "RETRY")
-    assert meta.keys() == {"status", "result", "traceback", "children", "date_done", "task_id"}
+    def end(*_, **__):
+        app.backend.store_result(task_id, ValueError("failed"), final)
+
+    @app.task(bind=True, name=task_id, shared=False)
+    def flaky(self):
+        if not is_of_next_attempt:
+            end()
+        raise self.retry(countdown=0)
+
+    monkeypatch.setattr(app.amqp, "send_task_message", end if is_of_next_attempt else lambda *_, **__: None)
+    trace_task(flaky, task_id, (), {}, {"id": task_id, "called_directly": False, "delivery_info": {}}, app=app)
+
+    assert app.backend.get_task_meta(task_id, cache=False)["status"] == (final if is_of_next_attempt else "RETRY")
 
 
 @pytest.mark.long
