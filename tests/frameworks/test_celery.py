@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from threading import Thread
 from typing import Any
@@ -340,27 +341,34 @@ def test_retry_keeps_a_state_that_the_next_attempt_stores_meanwhile(app, place, 
 
 
 @pytest.mark.parametrize("final", ["FAILURE", "REVOKED"])
-@pytest.mark.parametrize("is_of_next_attempt", [False, True])
-def test_retry_replaces_only_a_final_state_from_before_its_send(app, monkeypatch, final, is_of_next_attempt):
+@pytest.mark.parametrize("writer", ["earlier task", "handler of Retry", "next attempt"])
+def test_retry_replaces_each_failure_but_that_of_the_next_attempt(app, monkeypatch, final, writer):
     from celery.app.trace import trace_task
 
-    task_id = f"late-{final}-{is_of_next_attempt}"
+    task_id = f"late-{final}-{writer}"
     seconds = itertools.count()
     monkeypatch.setattr(app, "now", lambda: datetime.now(UTC) + timedelta(seconds=next(seconds)))  # never the same
 
-    def end(*_, **__):
-        app.backend.store_result(task_id, ValueError("failed"), final)
+    def end_as(name):
+        if writer == name:
+            app.backend.store_result(task_id, ValueError("failed"), final)
+
+    def send(*_, **__):
+        with ThreadPoolExecutor(1) as other_worker:
+            other_worker.submit(end_as, "next attempt").result()
 
     @app.task(bind=True, name=task_id, shared=False)
     def flaky(self):
-        if not is_of_next_attempt:
-            end()
-        raise self.retry(countdown=0)
+        try:
+            self.retry(countdown=0)
+        finally:
+            end_as("handler of Retry")
 
-    monkeypatch.setattr(app.amqp, "send_task_message", end if is_of_next_attempt else lambda *_, **__: None)
+    end_as("earlier task")
+    monkeypatch.setattr(app.amqp, "send_task_message", send)
     trace_task(flaky, task_id, (), {}, {"id": task_id, "called_directly": False, "delivery_info": {}}, app=app)
 
-    assert app.backend.get_task_meta(task_id, cache=False)["status"] == (final if is_of_next_attempt else "RETRY")
+    assert app.backend.get_task_meta(task_id, cache=False)["status"] == (final if writer == "next attempt" else "RETRY")
 
 
 @pytest.mark.long
