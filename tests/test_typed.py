@@ -59,8 +59,6 @@ NOT_HERE: Final = {
     "copycat member transfer eu": "needs members in three regions; tests/cli/test_member.py",
     "copycat locks": "shows what two hosts do; tests/cli/test_shell.py",
     "copycat bench": "takes a minute; tests/cli/test_bench.py",
-    "copycat simulate": "takes a minute; tests/cli/test_simulate.py",
-    "copycat chaos": "takes a minute; tests/process/test_chaos.py",
     "copycat replay": "needs two releases of a program; tests/cli/test_replay.py",
     **({"copycat lock ": "does not work on Windows"} if WINDOWS else {}),
 }
