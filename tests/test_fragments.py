@@ -62,6 +62,7 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.chdir(tmp_path)
     whole = {each.values[0] for each in PROGRAMS} | {test for _, test in TESTS} | {*EXAMPLES_TEXT.values()}
     bank = runpy.run_path(str(EXAMPLES / "custom_resource.py"))["Bank"]
+    raft_only = runpy.run_path(str(EXAMPLES / "raft_only.py"))
     ran = 0
     async with copycat.open(resources=[bank]) as cc:
         flags = await cc.create("flags", DistributedMap[str, bool])
@@ -72,6 +73,7 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
             known |= {each: getattr(module, each) for each in dir(module)}  # also what is loaded at its first use
         known |= {each.__name__: each for each in IMPORTED}
         known |= {"Bank": bank, "Color": Order, "cc": cc, "order": Order(), "orders": orders}
+        known |= {each: raft_only[each] for each in ("Append", "Command", "Commit", "Executor", "Journal")}
         known |= {"User": User, "show": print, "users": users, "supervisor": copycat.Supervisor(tmp_path)}
         for page in PAGES:
             if name(page) not in ELSEWHERE and not name(page).startswith(INTERNAL) and page != GROWING:
