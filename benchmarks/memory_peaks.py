@@ -190,6 +190,7 @@ def main() -> None:
         parser.error(f"no state has {options.word!r} in its name")
     logging.disable(logging.WARNING)
     print("| State | MiB | Start | Snapshot | Install | Snapshot in a child |\n|---|---|---|---|---|---|")
+    sizes: dict[str, float] = {}
     for name, (kind, count) in states.items():
         with TemporaryDirectory(prefix="copycat-benchmark-") as directory:
             cluster = MeasuredCluster(Path(directory))
@@ -198,6 +199,8 @@ def main() -> None:
                 state, peaks = asyncio.run(measure(cluster, kind, count))
             finally:
                 cluster.kill()
+        # Both readings of a pickled state can include the freed memory of a pickle, which would shrink all factors.
+        state = sizes[kind] = min(state, sizes.get(kind.removeprefix("pickled "), state))
         print(f"| {name} | {state:.0f} |", *(f"{peak / state:.1f} |" for peak in peaks), flush=True)
 
 
