@@ -6,6 +6,7 @@ Source: protocol §8.7.
 """
 
 import asyncio
+import gc
 import random
 from pathlib import Path
 from typing import Any
@@ -257,6 +258,24 @@ async def test_backup_error_names_state_machine_that_cannot_be_serialized(tmp_pa
             await client.backup(tmp_path / "backup")
         assert left_in(tmp_path) == []
         assert await put(client, "k", 2) == 1
+
+
+@pytest.mark.slow
+async def test_failed_snapshot_of_an_abandoned_backup_is_not_an_unhandled_error() -> None:
+    unhandled: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _loop, context: unhandled.append(context))
+    async with make_cluster(1) as cluster:
+        await put(await cluster.client(), "k", 1)
+        cluster.machines["a"].values["bad"] = object()
+        caller = await call(cluster, "a")
+
+        # The second request takes the place of the first, as a closed connection would.
+        caller.send(HEADER_BACKUP.pack(Tag.BACKUP, 1), HEADER_BACKUP.pack(Tag.BACKUP, 2))
+
+        _, request, reason = HEADER_BACKUP_REFUSED.unpack_from(await caller.answer(Tag.BACKUP_REFUSED))
+        assert (request, reason) == (2, Reason.UNAVAILABLE)
+    gc.collect()
+    assert unhandled == []
 
 
 async def test_corrupt_snapshot_is_not_served_as_backup(tmp_path: Path) -> None:
