@@ -15,7 +15,9 @@ import pytest
 
 from copycat.cli.main import main
 from copycat.cli.simulate import (
+    COVERED_SEED_FRACTION_MIN,
     SEEDS_MIN_FOR_COVERAGE_CHECK,
+    SPECIAL_CONDITION_PREDICATES,
     find_coverage_gaps,
     format_failure,
     format_report,
@@ -86,6 +88,43 @@ def test_coverage_report_flags_a_fault_that_never_occurred() -> None:
         report.actions = [action for action in report.actions if action.fault != "wipe"]
 
     assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["the fault 'wipe' in 0 seeds"]
+
+
+def reports_with_drawn_data_loss(seeds: range) -> list[Report]:
+    """Return ample reports, in which the rarest fault occurs only if the seed's settings have it."""
+    reports = [ample(seed) for seed in seeds]
+    for report in reports:
+        if "forget" not in report.settings.faults:
+            report.actions = [action for action in report.actions if action.fault != "forget"]
+    return reports
+
+
+@pytest.mark.long
+def test_coverage_report_accepts_every_range_of_seeds_despite_chance() -> None:
+    reports = reports_with_drawn_data_loss(range(91_000_000, 91_002_000))
+
+    for first in range(0, len(reports), SEEDS_MIN_FOR_COVERAGE_CHECK):
+        assert find_coverage_gaps(reports[first : first + SEEDS_MIN_FOR_COVERAGE_CHECK], FAULT_PHASE_SECONDS) == []
+    assert find_coverage_gaps(reports[:200], FAULT_PHASE_SECONDS) == []
+
+
+@pytest.mark.long
+def test_seeds_draw_each_condition_and_data_loss_often_enough() -> None:
+    settings = [Settings.of_seed(seed) for seed in range(2000)]
+    conditions = {**SPECIAL_CONDITION_PREDICATES, "data loss": lambda drawn: "forget" in drawn.faults}
+
+    counts = {what: sum(map(holds, settings)) for what, holds in conditions.items()}
+
+    assert min(counts.values()) >= COVERED_SEED_FRACTION_MIN * len(settings), counts
+
+
+@pytest.mark.long
+def test_coverage_report_flags_a_fault_that_occurred_in_few_of_many_seeds() -> None:
+    reports = [ample(seed) for seed in range(1000)]
+    for report in reports[30:]:
+        report.actions = [action for action in report.actions if action.fault != "wipe"]
+
+    assert find_coverage_gaps(reports, FAULT_PHASE_SECONDS) == ["the fault 'wipe' in 30 seeds"]
 
 
 @pytest.mark.slow

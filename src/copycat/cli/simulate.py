@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
-from math import ceil
+from math import ceil, sqrt
 from multiprocessing import active_children, get_context, parent_process
 from pathlib import Path
 from statistics import median
@@ -96,6 +96,9 @@ PROGRESS_INTERVAL_SECONDS = 10.0
 
 SEEDS_MIN_FOR_COVERAGE_CHECK = 100
 """The minimum number of seeds for which fault coverage is checked. It is also the default number of seeds."""
+
+COVERED_SEED_FRACTION_MIN = 0.05
+"""The fraction of all seeds in which each fault and each special condition must occur."""
 
 
 @Subcommand(
@@ -284,6 +287,10 @@ def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
     undecided = sum(report.checked["unknown verdicts"] for report in reports)
     invoked = sum(report.invoked for report in reports)
     ok = sum(report.ok for report in reports)
+    # Each seed draws its faults at random, so allow for two standard deviations. A fixed share would reject about one
+    # in five runs of 100 seeds by chance.
+    expected = COVERED_SEED_FRACTION_MIN * len(reports)
+    seeds_min = expected - 2 * sqrt(expected)
     demands = [
         (
             median(report.seconds for report in reports) >= FAULT_PHASE_SECONDS,
@@ -292,9 +299,9 @@ def find_coverage_gaps(reports: Sequence[Report], seconds: float) -> list[str]:
         (median(report.invoked for report in reports) >= 200, "a median of less than 200 operations"),
         (ok >= 0.6 * invoked, f"only {ok} of {invoked} operations acknowledged"),
         (changes >= 0.7 * len(reports), f"another leader in only {changes} of {len(reports)} seeds"),
-        *((happened[name] >= 0.05 * len(reports), f"the fault {name!r} in {happened[name]} seeds") for name in FAULTS),
+        *((happened[name] >= seeds_min, f"the fault {name!r} in {happened[name]} seeds") for name in FAULTS),
         *(
-            (circumstance_counts[what] >= 0.05 * len(reports), f"{what}, in {circumstance_counts[what]} seeds")
+            (circumstance_counts[what] >= seeds_min, f"{what}, in {circumstance_counts[what]} seeds")
             for what in SPECIAL_CONDITION_PREDICATES
         ),
         *((reached[mark] > 0, f"never: {mark}") for mark in MARKS),
