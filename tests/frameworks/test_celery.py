@@ -1,6 +1,7 @@
 """Tests of Copycat as Celery's broker, result backend and beat schedule, with a real in-process worker."""
 
 import itertools
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -341,7 +342,7 @@ def test_retry_keeps_a_state_that_the_next_attempt_stores_meanwhile(app, place, 
 
 
 @pytest.mark.parametrize("final", ["FAILURE", "REVOKED"])
-@pytest.mark.parametrize("writer", ["earlier task", "handler of Retry", "next attempt"])
+@pytest.mark.parametrize("writer", ["earlier task", "handler of Retry", "task that it calls", "next attempt"])
 def test_retry_replaces_each_failure_but_that_of_the_next_attempt(app, monkeypatch, final, writer):
     from celery.app.trace import trace_task
 
@@ -357,18 +358,41 @@ def test_retry_replaces_each_failure_but_that_of_the_next_attempt(app, monkeypat
         with ThreadPoolExecutor(1) as other_worker:
             other_worker.submit(end_as, "next attempt").result()
 
+    @app.task(name=f"{task_id}-helper", shared=False)
+    def helper():
+        end_as("task that it calls")
+
     @app.task(bind=True, name=task_id, shared=False)
     def flaky(self):
         try:
             self.retry(countdown=0)
         finally:
             end_as("handler of Retry")
+            helper()
 
     end_as("earlier task")
     monkeypatch.setattr(app.amqp, "send_task_message", send)
     trace_task(flaky, task_id, (), {}, {"id": task_id, "called_directly": False, "delivery_info": {}}, app=app)
 
     assert app.backend.get_task_meta(task_id, cache=False)["status"] == (final if writer == "next attempt" else "RETRY")
+
+
+def test_failure_handler_can_store_the_request_as_json(app):
+    from celery.app.trace import trace_task
+
+    dead_letters = []
+
+    def on_failure(self, *_):
+        dead_letters.append(json.dumps(vars(self.request)))
+
+    @app.task(name="audited", shared=False, on_failure=on_failure)
+    def audited():
+        raise ValueError("declined")
+
+    trace_task(audited, "audited-1", (), {}, {"id": "audited-1", "called_directly": False}, app=app)
+
+    assert [json.loads(each)["id"] for each in dead_letters] == ["audited-1"]
+    assert isinstance(app.AsyncResult("audited-1").result, ValueError)
 
 
 @pytest.mark.long
