@@ -26,6 +26,12 @@ settings.configure(  # yours are in settings.py
     },
     SESSION_ENGINE="copycat.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
+    LOGGING={  # without DEBUG, Django does not print why a request failed
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"console": {"class": "logging.StreamHandler"}},
+        "root": {"handlers": ["console"]},
+    },
 )
 
 
