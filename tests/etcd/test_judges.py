@@ -10,10 +10,9 @@ import shutil
 import ssl
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -127,8 +126,11 @@ def test_etcd3gw_receives_watch_events(clients: tuple[Any, Any]) -> None:
     events, cancel = one.watch_prefix("t/", start_revision=int(found[0]["kv"]["mod_revision"]), filters=["NOPUT"])
     assert next(events)["type"] == "DELETE"
     cancel()
-    threading.Timer(0.2, one.put, ("t/once", "1")).start()
-    assert other.watch_once("t/once", timeout=30)["kv"]["value"] == b"1"
+    with ThreadPoolExecutor(1) as thread:
+        watching = thread.submit(other.watch_once, "t/once", timeout=30)
+        while not wait([watching], timeout=0.1).done:  # the client does not tell when its watch has begun
+            one.put("t/once", "1")
+    assert watching.result()["kv"]["value"] == b"1"
 
 
 @pytest.mark.parametrize(("package", "needs", "leave_out", "lacking"), PYTHON_SUITES)
