@@ -51,8 +51,9 @@ docs: $(VENV)/.docs  ## Build the manual in dist/manual/site
 test-long: $(STAMP)  ## Run CI's other tests: many seeds, real servers, old releases
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m '(slow or long) and not nightly' $(ARGS)
 
+# Some of these tests compute for a minute on an idle host, so the usual timeout would end them on a busy one.
 nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, each Python, Wine
-	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m nightly $(ARGS)
+	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal --timeout 600 -m nightly $(ARGS)
 	@$(BIN)/python -m tools.windows --quick
 	@$(BIN)/python -m tools.versions --quick $(VERSIONS_ARGS)
 
