@@ -17,6 +17,7 @@ from copycat.testing.models import (
     SetModel,
     ValueModel,
 )
+from copycat_trials.workload.cache import CacheModel
 from tests.testing.histories import op
 
 
@@ -398,3 +399,24 @@ def test_group_model_allows_absent_members_but_not_departed_or_unknown_members()
             one_after_another(*joined, call("leave", "bob"), call("members", gives=["ann", last])), GroupModel()
         )
         assert "there is a group of 'ann'" in verdict.explanation
+
+
+@pytest.mark.parametrize(
+    ("reads", "is_valid"),
+    [
+        (["new"], True),  # the old entry was evicted before the add
+        (["old", "old"], True),
+        (["old", "new"], True),
+        (["new", "old"], False),
+        (["new", None, "new"], False),
+        (["other"], False),
+    ],
+)
+def test_cache_model_lets_an_add_with_unknown_outcome_follow_an_eviction(reads, is_valid):
+    history = [
+        op("put", 0, 1, "old", None),
+        op("add", 2, None, "new"),
+        *(op("get", 3 + 2 * number, 4 + 2 * number, None, value) for number, value in enumerate(reads)),
+    ]
+
+    assert bool(check(history, CacheModel())) == is_valid

@@ -51,7 +51,9 @@ class CacheModel(Model[str | None]):
         raise self.stranger(operation)
 
     def step(self, state: str | None, operation: Operation) -> str | Impossible | None:
-        if operation.f == "add" and operation.result is True:
+        # An eviction can precede any add, so an add with an unknown outcome can succeed in every state. The checker
+        # also tries the orders in which it has no effect.
+        if operation.f == "add" and (operation.result is True or operation.ended is None):
             return str(operation.argument)
         if operation.f not in ("add", "get") or operation.result is UNSTATED:
             return self.apply(state, operation)[1]
