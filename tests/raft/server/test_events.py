@@ -13,8 +13,17 @@ from copycat.raft.client.client import RaftClient
 from copycat.raft.machine import sessions as event_queues
 from copycat.raft.machine.sessions import EventQueue
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
-from copycat.raft.protocol.wire import HEADER_EVENTS_AFTER, Tag
+from copycat.raft.protocol.wire import (
+    HEADER_EVENTS_AFTER,
+    HEADER_QUERY,
+    HEADER_QUERY_REFUSED,
+    Reason,
+    Tag,
+    encode_operations,
+)
 from copycat.raft.server.server import RaftServer
 from tests.io.transport.support import wait_until
 from tests.raft.client.loops import virtual
@@ -320,6 +329,39 @@ async def test_event_queue_overflow_evicts_session_at_same_index_on_all_members(
         assert len(lost) == 2  # by its own clock, and then by the leader's response
         await mouth.cry("again")
         await wait_until(lambda: "again" in deaf.heard)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["overflow", "operator"])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize("consistency", ConsistencyLevel)
+@virtual
+async def test_query_of_an_evicted_session_does_not_overtake_its_lost_events(cause, role, consistency, monkeypatch):
+    monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 100)
+    monkeypatch.setattr(client_events, "UNACKNOWLEDGED_EVENTS_MAX", 20)
+    async with Cluster(3, make=make) as cluster:
+        leader = await cluster.elected()
+        (mouth,) = await ears(cluster, "mouth")
+        session, _ = await (await call(cluster, leader)).register(timeout_ms=60_000)
+
+        async def query():
+            """Ask on a new connection, like a client that has missed ENDED, and return the response."""
+            caller = await call(cluster, leader if role == "leader" else cluster.others(leader)[0])
+            operations = encode_operations([[0, INSTANCE, 99, None]])
+            caller.send(HEADER_QUERY.pack(Tag.QUERY, 1, session, 0, 0, consistency, 1) + operations)
+            await wait_until(lambda: caller.frames and caller.frames[-1][0] in (Tag.ANSWER, Tag.QUERY_REFUSED))
+            return caller.frames[-1]
+
+        await cluster.level()
+        assert (await query())[0] == Tag.ANSWER
+        if cause == "operator":
+            await mouth.client.administer(AdminCommand.END_SESSION, session, timeout=None)
+        for number in range(24):
+            await mouth.cry(number, times=10 if cause == "overflow" else 1)
+        await cluster.level()
+
+        assert cluster.servers[leader].driver.executor.sessions.get(session) is not None  # it keeps its locks
+        assert HEADER_QUERY_REFUSED.unpack_from(await query()) == (Tag.QUERY_REFUSED, 1, Reason.UNKNOWN_SESSION)
 
 
 @pytest.mark.long
