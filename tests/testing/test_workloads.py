@@ -12,7 +12,8 @@ from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.watching import WatchWorkload, _consistency_violations
-from copycat_trials.workload.work import WorkloadContext
+from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, WorkloadContext
+from copycat_trials.workload.workers import WorkersWorkload
 from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
 pytestmark = pytest.mark.simulation
@@ -85,3 +86,25 @@ def test_mirrors_are_checked_in_a_history_of_an_earlier_release(entries, has_pas
         notes.ok(value)
 
     assert [check.has_passed for check in WatchWorkload.check_history(recorder.history)] == [True, has_passed]
+
+
+@pytest.mark.parametrize(
+    ("events", "count", "has_passed"),
+    [
+        (["put", "heard", "repeated"], 1, True),  # the repeated put has replaced the dead item
+        (["put", "heard"], 1, False),
+        (["heard", "repeated"], 0, False),
+        (["put", "repeated"], 2, False),
+        (["put", "repeated", "left"], 1, False),
+    ],
+)
+def test_dead_item_may_disappear_only_if_a_repeated_put_replaces_it(events, count, has_passed):
+    recorder = Recorder(clock=SimulatedClock(lambda: 0.0))
+    observer = recorder.caller(WorkersWorkload.path + OBSERVATIONS_PATH_SUFFIX)
+    for name, value in [*((name, "good-1") for name in events), ("counted", {"good-1": count} if count else {})]:
+        observer.invoke(name)
+        observer.ok(value)
+
+    (result,) = WorkersWorkload.check_history(recorder.history)
+
+    assert result.has_passed == has_passed

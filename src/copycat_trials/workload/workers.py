@@ -44,6 +44,7 @@ WORKER_RETRY_POLICY: Final = Retry(attempts=3, pause=0.1, pause_max=1, blameless
 OUTAGE_INTERVAL_SECONDS, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external service that the workers call
 POISON_ITEM_PREFIX: Final = "bad"  # processing these items always fails
 ITEM_PUT_EVENT_NAME = "put"
+REPEATED_PUT_EVENT_NAME = "repeated"
 COMPLETION_COUNTS_EVENT_NAME = "counted"
 REMAINING_ITEM_EVENT_NAME = "left"
 DEAD_LETTER_EVENT_NAME = "heard"
@@ -126,12 +127,16 @@ class WorkersWorkload(ResourceWorkload):
         """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
-            is_unsure: Whether to repeat the put even after it succeeded, to check the deduplication.
+            is_unsure: Whether to repeat the put even after it succeeded. If the deduplication fails, `check_history`
+                finds the item twice.
         """
-        is_there = False
+        is_there = was_sent = False
         while not self.context.is_stopped:
+            if was_sent:
+                self.record_observation(REPEATED_PUT_EVENT_NAME, item)
+            was_sent = True
             try:
-                was_put = await self.call_and_count_outcome(
+                await self.call_and_count_outcome(
                     lambda: put(id=item, keep_id=DEDUPLICATION_WINDOW_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
                 )
             except NotYetSupportedError:
@@ -143,9 +148,6 @@ class WorkersWorkload(ResourceWorkload):
                 continue
             self._acknowledged_items.add(item)
             self.record_observation(ITEM_PUT_EVENT_NAME, item)
-            # A put replaces a dead item that has its id, and a poison item may be dead by now.
-            if is_there and was_put and not item.startswith(POISON_ITEM_PREFIX):
-                self.report_violation(f"15: {item} was put twice, with one id")
             if is_there or not is_unsure:
                 return
             is_there = True
@@ -199,9 +201,9 @@ class WorkersWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        put, left = (
+        put, repeated, left = (
             {event.value for event in find_observations(history, cls.path, f)}
-            for f in (ITEM_PUT_EVENT_NAME, REMAINING_ITEM_EVENT_NAME)
+            for f in (ITEM_PUT_EVENT_NAME, REPEATED_PUT_EVENT_NAME, REMAINING_ITEM_EVENT_NAME)
         )
         violations = [*reported_violations(history, cls.path)]
         for event in find_observations(history, cls.path, COMPLETION_COUNTS_EVENT_NAME):
@@ -209,9 +211,9 @@ class WorkersWorkload(ResourceWorkload):
             missing = sorted(put - counts.keys() - left)
             violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
             heard = {each.value for each in find_observations(history, cls.path, DEAD_LETTER_EVENT_NAME)}
-            violations += (
-                f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(heard - left)
-            )
+            # Any item can be dead-lettered, because its workers can lose their sessions. A repeated put replaces it.
+            vanished = heard - left - (repeated & counts.keys())
+            violations += (f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(vanished))
             for item, count in counts.items():
                 if count > 1 or item in left:
                     where = "is in the queue" if item in left else "is gone"
