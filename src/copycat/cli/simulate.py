@@ -98,7 +98,7 @@ SEEDS_MIN_FOR_COVERAGE_CHECK = 100
 """The minimum number of seeds for which fault coverage is checked. It is also the default number of seeds."""
 
 COVERED_SEED_FRACTION_MIN = 0.05
-"""The fraction of all seeds in which each fault and each special condition must occur."""
+"""The coverage check expects each fault and special condition in at least this fraction of the simulated runs."""
 
 
 @Subcommand(
