@@ -127,8 +127,8 @@ class WorkersWorkload(ResourceWorkload):
         """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
-            is_unsure: Whether to repeat the put even after it succeeded. If the deduplication fails, `check_history`
-                finds the item twice.
+            is_unsure: Whether to repeat the put even after it succeeded. `check_history` detects a duplicate only
+                if a worker has processed at least one of the copies.
         """
         is_there = was_sent = False
         while not self.context.is_stopped:
