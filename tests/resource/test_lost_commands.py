@@ -76,8 +76,8 @@ class Renewed(StateMachine, name="acme.bank", version=2, upgrades=1):
 
 
 @pytest.fixture(autouse=True)
-def _stop_as_if_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leave the commands in the log, which an orderly stop would cover with a snapshot."""
+def _keep_commands_in_the_log(monkeypatch: pytest.MonkeyPatch, no_early_snapshots: None) -> None:
+    """Prevent the early snapshot and the closing snapshot, because a restart replays no command that they cover."""
     monkeypatch.setattr(RaftServer, "_snapshot_before_stopping", lambda *_: asyncio.sleep(0))
 
 
@@ -99,7 +99,6 @@ async def test_open_fails_if_class_lacks_a_command_in_the_log(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("no_early_snapshots")
 async def test_error_names_missing_registered_command_by_id(tmp_path: Path) -> None:
     async with copycat.open(tmp_path, resources=[Bank]) as cc:
         handle = await cc.create("bank", Bank)
