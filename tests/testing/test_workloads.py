@@ -1,10 +1,12 @@
 """Tests that client workloads are checked by their recorded history, wherever they ran."""
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from copycat.coordination import DistributedQueue, Retry
 from copycat.raft.client.options import TIMEOUT_SECONDS
 from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.history import read
@@ -13,7 +15,7 @@ from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.watching import WatchWorkload, _consistency_violations
 from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, WorkloadContext
-from copycat_trials.workload.workers import WorkersWorkload
+from copycat_trials.workload.workers import NORMAL_QUEUE_PATH, WorkersWorkload
 from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
 
 pytestmark = pytest.mark.simulation
@@ -108,3 +110,36 @@ def test_dead_item_may_disappear_only_if_a_repeated_put_replaces_it(events, coun
     (result,) = WorkersWorkload.check_history(recorder.history)
 
     assert result.has_passed == has_passed
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("steps", "violation_count"),
+    [
+        (["put", "put"], 0),
+        (["put", "fail", "put"], 0),  # the second put replaces the dead item
+        (["put", "copy"], 1),
+        (["put", "fail", "copy"], 1),
+        (["put", "fail", "copy", "fail"], 1),
+    ],
+)
+def test_item_that_is_still_queued_twice_is_a_violation(steps, violation_count):
+    async def scenario(cluster: SimulatedCluster) -> None:
+        recorder = Recorder(clock=SimulatedClock(lambda: cluster.now))
+        workload = WorkersWorkload(WorkloadContext(cluster, recorder, pace=0.3))
+        client = await cluster.client()
+        queue = await workload.create_when_supported(client, NORMAL_QUEUE_PATH, DistributedQueue[str])
+        for step in steps:
+            if step == "fail":
+                with suppress(ValueError):
+                    async with queue.take(retry=Retry(attempts=1)):
+                        raise ValueError("a poison item")
+            else:
+                await queue.put("bad-1", id="bad-1" if step == "put" else None)
+
+        await workload.read_final_state(client)
+
+        (result,) = WorkersWorkload.check_history(recorder.history)
+        assert len(result.breaches) == violation_count
+
+    simulate(scenario, members=1, resources=MACHINES)

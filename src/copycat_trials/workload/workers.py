@@ -9,6 +9,7 @@ as a lost connection, must not dead-letter that item.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem, Retry
+from copycat.coordination.queue_machine import PAGE_ITEMS_MAX
 from copycat.errors import CopycatError, LockTimeoutError, NotYetSupportedError, Outcome
 from copycat.handle import Copycat
 from copycat.testing.history import History
@@ -127,8 +129,8 @@ class WorkersWorkload(ResourceWorkload):
         """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
-            is_unsure: Whether to repeat the put even after it succeeded. `check_history` detects a duplicate only
-                if a worker has processed at least one of the copies.
+            is_unsure: Whether to repeat the put even after it succeeded, to test the deduplication. The put's result
+                is not checked, because the item may have been dead-lettered, and the put then replaces it.
         """
         is_there = was_sent = False
         while not self.context.is_stopped:
@@ -174,6 +176,7 @@ class WorkersWorkload(ResourceWorkload):
         self.record_observation(COMPLETION_COUNTS_EVENT_NAME, done)
         missing = self._acknowledged_items - done.keys()
         for queue in queues:
+            await self._report_duplicates(queue)
             async for dead in queue.dead():
                 self.record_observation(REMAINING_ITEM_EVENT_NAME, dead.item)
                 missing.discard(dead.item)
@@ -192,6 +195,22 @@ class WorkersWorkload(ResourceWorkload):
             elif not missing or self.environment.now > until:
                 return
             await asyncio.sleep(0 if found else 1)
+
+    async def _report_duplicates(self, queue: DistributedQueue[str]) -> None:
+        """Report each item that the queue lists under more than one id.
+
+        Draining the queue cannot show a duplicate, because `get` may deliver the same copy twice. The dead items are
+        listed last, so that a dead item and the item that replaces it are never both listed.
+        """
+        try:
+            waiting = await queue.waiting(PAGE_ITEMS_MAX)
+        except NotYetSupportedError:
+            waiting = []
+        dead = [each async for each in queue.dead()]
+        items_by_id = {each.id: each.item for each in (*waiting, *dead)}
+        for item, copies in Counter(items_by_id.values()).items():
+            if copies > 1:
+                self.report_violation(f"15: {item} was put with one id, but the queue has {copies} copies of it")
 
     async def _take_if_available(self, queue: DistributedQueue[str]) -> str | None:
         try:
