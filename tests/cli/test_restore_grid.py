@@ -20,10 +20,12 @@ from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
 from copycat.io.serializer import Serializer
 from copycat.raft import RaftClient, RaftServer
+from copycat.raft.server.snapshots import SnapshotTaker
 from copycat.resource import command, query
 from copycat.testing.processes import free_ports
 
-pytestmark = pytest.mark.long
+# A second snapshot would delete the start of the log, which the tests replay.
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("no_early_snapshots")]
 
 
 @dataclass
@@ -321,5 +323,6 @@ def test_repair_warns_before_it_runs_commands_with_default_arguments(root, count
 
 
 if __name__ == "__main__":
+    SnapshotTaker.may_snapshot_early = lambda *_: False  # the fixture does not reach this process
     row, members, directory = sys.argv[1:]
     sys.stdout.write(repr(replace(PROGRAMS[row], members=members).run(directory, writes=directory == "old")))

@@ -35,6 +35,7 @@ async def run(directory, release, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["stopped", "killed"])
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_override_is_needed_once(tmp_path, monkeypatch, caplog, name):
     old, new = program(), program(HARMFUL)
     async with copycat.open(tmp_path / "stopped", resources=[old.Shop]) as cc:
@@ -237,6 +238,7 @@ def test_class_that_only_a_replayed_call_holds_is_protected():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("in_transaction", [False, True])
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
     tmp_path, in_transaction, monkeypatch, caplog
 ):
@@ -260,6 +262,7 @@ async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_harmless_edit_replays_the_log_once(tmp_path):
     counting = {"#classes": "calls = []", "self.finish()": "calls.append(1)"}
     async with copycat.open(tmp_path / "stopped", resources=[(old := program(counting)).Shop]) as cc:
@@ -313,6 +316,7 @@ def test_sample_of_the_grid_has_no_silent_case(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["stopped", "killed"])
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_refused_start_claims_no_loss_and_says_how_long_the_override_is_needed(tmp_path, caplog, name):
     async with copycat.open(tmp_path / "stopped", resources=[(old := program()).Shop]) as cc:
         await buy(cc, old)

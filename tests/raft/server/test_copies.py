@@ -18,6 +18,8 @@ from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, get, put
 from tests.raft.server.network import Link
 
+pytestmark = pytest.mark.usefixtures("no_early_snapshots")  # a snapshot's temporary file may disappear during a copy
+
 MOMENT = 0.3  # how long to wait for a leader that cannot come
 
 

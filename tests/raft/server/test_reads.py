@@ -472,6 +472,7 @@ async def test_stale_read_without_quorum_returns_committed_value_and_its_age() -
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_early_snapshots")
 async def test_stale_read_from_member_restarted_alone_returns_snapshot_state(tmp_path: Path) -> None:
     async with Cluster(2, tmp_path) as cluster:
         client = await cluster.client()
