@@ -12,6 +12,7 @@ from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
+from copycat_trials.seeds.knobs import override_knobs
 from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.watching import WatchWorkload, _consistency_violations
 from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, WorkloadContext
@@ -142,4 +143,5 @@ def test_item_that_is_still_queued_twice_is_a_violation(steps, violation_count):
         (result,) = WorkersWorkload.check_history(recorder.history)
         assert len(result.breaches) == violation_count
 
-    simulate(scenario, members=1, resources=MACHINES)
+    with override_knobs(["queue-page-items=2"]):
+        simulate(scenario, members=1, resources=MACHINES)

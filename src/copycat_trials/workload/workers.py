@@ -17,8 +17,7 @@ from random import Random
 from typing import TYPE_CHECKING, Final
 
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedQueue, HeldItem, Retry
-from copycat.coordination.queue_machine import PAGE_ITEMS_MAX
+from copycat.coordination import DistributedQueue, HeldItem, Retry, queue_machine
 from copycat.errors import CopycatError, LockTimeoutError, NotYetSupportedError, Outcome
 from copycat.handle import Copycat
 from copycat.testing.history import History
@@ -200,10 +199,11 @@ class WorkersWorkload(ResourceWorkload):
         """Report each item that the queue lists under more than one id.
 
         Draining the queue cannot show a duplicate, because `get` may deliver the same copy twice. The dead items are
-        listed last, so that a dead item and the item that replaces it are never both listed.
+        listed last, so that a dead item and the item that replaces it are never both listed. Only the first page of
+        waiting items can be listed, so a seed with small pages may miss a duplicate.
         """
         try:
-            waiting = await queue.waiting(PAGE_ITEMS_MAX)
+            waiting = await queue.waiting(queue_machine.PAGE_ITEMS_MAX)  # read now, because seeds lower it
         except NotYetSupportedError:
             waiting = []
         dead = [each async for each in queue.dead()]
