@@ -1,5 +1,7 @@
 """Tests of membership changes in a simulated cluster, including changes that coincide with faults."""
 
+import asyncio
+
 import pytest
 
 from copycat.collections import DistributedMap
@@ -186,3 +188,30 @@ def test_returning_member_catches_up_from_a_leader_that_joined_in_its_absence() 
         await cluster.level()
 
     simulate(scenario, seed=7)
+
+
+@pytest.mark.long
+def test_lost_change_is_over_although_an_isolated_member_still_has_it() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        old = await cluster.elected()
+        values = await (await cluster.client("ann")).create("map", DistributedMap[int, bytes])
+        others = [name for name in cluster.nodes if name != old]
+        cluster.partition(["ann"], others, refusing=True)
+        await values.put(0, b"")  # the client is now connected to the leader
+        cluster.partition([old], others)
+        puts = []
+        for number in range(10):  # so that the change has a higher index than the next leader's first entries
+            puts.append(values.put(number, b""))
+            await asyncio.sleep(0.01)
+        await cluster.membership.add_former_members(1)
+        await cluster.until(lambda: cluster.membership.is_changing, 1, "the change to be appended")
+        for put in puts:
+            put.cancel()
+
+        await write(cluster)
+
+        stale, current = (cluster.nodes[name].server.driver.raft for name in (old, cluster.leader()))
+        assert current.membership.index < stale.membership.index < current.commit_index
+        assert not cluster.membership.is_changing
+
+    simulate(scenario, seed=1)
