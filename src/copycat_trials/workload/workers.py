@@ -196,7 +196,7 @@ class WorkersWorkload(ResourceWorkload):
             await asyncio.sleep(0 if found else 1)
 
     async def _report_duplicates(self, queue: DistributedQueue[str]) -> None:
-        """Report each item that the queue lists under more than one id.
+        """Report a violation for each item that is in the queue twice, although its puts had one deduplication id.
 
         Draining the queue cannot show a duplicate, because `get` may deliver the same copy twice. The dead items are
         listed last, so that a dead item and the item that replaces it are never both listed. Only the first page of
