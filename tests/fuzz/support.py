@@ -1,6 +1,6 @@
 """What every fuzz test shares: strange bytes, and the judge of what a reader does with them.
 
-A few seconds in all as a rule; `HYPOTHESIS_PROFILE=long` for an evening.
+The tests normally take a few seconds. CONTRIBUTING.md gives the command for the long run before a release.
 """
 
 import os
