@@ -24,6 +24,7 @@ pytestmark = pytest.mark.process
 
 AS_NOBODY = """
 import os, shutil, sys
+import copycat.cli.output
 from copycat.cli.main import load, main
 from copycat.util.loop_thread import new_event_loop
 load("server")
