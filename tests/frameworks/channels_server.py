@@ -1,11 +1,11 @@
 """A Copycat server on loopback, for the tests of the channel layer that restart it or pause a worker."""
 
-import socket
 import subprocess
 import sys
 from contextlib import contextmanager
 
 from copycat.plugins import Location
+from copycat.testing.processes import free_ports
 from tests.forked import Popen
 
 
@@ -13,9 +13,7 @@ class CopycatServer:
     """A server process on a free loopback port."""
 
     def __init__(self, directory, certificate=None):
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.url = f"copycat://{self.address}"
         self.directory = directory
         self.certificate = certificate

@@ -1,6 +1,5 @@
 """Django's settings, and a server process, for the tests of the Django plug-in."""
 
-import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any, Self
 import django
 from django.conf import settings
 
+from copycat.testing.processes import free_ports
 from tests.forked import Popen
 
 
@@ -24,9 +24,7 @@ class Server:
     process: "subprocess.Popen[Any]"
 
     def __init__(self, directory: Path, environment: dict[str, str] | None = None) -> None:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.url = f"copycat://{self.address}"
         self.directory = directory / "a"
         self.environment = environment

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from copycat.testing.processes import free_ports
+
 
 class RedisServer:
     """A `redis-server` process on a free port. It keeps its data across a restart."""
@@ -15,9 +17,7 @@ class RedisServer:
     def __init__(self, directory):
         self.directory = directory
         self.process = None
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port = probe.getsockname()[1]
+        (self.port,) = free_ports(1)
 
     def url(self, database=0):
         return f"redis://127.0.0.1:{self.port}/{database}"

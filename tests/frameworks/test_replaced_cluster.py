@@ -1,7 +1,6 @@
 """Plug-ins switch to a server that comes back empty, as they do with Redis. The library's own clients do not."""
 
 import asyncio
-import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from copycat.django.sessions import SessionStore
 from copycat.errors import ClosedError, CopycatError, LockLostError
 from copycat.limits import CopycatStorage
 from copycat.plugins import Location, get_generation
+from copycat.testing.processes import free_ports
 from tests.forked import Popen
 
 pytestmark = pytest.mark.long
@@ -35,8 +35,7 @@ class Server:
     """One server at a fixed address, which starts with a new directory each time."""
 
     def __init__(self, folder):
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.url = f"copycat://{self.address}"
         self.location = Location(self.url, OPEN, setting="test")
         self._directories = (folder / str(number) for number in count())

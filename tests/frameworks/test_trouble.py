@@ -6,7 +6,6 @@ All of these calls use the same mechanism, `Location(patience=…)`.
 import asyncio
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ import pytest
 from copycat.blocking import DistributedMap
 from copycat.errors import ConnectError, CopycatError
 from copycat.plugins import TIMEOUT_SECONDS_MIN, Location
+from copycat.testing.processes import free_ports
 from copycat.util.waiting import Backoff
 from tests.forked import Popen
 
@@ -52,9 +52,7 @@ class Shop:
     """A web process, and the one server that it uses."""
 
     def __init__(self, directory: Path) -> None:
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.address = f"127.0.0.1:{free.getsockname()[1]}"
+        self.address = f"127.0.0.1:{free_ports(1)[0]}"
         self.directory, self.server = directory, None
         url = f"copycat://{self.address}"
         from copycat.django import Cache  # which asks for the settings

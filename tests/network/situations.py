@@ -18,6 +18,7 @@ from unittest import mock
 import copycat
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
+from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 from tests.certificates import Certificates
@@ -71,7 +72,7 @@ SITUATIONS = {
 async def by_client(situation: Situation, directory: Path, *, tls: bool) -> float:
     """How long the client's call takes, in seconds. Raises LockLostError if the client lost its lock."""
     certificates = Certificates(directory) if tls else None
-    member = f"a=127.0.0.1:{free_port()}"
+    member = f"a=127.0.0.1:{free_ports(1)[0]}"
     secured = certificates.member("a") if certificates else None
     async with (
         copycat.open(directory / "data", id="a", members=member, tls=secured),
@@ -142,7 +143,7 @@ async def look_up(name: str) -> str:
 @asynccontextmanager
 async def linked(target: Address) -> AsyncGenerator[Link]:
     """A good link to there, until something happens to it."""
-    link = Link("client", free_port(), target, random=random.Random(1))
+    link = Link("client", free_ports(1)[0], target, random=random.Random(1))
     await link.start()
     try:
         yield link
@@ -163,10 +164,3 @@ def slow_names() -> Iterator[None]:
 
     with mock.patch.object(socket, "getaddrinfo", find):
         yield
-
-
-def free_port() -> int:
-    """A port of this host on which nobody listens."""
-    with socket.socket() as found:
-        found.bind(("127.0.0.1", 0))
-        return int(found.getsockname()[1])

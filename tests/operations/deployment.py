@@ -3,15 +3,15 @@
 import json
 import re
 import shlex
-import socket
 import sys
 import time
 from base64 import b64decode, b64encode
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import PIPE
 
+from copycat.testing.processes import free_ports
 from tests.forked import ROOT, Popen, run
 from tests.releases.released import HERE
 
@@ -43,9 +43,7 @@ class Deployment:
         self.folder = folder
         self.has_members = way in ("embedded members", "servers")
         self.names = "abc" if self.has_members else "ab" if way == "shared directory" else "a"
-        with ExitStack() as stack:
-            probes = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(4)]
-            self._etcd, *addresses = [f"127.0.0.1:{probe.getsockname()[1]}" for probe in probes]
+        self._etcd, *addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
         self.members = ",".join(map("=".join, zip("abc", addresses, strict=True)))
         self.target = ",".join(addresses) if self.has_members else "data/"
         self.expected = {}

@@ -1,6 +1,7 @@
 """Prints, as JSON, the values that programs rely on: defaults, enum values, stored ids, flags and exit statuses.
 
 The script runs with the `copycat` package of each release, and omits the names that this release does not have.
+Its argument is the address on which it runs a member.
 """
 
 import asyncio
@@ -9,7 +10,6 @@ import inspect
 import io
 import json
 import os
-import socket
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
@@ -185,14 +185,11 @@ def fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:
         yield from fields(value[0], f"{path}[]")
 
 
-async def answers() -> list[tuple[str, Any]]:
-    """What commands print with --json, and their exit statuses, for a cluster of one."""
+async def answers(address: str) -> list[tuple[str, Any]]:
+    """What commands print with --json, and their exit statuses, for a cluster of one member at `address`."""
     from copycat import CopycatReplica, Storage
     from copycat.coordination import DistributedLock
 
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
     told: list[tuple[str, Any]] = []
     known = import_module("copycat.cli.main").NAMES
 
@@ -253,14 +250,15 @@ def reports() -> Iterator[tuple[str, Any]]:
             yield f"copycat {command} --json.{field.name}", True
 
 
-def facts() -> dict[str, Any]:
+def facts(address: str) -> dict[str, Any]:
     """All of it, by name."""
-    return dict([*numbers(), *defaults(), *errors(), *commands(), *statuses(), *reports(), *asyncio.run(answers())])
+    declared = [*numbers(), *defaults(), *errors(), *commands(), *statuses(), *reports()]
+    return dict(declared + asyncio.run(answers(address)))
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as directory:
         os.chdir(directory)
-        found = facts()
+        found = facts(sys.argv[1])
         os.chdir(Path(directory).parent)
     sys.stdout.write(json.dumps(found))

@@ -96,7 +96,7 @@ def test_closed_lock_is_free_even_if_a_child_still_has_the_descriptor(tmp_path: 
 
 
 def test_port_is_free_even_if_a_child_inherited_the_listener() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener, child():
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener, child():
         address = listener.getsockname()
         stop_listening(listener.fileno())
         listener.close()

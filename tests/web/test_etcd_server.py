@@ -7,6 +7,7 @@ import pytest
 import copycat
 from copycat import blocking
 from copycat.errors import ConfigurationError
+from copycat.testing.processes import free_ports
 from copycat.web import EtcdServer
 from tests.etcd.caller import text
 from tests.etcd.cluster import health, post
@@ -17,7 +18,7 @@ ANY_PORT = "127.0.0.1:0"
 @pytest.mark.slow
 async def test_etcd_server_serves_clients_only_inside_its_async_with_block() -> None:
     async with copycat.open() as cc:
-        async with EtcdServer(cc, ANY_PORT) as server:
+        async with EtcdServer(cc, f"127.0.0.1:{free_ports(1)[0]}") as server:
             port = server.address.port
             assert await asyncio.to_thread(health, port) == b"\x08\x01"
             assert (await asyncio.to_thread(lambda: post(port, "kv/put", key=text("a"))))[0] == 200

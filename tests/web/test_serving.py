@@ -12,6 +12,7 @@ import pytest
 
 from copycat.errors import ConfigurationError
 from copycat.io.http import Message, Receive, Scope, Send, send_response
+from copycat.testing.processes import free_ports
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
 from tests.io.transport.support import wait_until
@@ -34,7 +35,7 @@ def get(server: HttpServer, tls: ssl.SSLContext | None = None, **headers: str) -
 
 
 async def test_http_server_responds_while_the_calling_event_loop_is_blocked() -> None:
-    server = HttpServer(say_who_calls, ANY_PORT)
+    server = HttpServer(say_who_calls, f"127.0.0.1:{free_ports(1)[0]}")
     server.start()
     assert get(server) == "http 127.0.0.1 copycat-http"
     await server.stop()
@@ -99,7 +100,7 @@ async def test_request_sent_between_listen_and_serve_is_answered() -> None:
 
 
 async def test_stop_releases_the_port_even_if_serve_was_never_called() -> None:
-    server = HttpServer(say_who_calls, ANY_PORT)
+    server = HttpServer(say_who_calls, f"127.0.0.1:{free_ports(1)[0]}")
     server.listen()
     await server.stop()
     with pytest.raises(ConnectionRefusedError):

@@ -1,7 +1,6 @@
 """Tests of each place for data on Windows, with the blocking API and with asyncio on both kinds of event loop."""
 
 import asyncio
-import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -14,6 +13,7 @@ import copycat
 from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
+from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.windows.programs import Program
 
@@ -103,11 +103,7 @@ def test_resources_that_are_not_durable_survive_a_close_but_are_emptied_after_a_
 
 def test_client_of_servers_with_tls_continues_when_one_stops(visit: Callable[..., int], tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
-    with ExitStack() as ports:
-        addresses = {
-            name: f"127.0.0.1:{ports.enter_context(socket.create_server(('127.0.0.1', 0))).getsockname()[1]}"
-            for name in "abc"
-        }
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
     members = ",".join(f"{name}={address}" for name, address in addresses.items())
     with ExitStack() as stack, ThreadPoolExecutor(3) as threads:
 

@@ -8,16 +8,16 @@ import sys
 
 import pytest
 
+from copycat.testing.processes import free_ports
 from copycat.util.system import sockets
 
 pytestmark = pytest.mark.posix
 
 FORKING_PROGRAM = """
-import os, socket, sys
+import os, sys
 from copycat import blocking
 
-with socket.create_server(("127.0.0.1", 0)) as free:
-    address = f"localhost:{free.getsockname()[1]}"
+address = sys.argv[2]
 with blocking.open(sys.argv[1], id="a", members=f"a={address}"), blocking.open(f"copycat://{address}") as client:
     if not (child := os.fork()):
         sys.exit(0)
@@ -29,7 +29,9 @@ with blocking.open(sys.argv[1], id="a", members=f"a={address}"), blocking.open(f
 def test_forked_child_of_a_member_exits_normally_with_uvloop(tmp_path):
     pytest.importorskip("uvloop")
 
-    assert subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM, tmp_path], text=True) == "0 False\n"
+    command = [sys.executable, "-c", FORKING_PROGRAM, tmp_path, f"localhost:{free_ports(1)[0]}"]
+
+    assert subprocess.check_output(command, text=True) == "0 False\n"
 
 
 @pytest.fixture

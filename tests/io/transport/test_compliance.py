@@ -11,6 +11,7 @@ from copycat.io.transport import Connection, DialError, LocalRegistry, LocalTran
 from copycat.io.transport.group import Limits
 from copycat.io.transport.loopback import LoopbackTransport
 from copycat.io.transport.unix import UnixTransport
+from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from tests.certificates import Certificates
 from tests.io.transport.support import Peer, wait_until
@@ -223,7 +224,7 @@ async def test_connections_over_the_limit_are_refused_until_a_slot_is_free(world
 
 async def test_connect_to_a_closed_port_raises_connection_refused(world: World) -> None:
     peer = Peer()
-    server = await world.transport().listen(ANY, peer.accept, peer.handle)
+    server = await world.transport().listen(Address("127.0.0.1", free_ports(1)[0]), peer.accept, peer.handle)
     await server.close()
     with pytest.raises(DialError) as caught:
         await world.transport().connect(server.address, b"a", peer.handle)
@@ -412,7 +413,7 @@ async def test_listen_on_an_address_in_use_raises_configuration_error(world: Wor
 async def test_an_address_can_be_reused_after_close(world: World) -> None:
     here, there = Peer(), Peer()
     transport = world.transport()
-    server = await transport.listen(ANY, there.accept, there.handle)
+    server = await transport.listen(Address("127.0.0.1", free_ports(1)[0]), there.accept, there.handle)
     connection = here.watch(await transport.connect(server.address, b"a", here.handle))
     await server.close()
     await wait_until(lambda: connection.is_closed)

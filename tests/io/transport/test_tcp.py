@@ -28,6 +28,7 @@ from copycat.io.transport.tcp import (
     _set_socket_options,
     cap_by_file_descriptor_limit,
 )
+from copycat.testing.processes import free_ports
 from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
@@ -185,7 +186,7 @@ async def test_connect_tries_every_resolved_address_of_a_host(
 ) -> None:
     """If the first address refuses, the second is used. If both refuse, the connection counts as refused."""
     there = Peer()
-    server = await transport.listen(ANY, there.accept, there.handle)
+    server = await transport.listen(Address("127.0.0.1", free_ports(1)[0]), there.accept, there.handle)
     port = server.address.port
     lookups: list[str] = []
 
@@ -483,7 +484,7 @@ async def test_server_close_does_not_wait_for_a_client_that_never_starts_tls(mon
     """From Python 3.12.1 on, and on uvloop, `wait_closed` waits for such clients."""
     _, server_context = contexts()
     transport = TcpTransport(server_ssl_context=server_context, handshake_timeout=NEVER)
-    server = await transport.listen(ANY, Peer().accept, Peer().handle)
+    server = await transport.listen(Address("127.0.0.1", free_ports(1)[0]), Peer().accept, Peer().handle)
 
     async def wait_for_callers(_: asyncio.Server) -> None:
         await asyncio.get_running_loop().create_future()
