@@ -19,6 +19,9 @@ def close_plugin_locations() -> None:
                 wait([attempt.result], timeout=5)
         for opened in [*plugins._open_locations.values()]:
             opened.loop.close(timeout=1)  # the servers may be gone
+        # A later test may get the same port, and must not inherit its generation or its suppressed warning.
+        plugins._open_locations.clear()
+        plugins._locations_with_logged_outage.clear()
 
 
 def _cancel_opening(loop: AbstractEventLoop) -> None:
