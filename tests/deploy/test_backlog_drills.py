@@ -29,6 +29,7 @@ TASKS = 20
 SMALL_DISK = """\
 import contextlib, pathlib
 from copycat.io.storage.disk import OsDisk
+from copycat.raft.server import snapshots
 
 def free_space(self, path):
     free = int(pathlib.Path({size_file!r}).read_text())
@@ -38,6 +39,10 @@ def free_space(self, path):
     return max(0, free)
 
 OsDisk.free_space = free_space
+
+# The disks are sized for snapshots at known points. A random threshold could add a snapshot of all data just before
+# the refusals begin, and the incident would then need other steps of the runbook.
+snapshots.SIZE_THRESHOLD_JITTER = 0
 """
 
 APPLICATION = """\
