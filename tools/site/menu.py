@@ -22,6 +22,7 @@ MENU: Final[Entries] = [
             *_pages("how-to", "run-a-periodic-job", "cache-a-function"),
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
             "topics/sessions.md",
+            "topics/callbacks.md",
             "topics/time.md",
             "topics/process.md",
             *_pages("how-to", "use-transactions", "choose-a-consistency-level", "store-your-own-types"),

@@ -23,8 +23,10 @@ from copycat.handle import Copycat
 from copycat.io.http import Scope, get_header, is_loopback_client, request_host
 from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.protocol.rights import NO_RIGHT, Right
+from copycat.util.function_checks import report_unusable_hook
+from copycat.util.tasks import ask_hook
 
-PermissionCheck = Callable[[Scope, Right], Awaitable[Copycat | None]]
+PermissionCheck = Callable[[Scope, Right], Awaitable[Copycat | None] | Copycat | None]
 
 REQUIRED_RIGHTS: Final[dict[str | None, Right]] = {
     **dict.fromkeys(("kv/range", "watch", "lease/timetolive", "lease/leases"), Right.READ),
@@ -71,6 +73,7 @@ class EtcdService:
             raise ConfigurationError(
                 f"history is a number of revisions from 0 to {HISTORY_REVISIONS_MAX:,}, not {history!r}"
             )
+        report_unusable_hook(check, "etcd's check=", ("scope", "rights"))
         self._urls = tuple(urls)
         self._insecure = insecure
         self._permission_check = check
@@ -141,7 +144,9 @@ class EtcdService:
         return rechecked
 
     async def _get_handlers_for_caller(self, scope: Scope, needed: Right) -> EtcdRpcHandlers:
-        cc = None if self._permission_check is None else await self._permission_check(scope, needed)
+        cc = None if self._permission_check is None else await ask_hook(self._permission_check, scope, needed)
+        if cc is not None and not isinstance(cc, Copycat):
+            raise TypeError(f"check= must return None or a Copycat, not {cc!r}: raise an exception to refuse a call")
         if self._rpc_handlers is None:
             raise CallError(GrpcStatusCode.UNAVAILABLE, "etcdserver: no leader")
         return self._rpc_handlers if cc is None else self._rpc_handlers.for_caller(cc)

@@ -21,7 +21,8 @@ from copycat.function_cache.decorators import find_forwarding, find_hidden_funct
 from copycat.function_cache.names import find_definition, identify_program, qualified_name, short_digest, subclasses_of
 from copycat.io.serializer import Serializer
 from copycat.io.values import encode_plain
-from copycat.util.forwarding import Forwarding, signature_of
+from copycat.util.forwarding import Forwarding
+from copycat.util.function_checks import signature_of
 from copycat.util.interruptions import is_interruption
 
 _Positional = tuple[Any, ...]

@@ -11,7 +11,7 @@ import dis
 import enum
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -41,13 +41,6 @@ class Forwarding(enum.IntEnum):
     UNKNOWN = 0
     POSITIONAL_ARGUMENTS = 1
     ALL_ARGUMENTS = 2
-
-
-def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of a function, even if its annotations name a class that is defined later."""
-    # Python 3.14 evaluates annotations on demand. 3 is Format.FORWARDREF.
-    options: dict[str, Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
-    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)
 
 
 def forwarding_of_wrapper(wrapper: Any, wrapped: Any, signature: inspect.Signature | None) -> Forwarding:

@@ -11,7 +11,6 @@ Keys and values are untrusted user data. They are sent as JSON, and the page ins
 defence, the content security policy forbids all other scripts.
 """
 
-import inspect
 import logging
 import time
 from collections.abc import Awaitable, Callable, Container
@@ -50,6 +49,8 @@ from copycat.periodic.status import list_jobs
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
 from copycat.supervision import SupervisorBase
+from copycat.util.function_checks import report_unusable_hook
+from copycat.util.tasks import ask_hook
 from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
 
@@ -98,6 +99,7 @@ class Console:
     """
 
     def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
+        report_unusable_hook(allow, "the console's allow=", ("scope", "action"))
         self._source = cc
         # A supervisor has no Copycat yet, and another one after each start.
         self._backend_by_copycat = {} if isinstance(cc, SupervisorBase) else {cc: create_backend(cc)}
@@ -191,8 +193,7 @@ class Console:
         """Return whether the caller may perform `action`, or may view the console if that is None."""
         if self._allow_callback is None:
             return is_direct_local_request(scope) and (action is None or self._actions_enabled)
-        allowed = self._allow_callback(scope, action)
-        return bool(await allowed if inspect.isawaitable(allowed) else allowed)
+        return bool(await ask_hook(self._allow_callback, scope, action))
 
 
 async def _translate_errors(work: Awaitable[T]) -> T:
