@@ -18,7 +18,14 @@ from copycat import Copycat, Transaction, blocking
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.blocking import DistributedMap as BlockingMap
 from copycat.collections import DistributedMap, DistributedSet
-from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic, HeldItem
+from copycat.coordination import (
+    DistributedLock,
+    DistributedLocks,
+    DistributedQueue,
+    DistributedSemaphore,
+    DistributedTopic,
+    HeldItem,
+)
 from copycat.errors import (
     ApplicationError,
     CommandTimeoutError,
@@ -34,6 +41,7 @@ from copycat.errors import (
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.resource import Command, Commit, Entry, Executor, PersistenceMode, Resource, StateMachine, command, query
+from copycat.retry_locks import ENTRY_LOCKS_PATH
 from copycat.testing import local_client
 from tests.coordination.walk import Walk
 from tests.raft.client.loops import virtual
@@ -76,6 +84,7 @@ KINDS = (
     DistributedAtomicValue,
     DistributedTopic,
     DistributedLock,
+    DistributedLocks,
     Account,
 )
 
@@ -303,6 +312,7 @@ async def test_internal_transaction_lock_is_hidden_from_paths(cc: Copycat, repli
     await cc.transaction(sell)
 
     assert await cc.exists("copycat/transactions")
+    assert await cc.exists(ENTRY_LOCKS_PATH)
     assert "copycat/transactions" not in await cc.paths()
     assert await cc.paths("copycat") == []
 
@@ -621,10 +631,12 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
 
         for _ in range(20):
             await asyncio.sleep(0)
-        assert not cc._transaction_retry_locks.client_lock.locked()
-        assert cc._transaction_retry_locks._has_tried_to_create_cluster_lock == (
-            cc._transaction_retry_locks._cluster_lock is not None
-        )  # or it would never line up again
+        assert not cc._transaction_retry_locks.client_locks._queues
+        created = cc._transaction_retry_locks._cluster_locks
+        assert created is None or created._entry_locks is not None  # or it would never line up again
+        if await cc.exists(ENTRY_LOCKS_PATH):
+            machine = replicas.replicas[0].machine((await others.get(ENTRY_LOCKS_PATH, DistributedLocks))._target)
+            assert not machine._holders_by_key
         if await cc.exists("copycat/transactions"):
             assert not await (await others.create("copycat/transactions", DistributedLock)).is_locked()
         there = await stock.get("apples") or 0
