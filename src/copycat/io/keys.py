@@ -68,6 +68,15 @@ def key_sort_order(data: bytes) -> bytes:
     return _key_sort_order(data, KEY_DEPTH_MAX)
 
 
+def tuple_prefix_end(prefix: bytes) -> bytes:
+    """Return the sort key that follows those of all tuples that begin with an encoded `prefix`. b"" if it is no tuple.
+
+    An escaped zero byte within an element starts like the end of an element, so a common prefix of sort keys proves
+    nothing. The next byte tells them apart: it is 0xff in an escape, and no element starts with that byte.
+    """
+    return key_sort_order(prefix) + b"\xff" if prefix.startswith(b"(") else b""
+
+
 def _key_sort_order(data: bytes, depth: int) -> bytes:
     tag = data[:1]
     # A longer integer is further from zero. Integers of the same length and sign sort in two's complement order.
