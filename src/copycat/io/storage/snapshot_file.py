@@ -20,7 +20,7 @@ import hashlib
 import re
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import closing
 
 import msgspec
@@ -95,8 +95,10 @@ class SnapshotFile:
         self.size = size
         self._disk = disk
 
-    def chunks(self) -> Iterator[bytes]:
+    def chunks(self) -> Generator[bytes, None, None]:
         """Verify and yield the chunks in order. A missing chunk is detected only at the end of the iteration.
+
+        Close the generator if the iteration may fail. A traceback that refers to it would keep the file open.
 
         Raises:
             CorruptionError: If the file is corrupt. The message names the file and the offset.

@@ -17,11 +17,10 @@ from copycat.io.storage.inspection import Inspection, read_valid_blocks
 from copycat.io.storage.record import Block
 from copycat.io.storage.snapshot_file import SnapshotFile
 from copycat.raft.machine.executor import LogExecutor
-from copycat.raft.machine.snapshot import restore
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.members import Configuration, decode_configuration
 from copycat.raft.protocol.operations import ValueCodec
-from copycat.raft.protocol.wire import decode_chunks
+from copycat.raft.server.directory import restore_from_file
 from copycat.raft.server.machines import MakeMachines, new_executor
 
 
@@ -64,7 +63,7 @@ def replay(
     begin = _find_starting_snapshot(found, wanted)
     executor = new_executor(make_machines, codec)
     if begin is not None:
-        restore(executor, decode_chunks(begin.chunks()))
+        restore_from_file(executor, begin)
     if executor.applied_index < wanted:
         for block in read_valid_blocks(disk, found, executor.applied_index + 1):
             executor.apply(block)
@@ -89,7 +88,7 @@ def load_oldest_state(found: Inspection, make_machines: MakeMachines, codec: Val
         files = [each.file for each in found.snapshots if each.is_sound and each.index >= found.first_index - 1]
         if not files or files[0] is None:
             raise LogError(f"{found.path}: {describe_replayable_indices(found)}")
-        restore(executor, decode_chunks(files[0].chunks()))
+        restore_from_file(executor, files[0])
     return executor
 
 
