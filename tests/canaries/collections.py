@@ -113,4 +113,12 @@ COLLECTIONS: tuple[Canary, ...] = (
         judges=("47",),
         simulation="masses",
     ),
+    Canary(
+        name="A write with keep_ttl makes its entry permanent",
+        module="copycat.resource.entries",
+        before="if ttl_ms is KEPT_TTL:",
+        after="if ttl_ms is KEPT_TTL and not self.end(key):",
+        danger="a login never expires once its basket has changed",
+        judges=("24",),
+    ),
 )

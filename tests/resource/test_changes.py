@@ -163,7 +163,7 @@ def test_new_command_of_a_built_in_machine_cannot_change_entries_unnoticed(monke
 
 
 def test_subclass_of_a_built_in_machine_is_reported_as_a_whole_and_is_not_read() -> None:
-    class Maskable(MapMachine, name="acme.maskable", version=4, upgrades=1):
+    class Maskable(MapMachine, name="acme.maskable", version=MapMachine.latest_version, upgrades=1):
         def configure(self, executor: Executor) -> None:
             super().configure(executor)
             executor.register_command(99, self._mask)

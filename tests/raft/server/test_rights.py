@@ -258,6 +258,7 @@ NEEDS = {
     "ACQUIRE": Right.LOCK,
     "IS_HOLDER": Right.LOCK,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
+    "WRITE_KEEPING": Right.READ | Right.WRITE,
     "DONE": Right.LOCK,
     "DONE_ALL": Right.LOCK,
     "START_LEASE": Right.LOCK,
