@@ -95,7 +95,7 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="An item that was put back for later never has its time",
         module="copycat.coordination.queue_machine",
-        before="self._executor.schedule(item.ready_at - self._executor.time, self._ripen, id_)",
+        before="self._schedule_end_of_delay(id_, item.ready_at - self._executor.time, self._item_metadata.key_of(id_))",
         after="pass",
         danger="work is lost that failed once",
         judges=("25", "21", "cannot be read in the end"),
@@ -125,10 +125,22 @@ LATER: tuple[Canary, ...] = (
         judges=("15",),
     ),
     Canary(
+        name="A cancelled item stays in its queue",
+        module="copycat.coordination.queue_machine",
+        before="if id_ is None or id_ not in self._items or id_ in self._held_ids:",
+        after="""
+            if id_ in self._items:
+                return True
+            else:
+        """,
+        danger="a reminder is sent for an order that has been paid",
+        judges=("15", "25"),
+    ),
+    Canary(
         name="An error that is no fault of an item costs it an attempt",
         module="copycat.coordination.items",
-        before="return min(max(now - self._started_at, retry.pause), retry.pause_max), False",
-        after="return min(max(now - self._started_at, retry.pause), retry.pause_max), True",
+        before="return min(max(now - self._started_at, retry._pause_after(doublings + 1)), retry.pause_max), False",
+        after="return min(max(now - self._started_at, retry._pause_after(doublings + 1)), retry.pause_max), True",
         danger="all mails lie aside that were to be sent while the mail server was down",
         judges=("25",),
     ),

@@ -111,3 +111,6 @@ def test_the_index_of_expiring_items_agrees_with_a_sorted_list(seed: int, monkey
         if alive and random.random() < 0.4:
             assert index.peek(now) == index.pop() == alive[0]
             del untils[alive[0]]
+        elif alive and random.random() < 0.4:
+            cancelled = random.choice(alive)
+            index.remove(cancelled, untils.pop(cancelled))

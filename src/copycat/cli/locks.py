@@ -304,7 +304,8 @@ were set aside because they failed too often. The command does not take any item
 Celery task by its name and id; --json prints whole items.
 
 --revive returns an item that was set aside to its position, with its attempts reset, and --discard removes it for good.
-Give the id from the list, or "all". An id that is not in that list is an error.
+Give the id from the list, or "all". An id that is not in that list is an error. To cancel a waiting item, use
+`copycat remove`.
 
 JSON: state (taken, waiting or dead), id, item and attempts. A taken item also has age in seconds, session and worker; a
 waiting item has age and delay; a dead item has why. With --revive or --discard: path, and the number of items as

@@ -1,5 +1,6 @@
 """Indexes over the items of a queue. They are rebuilt from the items, and are not stored in snapshots."""
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, merge
 from itertools import groupby, islice
@@ -20,6 +21,10 @@ class ReadyItemIdHeap(list[int], Derived):
     """
 
 
+class HeldItemIds(set[int], Derived):
+    """The ids of the items that workers hold, or that are offered to workers."""
+
+
 class DeadItemIds(list[int], Derived):
     """The sorted ids of the dead-lettered items."""
 
@@ -36,14 +41,14 @@ class ExpiringItems(Derived):
     """
 
     def __init__(self) -> None:
-        self._ids_by_expiry: dict[int, list[int]] = {}  # expiry time -> heap of ids, never empty
+        self._ids_by_expiry: dict[int, list[int]] = {}  # expiry time -> sorted ids, never empty
         # Heap of (lowest id, expiry time) of each group, and stale entries.
         self._lowest_id_per_expiry: list[tuple[int, int]] = []
 
     def add(self, id_: int, expires_at: int) -> None:
         """Add an item that expires at log time `expires_at`."""
         group = self._ids_by_expiry.setdefault(expires_at, [])
-        heappush(group, id_)
+        insort(group, id_)
         if group[0] == id_:
             heappush(self._lowest_id_per_expiry, (id_, expires_at))
 
@@ -57,13 +62,19 @@ class ExpiringItems(Derived):
     def pop(self) -> int:
         """Remove and return the id that `peek` has just returned."""
         id_, until = heappop(self._lowest_id_per_expiry)
-        group = self._ids_by_expiry[until]
-        heappop(group)
-        if group:
-            heappush(self._lowest_id_per_expiry, (group[0], until))
-        else:
-            del self._ids_by_expiry[until]
+        self.remove(id_, until)
         return id_
+
+    def remove(self, id_: int, expires_at: int) -> None:
+        """Remove an item that was added with this expiry time, and has not expired."""
+        group = self._ids_by_expiry[expires_at]
+        position = bisect_left(group, id_)
+        del group[position]
+        if not group:
+            del self._ids_by_expiry[expires_at]
+        elif position == 0:
+            heappush(self._lowest_id_per_expiry, (group[0], expires_at))
+        self._prune_heap()
 
     def iter_unexpired_ids(self, now: int, limit: int) -> Iterator[int]:
         """Yield the lowest `limit` ids of items that have not expired, in order."""
@@ -72,13 +83,14 @@ class ExpiringItems(Derived):
             for head, _ in groupby(iter_heap_sorted(self._lowest_id_per_expiry))
             if self._is_live_heap_entry(head, now)
         )
-        return islice(
-            merge(*(iter_heap_sorted(self._ids_by_expiry[until]) for _, until in islice(heads, limit))), limit
-        )
+        return islice(merge(*(self._ids_by_expiry[until] for _, until in islice(heads, limit))), limit)
 
     def remove_expiring_at(self, executor: Executor, expires_at: int) -> None:
         """Remove all items that expire at exactly the log time `expires_at`."""
         executor.let_go(self._ids_by_expiry.pop(expires_at, []))
+        self._prune_heap()
+
+    def _prune_heap(self) -> None:
         if len(self._lowest_id_per_expiry) > STALE_HEAP_ENTRIES_ALLOWED + 2 * len(self._ids_by_expiry):
             self._lowest_id_per_expiry = [(group[0], each) for each, group in self._ids_by_expiry.items()]
             heapify(self._lowest_id_per_expiry)

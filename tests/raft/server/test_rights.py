@@ -234,6 +234,7 @@ GIVING_BACK = {
     ("copycat.value", "UNLISTEN"),
     ("copycat.counter", "UNLISTEN"),
     ("copycat.queue", "UNLISTEN"),
+    ("copycat.queue", "ACCEPT_OFFERS"),
     ("copycat.topic", "UNLISTEN"),
     ("copycat.topic", "UNLISTEN_TO_KEY"),
     ("copycat.etcd", "UNLISTEN"),
@@ -264,6 +265,7 @@ NEEDS = {
     "START_LEASE": Right.LOCK,
     "WATCH_IF_EMPTY": Right.LOCK,
     "PUT_BACK": Right.LOCK,
+    "copycat.queue CANCEL": Right.WRITE,  # like the put that it undoes
     "copycat.queue WRITE": Right.WRITE,  # which is told nothing of items
 }
 """What others need than `write` for commands and `read` for queries."""
