@@ -2,10 +2,10 @@
 
 Each item is put with a deduplication id, and put again if the outcome is unknown. A worker completes an item in a
 transaction that also increments the item's counter. Some workers complete several items in one transaction. All clients
-listen for dead-lettered items.
+listen for dead-lettered items. Some items are cancelled while the workers compete for them, and their ids are reused.
 
-At the end, every item must have a count of exactly one, or still be queued. An error that is unrelated to an item, such
-as a lost connection, must not dead-letter that item.
+At the end, every item must have a count of exactly one, or still be queued. A cancelled item must have neither. An
+error that is unrelated to an item, such as a lost connection, must not dead-letter that item.
 """
 
 import asyncio
@@ -49,6 +49,10 @@ REPEATED_PUT_EVENT_NAME = "repeated"
 COMPLETION_COUNTS_EVENT_NAME = "counted"
 REMAINING_ITEM_EVENT_NAME = "left"
 DEAD_LETTER_EVENT_NAME = "heard"
+CANCEL_SENT_EVENT_NAME = "cancelling"
+CANCELLED_EVENT_NAME = "cancelled"
+NOT_CANCELLED_EVENT_NAME = "kept"
+ITEMS_PER_CANCELLATION: Final = 4
 
 
 class WorkersWorkload(ResourceWorkload):
@@ -80,6 +84,9 @@ class WorkersWorkload(ResourceWorkload):
             await self._put_with_deduplication(
                 partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3
             )
+            # Clients before 0.18 lack the method.
+            if number % ITEMS_PER_CANCELLATION == 0 and item in self._acknowledged_items and hasattr(queue, "cancel"):
+                await self._cancel_and_replace(queue, item)
 
         async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:
             seen = t.use(counts)
@@ -153,6 +160,27 @@ class WorkersWorkload(ResourceWorkload):
                 return
             is_there = True
 
+    async def _cancel_and_replace(self, queue: DistributedQueue[str], item: str) -> None:
+        """Cancel an item whose id is the item itself. If that succeeds, put another item with the same id."""
+        self._acknowledged_items.remove(item)
+        self.record_observation(CANCEL_SENT_EVENT_NAME, item)
+        try:
+            is_cancelled = await self.call_and_count_outcome(lambda: queue.cancel(item, timeout=CALL_TIMEOUT_SECONDS))
+        except CopycatError as error:
+            if error.outcome is not Outcome.NOT_APPLIED:
+                raise
+            is_cancelled = False
+        self.record_observation(CANCELLED_EVENT_NAME if is_cancelled else NOT_CANCELLED_EVENT_NAME, item)
+        if not is_cancelled:
+            self._acknowledged_items.add(item)
+            return
+        moved = f"{item}-moved"
+        if await self.call_and_count_outcome(lambda: queue.put(moved, id=item, timeout=CALL_TIMEOUT_SECONDS)):
+            self._acknowledged_items.add(moved)
+            self.record_observation(ITEM_PUT_EVENT_NAME, moved)
+        else:
+            self.report_violation(f"25: {item} was cancelled, but its id is still in use")
+
     async def _run_restarting_worker(self, run: "Callable[[], CoroutineOf[None]]", rng: Random) -> None:
         """Run a worker, and cancel and restart it at random intervals until the run is stopped."""
         while not self.context.is_stopped:
@@ -224,14 +252,21 @@ class WorkersWorkload(ResourceWorkload):
             {event.value for event in find_observations(history, cls.path, f)}
             for f in (ITEM_PUT_EVENT_NAME, REPEATED_PUT_EVENT_NAME, REMAINING_ITEM_EVENT_NAME)
         )
+        cancel_sent, cancelled, not_cancelled = (
+            {event.value for event in find_observations(history, cls.path, f)}
+            for f in (CANCEL_SENT_EVENT_NAME, CANCELLED_EVENT_NAME, NOT_CANCELLED_EVENT_NAME)
+        )
+        possibly_cancelled = cancel_sent - not_cancelled
         violations = [*reported_violations(history, cls.path)]
         for event in find_observations(history, cls.path, COMPLETION_COUNTS_EVENT_NAME):
             counts: dict[str, int] = dict(event.value)
-            missing = sorted(put - counts.keys() - left)
+            missing = sorted(put - counts.keys() - left - possibly_cancelled)
             violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
+            survivors = sorted(cancelled & (counts.keys() | left))
+            violations += (f"15: {item} was cancelled, but was processed or is in a queue" for item in survivors)
             heard = {each.value for each in find_observations(history, cls.path, DEAD_LETTER_EVENT_NAME)}
             # Any item can be dead-lettered, because its workers can lose their sessions. A repeated put replaces it.
-            vanished = heard - left - (repeated & counts.keys())
+            vanished = heard - left - (repeated & (counts.keys() | possibly_cancelled))
             violations += (f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(vanished))
             for item, count in counts.items():
                 if count > 1 or item in left:
