@@ -131,3 +131,14 @@ async def test_cancel_needs_level_34(replicas):
     with pytest.raises(NotYetSupportedError):
         await mail.cancel("a")
     assert await mail.size() == 1
+
+
+def test_cancel_of_a_users_mixin_is_not_hidden():
+    class Tombstones:
+        def cancel(self, order):
+            return order
+
+    class Reminders(DistributedQueue, Tombstones):
+        pass
+
+    assert Reminders.cancel is Tombstones.cancel
