@@ -36,7 +36,7 @@ FUNCTIONS_WITHOUT_ROW = {
         RaftClient.query(decode) RaftServer(machine) RaftServer(machines) RaftServer(worker) Resource.command(decode)
         Resource.query(decode) Resource.subscription(listen) Resource.subscription(unlisten) Subscription(listen)
         Subscription(unlisten) hand_over(again) update_entry(read) update_entry(write) plain_value(keep)
-        OperationMethod.caller(function) OperationMethod.encode(encode)
+        OperationMethod.caller(function) OperationMethod.encode(encode) RaftClient(explain_outage)
     """,
     "Other rows run through these": """
         HandoverFuture(on_abandoned) LocalClient.listen(handler) RaftClient.listen(handler) update_entry(function)

@@ -4,6 +4,7 @@ Several tests guard against fixes that look attractive, and would harm a release
 """
 
 import asyncio
+import gc
 import sqlite3
 from functools import partial
 
@@ -119,12 +120,35 @@ async def test_concurrent_closes_both_wait_for_the_cleanup_and_for_on_lost(progr
 
 
 @in_apis(ASYNCIO)
-async def test_closing_waits_one_second_for_on_lost_and_then_cancels_it(program):
+async def test_closing_waits_one_second_for_on_lost_and_then_warns_and_lets_it_continue(program):
     steps = []
-    election, _, _ = await lead(program, on_lost=program.slow(after=steps.append)[0], steps=steps)
+    save, release = program.slow(after=lambda _: steps.append("saved"))
+    election, _, _ = await lead(program, on_lost=save, steps=steps)
     start = program.now()
     await election.close()
-    assert (program.now() - start, steps) == (pytest.approx(1), ["elected"])
+    assert (program.now() - start, len(program.logged("on_lost has not returned"))) == (pytest.approx(1), 1)
+    release()
+    await program.settle()
+    assert steps == ["elected", "saved"]
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("iterations", range(6))
+@in_apis(ASYNCIO)
+async def test_closing_calls_on_lost_only_if_the_async_callback_has_begun(program, iterations):
+    steps = []
+
+    async def work(_epoch):
+        steps.append("elected")
+
+    election = await program.create(DistributedLeaderElection)
+    await election.on_election(work, on_lost=lambda _: steps.append("lost"))
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    await election.close()
+    await program.settle()
+    gc.collect()
+    assert steps in ([], ["elected", "lost"])
 
 
 @in_apis(ASYNCIO)

@@ -184,8 +184,9 @@ async def test_messages_raise_their_errors_in_the_loop_and_not_at_the_call(progr
     assert program.errors() == []
 
 
+@pytest.mark.parametrize("is_over", [True, False])
 @in_apis()
-async def test_messages_that_were_created_in_an_outage_listen_from_their_first_step(program):
+async def test_messages_that_were_created_in_an_outage_register_again_if_it_is_over(program, is_over):
     topic = await program.create(DistributedTopic)
     awaited = getattr(topic, "_awaited", topic)
 
@@ -198,6 +199,11 @@ async def test_messages_that_were_created_in_an_outage_listen_from_their_first_s
     awaited._submit_command = time_out_once
     messages = topic.messages()
     await program.settle()
+    if not is_over:
+        await program.on_loop(program.client.suspend)
+        with pytest.raises(CommandTimeoutError, match="no answer"):
+            await program.next(messages)
+        return
     step = program.in_background(program.next(messages))
     await program.until(lambda: program.logged("may have missed events: no answer"))
     assert await program.call(topic.publish, "hello") == 1
