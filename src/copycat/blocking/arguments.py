@@ -44,7 +44,6 @@ _IMMUTABLE_TYPES: Final = frozenset(
 _IN_MEMORY_ITERABLES: Final = (str, bytes, bytearray, memoryview, list, tuple, dict, set, frozenset, deque, range)
 _LAZY_ITERATORS: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
 _LIST_ITERATOR: Final[type[Any]] = type(iter([]))
-_ITERABLE_ANNOTATION: Final = re.compile(r"(Optional\[)?([\w.]+\.)?Iterable(\[.*\])?( \| None)?")
 
 
 def are_immutable(arguments: Arguments, options: Options) -> bool:
@@ -107,8 +106,12 @@ def _first_declared_parameters(cls: type, name: str) -> Parameters:
 
 
 def _is_iterable_annotation(annotation: object) -> bool:
+    """Return whether an annotation, which may be text, is `Iterable[...]` or its union with None."""
     text = annotation if isinstance(annotation, str) else inspect.formatannotation(annotation)
-    return _ITERABLE_ANNOTATION.fullmatch(text) is not None
+    text = re.sub(r"^Optional\[(.*)\]$", r"\1", text)
+    while (shorter := re.sub(r"\[[^][]*\]", "", text)) != text:
+        text = shorter
+    return re.fullmatch(r"([\w.]+\.)?Iterable( \| None)?", text) is not None
 
 
 def _is_listing(value: object) -> bool:
@@ -169,7 +172,7 @@ def _copy_if_possible(serializer: Serializer, value: Any) -> Any:
 
 def _copy(serializer: Serializer, value: Any) -> Any:
     """Copy the parts of `value` that can be stored. Unlike `deepcopy`, keep callbacks, handles and other objects."""
-    cls = type(value)
+    cls: type = type(value)
     if cls in _IMMUTABLE_TYPES or isinstance(value, Enum | Guard):
         return value
     if cls is tuple or cls is list:
