@@ -201,6 +201,7 @@ def _refilled() -> Iterator[Any]:
 ARGUMENTS: dict[str, Callable[[Draw], Any]] = {
     **dict.fromkeys(("key", "start", "stop"), Draw.key),
     **dict.fromkeys(("value", "new", "expect", "update", "item", "message", "info"), Draw.value),
+    "keep_ttl": lambda draw: draw.pick(False, True),
     **dict.fromkeys(("ttl", "delay", "keep_id", "lease"), Draw.hours),
     **dict.fromkeys(("reverse", "ordered", "block"), lambda draw: draw.pick(False, True)),
     **dict.fromkeys(("number", "limit", "attempts", "at_most", "permits"), lambda draw: draw.pick(1, 2, 5, 5, 0)),
