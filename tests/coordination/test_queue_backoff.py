@@ -65,6 +65,18 @@ def test_explicit_put_back_and_earlier_releases_get_no_doublings(version, reques
     queue.check_replay()
 
 
+def test_put_back_between_failures_does_not_double_the_pause():
+    queue = StateMachineHarness(QueueMachine)
+    fail_once_beside_a_success(queue, "refused")
+    for request in range(3, 9):
+        token, *_, doublings = queue.apply(ACQUIRE, -request, 0, 0, 1)
+        assert doublings == 1
+        queue.apply(PUT_BACK, token, 1000, False, "")
+        queue.apply(PUT, b"good", 0, 0)
+        queue.apply(DONE, queue.apply(ACQUIRE, request, 0, 0, 1)[0])
+        queue.advance(1)
+
+
 @pytest.mark.parametrize("end", ["done", "cleared", "revived"])
 def test_backoff_ends_with_its_item(end):
     queue = StateMachineHarness(QueueMachine)

@@ -123,6 +123,44 @@ def test_offer_that_is_not_accepted_neither_counts_nor_sets_the_item_aside(end):
     queue.check_replay()
 
 
+@pytest.mark.parametrize(("version", "is_newest_next"), [(7, True), (6, False)])
+def test_withdrawn_item_goes_to_the_request_that_is_furthest_from_its_timeout(version, is_newest_next):
+    queue = StateMachineHarness(QueueMachine, version=version)
+    oldest, older, newest = workers = [queue.session() for _ in range(3)]
+    for worker in workers:
+        queue.apply(ACQUIRE, -1, 1000, 0, 1, session=worker)
+    queue.apply(PUT, b"a", 0, 0)
+    queue.apply(WITHDRAW, -1, session=oldest)
+    assert (bool(event_ids(queue, newest)), bool(event_ids(queue, older))) == (is_newest_next, not is_newest_next)
+    queue.check_replay()
+
+
+@pytest.mark.slow
+def test_offer_of_an_urgent_queue_wins_against_a_simultaneous_grant_of_a_later_queue():
+    async def scenario(cluster):
+        async def work(job):
+            done.append(job.item)
+            await asyncio.sleep(0.1)
+
+        async def fill(transaction):
+            for queue in (bulk, mail):
+                transaction.use(queue).put(queue.path)
+
+        done = []
+        await start_worker(cluster, "worker", work, has_two_queues=True, attempts=1)
+        cc = await cluster.client("sender")
+        mail, bulk = [await cc.create(path, DistributedQueue[str]) for path in ("mail", "bulk")]
+        for number in range(20):
+            await (mail if number % 2 else bulk).put("earlier")  # so that the worker waits in line there
+            await asyncio.sleep(0.5)
+            done.clear()
+            await cc.transaction(fill)
+            await asyncio.sleep(0.5)
+            assert done == ["mail", "bulk"]
+
+    simulate(scenario, 3)
+
+
 def test_later_items_do_not_overtake_an_offered_item():
     queue = StateMachineHarness(QueueMachine)
     worker = queue.session()

@@ -2,7 +2,7 @@
 
 A blameless error uses no attempt, so the attempts cannot make the item's pause grow. While all items fail, each worker
 derives the pause from the length of the outage. A success ends the outage, so an item whose own destination is down
-would be retried after the shortest pause forever. The queue therefore doubles that item's pause each time it is taken
+would be retried after the shortest pause forever. The queue therefore doubles that item's pause each time it fails
 again after another item has succeeded. An outage of all items doubles no pause, and so does not delay the recovery.
 
 The servers keep this record, because each retry may go to another worker.
@@ -19,28 +19,23 @@ class ItemBackoffs:
     """Counts how often the pause of each item has doubled, from the item's first blameless failure until it leaves."""
 
     def __init__(self) -> None:
-        # By item id: the number of doublings, and the value of `_success_count` when that number was set.
+        # By item id: the number of doublings, and the value of `_success_count` at the item's latest failure.
         self._by_item_id: dict[int, tuple[int, int]] = {}
         self._success_count = 0
 
     def record_failure(self, item_id: int) -> None:
         """Record that an item has failed blamelessly."""
-        self._by_item_id.setdefault(item_id, (0, self._success_count))
+        self._by_item_id[item_id] = self.doublings(item_id), self._success_count
 
     def record_success(self) -> None:
         """Record that some item is done."""
         if self._by_item_id:  # so the snapshots of versions without backoffs never contain the count
             self._success_count += 1
 
-    def record_delivery(self, item_id: int) -> None:
-        """Double the next pause of an item that has failed, if another item has succeeded since the last doubling."""
-        backoff = self._by_item_id.get(item_id)
-        if backoff is not None and backoff[1] != self._success_count:
-            self._by_item_id[item_id] = backoff[0] + 1, self._success_count
-
     def doublings(self, item_id: int) -> int:
-        """Return how often the pause of an item has doubled."""
-        return self._by_item_id.get(item_id, (0, 0))[0]
+        """Return how often the pause of an item is doubled if the item fails now."""
+        doublings, success_count = self._by_item_id.get(item_id, (0, self._success_count))
+        return doublings + (success_count != self._success_count)
 
     def remove(self, item_id: int) -> None:
         """Forget an item that is removed or set aside."""
