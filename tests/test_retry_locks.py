@@ -11,7 +11,14 @@ from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedLocks
 from copycat.errors import PermissionDeniedError
-from copycat.retry_locks import ENTRY_LOCKS_PATH, LOCKS_MAX, TRANSACTION_LOCK_PATH, RetryLocks
+from copycat.retry_locks import (
+    ENTRY_LOCKS_PATH,
+    LOCKS_MAX,
+    TRANSACTION_LOCK_PATH,
+    WRITTEN_LOCK_TIMEOUT_SECONDS,
+    RetryLocks,
+)
+from copycat.testing import local_client
 from tests.raft.client.loops import virtual
 from tests.resource.harness import Replicas, connect
 
@@ -93,7 +100,8 @@ async def test_entries_that_are_shared_but_not_contended_delay_nobody(client: in
 
 @pytest.mark.parametrize("client", [0, 1])
 @virtual
-async def test_transaction_waits_for_the_holder_of_a_counter_that_it_only_adds_to(client: int) -> None:
+async def test_transaction_waits_briefly_for_the_holder_of_a_counter_that_it_only_adds_to(client: int) -> None:
+    """It holds the lock of "b" meanwhile, so a long wait would stall transactions that use only "b"."""
     clients = await two_clients()
     read, added = [await each.create("sales", DistributedCounter) for each in (clients[0], clients[client])]
     finish = asyncio.Event()
@@ -104,12 +112,34 @@ async def test_transaction_waits_for_the_holder_of_a_counter_that_it_only_adds_t
         await (read.add(changes.pop()) if changes else finish.wait())
 
     async def sell(t: Transaction) -> None:
+        times.append(asyncio.get_running_loop().time())
         t.use(added).add()
 
     slow = asyncio.create_task(clients[0].transaction(report))
     await asyncio.sleep(SETTLE_SECONDS)
 
-    await assert_waits_until(finish, slow, await start_conflicting(clients[client], "b", "b", also=sell))
+    times: list[float] = []
+    seller = await start_conflicting(clients[client], "b", "b", also=sell)
+    await asyncio.sleep(SETTLE_SECONDS)
+
+    assert seller.result() is None
+    assert times[-1] - times[0] >= WRITTEN_LOCK_TIMEOUT_SECONDS
+    finish.set()
+    await slow
+
+
+@virtual
+async def test_transaction_with_many_writes_requests_few_locks() -> None:
+    cc, _ = await two_clients()
+    rows = await cc.create("rows", DistributedMap[int, int])
+
+    async def write_rows(t: Transaction) -> None:
+        for number in range(100):
+            t.use(rows).put(number, 1)
+
+    await (await start_conflicting(cc, "a", "a", also=write_rows))
+
+    assert len(local_client(cc).calls) < 50
 
 
 @virtual
