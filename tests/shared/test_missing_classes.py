@@ -55,6 +55,22 @@ def test_creator_is_warned_once_of_live_processes_without_the_class(
     assert warnings_in(caplog) == ([["service"]] if neighbour == "lacks it" else [])
 
 
+def test_creator_is_not_warned_of_an_earlier_release_that_has_joined_later(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        await machine.client("first")
+        await machine.client("script", resources=[Counter])
+        await machine.close("first")
+        late = machine.create_process("late", resources=[Counter])
+        late._last_will._classes_line = ""
+        await machine.run_on("late", late.open())
+        await asyncio.sleep(1)
+        await create_counter(machine, "script")
+
+    simulate_machine(scenario)
+
+    assert warnings_in(caplog) == []
+
+
 def test_creator_is_not_warned_while_a_dedicated_server_has_the_class(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(machine: SharedMachine) -> None:
         await machine.client("server", resources=[Counter], priority=ServingPriority.SERVER)
