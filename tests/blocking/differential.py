@@ -64,8 +64,8 @@ class CustomMap(collections.DistributedMap[Any, Any]):
         asyncio.get_running_loop()
         return super().put(*arguments, **options)
 
-    async def put_each(self, key: Any, items: Iterable[Any]) -> Any:
-        return await self.put(key, [self.serializer.encode_state(each) for each in items])
+    async def put_each(self, key: Any, collection: Iterable[Any]) -> Any:
+        return await self.put(key, [self.serializer.encode_state(each) for each in collection])
 
 
 class CustomQueue(coordination.DistributedQueue[Any]):
@@ -145,6 +145,13 @@ class Cursor:
             yield each
 
 
+class Rows(Cursor):
+    """A collection that works only on the thread that created it, like a QuerySet."""
+
+    def __len__(self) -> int:
+        return len(list(self._items))
+
+
 @dataclass
 class Draw:
     """Generates the arguments of one call. The same seed gives equal arguments, but new objects, for each form."""
@@ -184,6 +191,11 @@ class Draw:
         failing = Cursor([*items, LookupError("the cursor failed")])
         return self.pick(items, tuple(items), Cursor(items), iter(Cursor(items)), failing, _refilled(), "ab", 5)
 
+    def collection(self) -> Any:
+        """Return no stream, because a user's own method reads a stream on the event loop. The manual says so."""
+        items = self.mutable([self.value() for _ in range(self.random.randrange(4))])
+        return self.pick(items, tuple(items), Rows(items), Rows([*items, LookupError("the query failed")]), "ab", 5)
+
     def hours(self) -> Any:
         return self.pick(HOUR, 2 * HOUR, timedelta(hours=3), 4.0 * HOUR) if self.random.random() < 0.95 else -1
 
@@ -220,6 +232,7 @@ ARGUMENTS: dict[str, Callable[[Draw], Any]] = {
     "mode": lambda draw: draw.pick(*PersistenceMode),
     "name": lambda draw: draw.pick("ann", "bob", 5),
     "prefix": lambda draw: draw.pick(None, "a", ("a",)),
+    "collection": Draw.collection,
     "retry": lambda draw: Retry(attempts=3),
     "row": lambda draw: draw.pick(draw.row(), draw.row(), draw.row(), draw.mutable(["no row"])),
     "timeout": lambda draw: draw.pick(None, 100, timedelta(seconds=100), -5),

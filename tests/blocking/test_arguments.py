@@ -14,12 +14,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from copycat import blocking, collections
+from copycat import atomic, blocking, collections
 from copycat.blocking import DistributedGroup, DistributedLock, DistributedMap, DistributedQueue, DistributedSet
-from copycat.blocking.arguments import READ_AHEAD_ITEMS_MAX
+from copycat.blocking.arguments import READ_AHEAD_ITEMS_MAX, read_ahead
 from copycat.errors import ClosedError, LockLostError, SerializationError
+from copycat.io.serializer import Serializer
 from copycat.resource import PersistenceMode
-from tests.blocking.differential import Cursor, event_loop_paused
+from tests.blocking.differential import Cursor, Rows, event_loop_paused
 from tests.blocking.interrupts import interrupted
 
 pytestmark = pytest.mark.slow
@@ -171,6 +172,22 @@ def test_started_write_is_refused_if_its_lock_is_lost_after_the_encoding() -> No
         assert rows.is_empty()
 
 
+def test_guarded_ephemeral_write_excludes_its_key_from_restoring_after_a_started_write(monkeypatch) -> None:
+    with blocking.open() as cc:
+        hosts = cc.create("hosts", DistributedMap[str, str])
+        are_guarded = []
+        monkeypatch.setattr(
+            cc._bridge._client.returning, "expect", lambda *_, is_guarded: are_guarded.append(is_guarded)
+        )
+        with cc.create("lock", DistributedLock) as held, event_loop_paused(cc):
+            started = [
+                hosts.start.put("primary", "starting", mode=PersistenceMode.EPHEMERAL),
+                hosts.start.put("primary", "a", mode=PersistenceMode.EPHEMERAL, guard=held),
+            ]
+
+        assert ([each.get() for each in started], are_guarded) == ([None, "starting"], [False, True])
+
+
 def test_open_reads_its_resources_on_the_callers_thread() -> None:
     with blocking.open(resources=Cursor([Shelf])) as cc:
         assert cc.create("shelf", BlockingShelf).is_empty()
@@ -195,17 +212,57 @@ def test_interrupted_call_stores_what_its_value_was(method: Callable[..., Any]) 
 def test_custom_method_gets_items_that_the_callers_thread_has_read(shelf: BlockingShelf) -> None:
     shelf.put("a", 1)
 
-    assert shelf.apply(list, Cursor([1, 2])) == shelf.apply_postponed(list, Cursor([1, 2])) == [1, 2]
-    assert shelf.apply_untyped(list, iter(Cursor([1, 2]))) == [1, 2]
+    assert shelf.apply(list, Rows([1, 2])) == shelf.apply_postponed(list, Rows([1, 2])) == [1, 2]
     assert shelf.apply_untyped(list, shelf.keys()) == shelf.apply(list, shelf.as_dict()) == ["a"]
+    assert shelf.get_many(iter(Cursor(["a"]))) == {"a": 1}
 
 
 def test_custom_method_gets_the_items_before_an_error_and_then_the_error(shelf: BlockingShelf) -> None:
     seen: list[int] = []
     with pytest.raises(LookupError, match="no more"):
-        shelf.apply(seen.extend, Cursor([1, LookupError("no more")]))
+        shelf.apply(seen.extend, Rows([1, LookupError("no more")]))
 
     assert seen == [1]
+
+
+def test_custom_method_that_takes_a_batch_leaves_the_rest_of_a_stream(shelf: BlockingShelf) -> None:
+    class Stream:
+        def __iter__(self) -> Iterator[int]:
+            return numbers
+
+    numbers = (each for each in range(7))
+    calls = [(shelf.apply, numbers), (shelf.apply_untyped, numbers), (shelf.apply, Stream())]
+
+    assert [call(lambda items: [*itertools.islice(items, 2)], items) for call, items in calls] == [
+        [0, 1],
+        [2, 3],
+        [4, 5],
+    ]
+
+
+def test_override_from_before_keep_ttl_still_works() -> None:
+    class Map(collections.DistributedMap[str, int]):
+        def put(self, key, value, *, ttl=None, mode=PersistenceMode.PERSISTENT, timeout=..., guard=None):
+            return super().put(key, value + 1, ttl=ttl, mode=mode, timeout=timeout, guard=guard)
+
+    class Value(atomic.DistributedAtomicValue[int]):
+        def replace(self, value, *, version, ttl=None, mode=PersistenceMode.PERSISTENT, timeout=..., guard=None):
+            return super().replace(value + 1, version=version, ttl=ttl, mode=mode, timeout=timeout, guard=guard)
+
+    class BlockingMap(DistributedMap[str, int], of=Map):
+        pass
+
+    class BlockingValue(blocking.DistributedAtomicValue[int], of=Value):
+        pass
+
+    with blocking.open() as cc:
+        numbers, value = cc.create("numbers", BlockingMap), cc.create("value", BlockingValue)
+        numbers.put("waited", 1)
+        numbers.start.put("started", 1).join()
+        value.update(lambda _: 1)
+        cc._bridge.wait(value._awaited.update, lambda found: found)
+
+        assert ([*numbers.values()], value.get()) == ([2, 2], 3)
 
 
 def test_waiting_custom_method_gets_the_callers_own_objects(shelf: BlockingShelf) -> None:
@@ -223,14 +280,12 @@ def test_custom_method_may_read_a_part_of_an_endless_iterator(shelf: BlockingShe
     numbers = (each for each in itertools.count())
 
     assert [shelf.take_next(numbers), shelf.take_next(numbers)] == [0, 1]
+
+
+def test_reading_ahead_stops_at_an_endless_iterator_and_keeps_the_groups_of_groupby() -> None:
     beyond = READ_AHEAD_ITEMS_MAX + 1
-    assert shelf.apply(lambda items: next(itertools.islice(items, beyond, None)), itertools.count()) == beyond
-
-
-def test_reading_ahead_does_not_empty_the_groups_of_groupby(shelf: BlockingShelf) -> None:
-    found = shelf.apply(lambda groups: ["".join(group) for _, group in groups], itertools.groupby("aabcc"))
-
-    assert found == ["aa", "b", "cc"]
+    assert next(itertools.islice(read_ahead(Serializer(), itertools.count()), beyond, None)) == beyond
+    assert ["".join(group) for _, group in read_ahead(Serializer(), itertools.groupby("aabcc"))] == ["aa", "b", "cc"]
 
 
 @pytest.mark.parametrize("wrap", [Order, Invoice, lambda lines: deque([lines], 5), lambda lines: {"a": (lines,)}])

@@ -5,8 +5,8 @@ generator would stall the session, and the caller may change a dict as soon as `
 
 Most calls need nothing from this module, because the caller's thread encodes them: see `Bridge.encode`. But a method of
 a user's `Resource` class may do anything, so it runs on the event loop. Such a method gets the items of its iterables,
-read in advance. It gets copies of other arguments only if its caller does not wait, because a waiting caller may expect
-the method to change an argument, or to return the same object.
+read in advance, unless that could use up a stream. It gets copies of other arguments only if its caller does not
+wait, because a waiting caller may expect the method to change an argument, or to return the same object.
 """
 
 import inspect
@@ -18,7 +18,7 @@ from copy import copy
 from datetime import timedelta
 from enum import Enum
 from functools import lru_cache
-from types import EllipsisType, GeneratorType, NoneType
+from types import EllipsisType, NoneType
 from typing import Any, Final
 
 import msgspec
@@ -42,13 +42,16 @@ _IMMUTABLE_TYPES: Final = frozenset(
 """The most common classes of arguments that any thread can read at any time. Omitting a class only costs time."""
 
 _IN_MEMORY_ITERABLES: Final = (str, bytes, bytearray, memoryview, list, tuple, dict, set, frozenset, deque, range)
-_LAZY_ITERATORS: Final = (GeneratorType, map, filter, zip, enumerate, itertools.chain, itertools.islice)
+_EPHEMERAL: Final = PersistenceMode.EPHEMERAL
 _LIST_ITERATOR: Final[type[Any]] = type(iter([]))
 
 
 def are_immutable(arguments: Arguments, options: Options) -> bool:
     """Return whether it is certain that the event loop's thread would read the same as the caller's thread."""
-    return _IMMUTABLE_TYPES.issuperset(map(type, (*arguments, *options.values())))
+    # Encoding an ephemeral write also records whether the entry may be restored. These records must be made in the
+    # order of the calls, so all of them are made on the callers' threads.
+    is_ephemeral = options.get("mode") is _EPHEMERAL
+    return not is_ephemeral and _IMMUTABLE_TYPES.issuperset(map(type, (*arguments, *options.values())))
 
 
 class Parameters:
@@ -59,6 +62,7 @@ class Parameters:
         self._positional = [name for name, each in named.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
         declared = {name: each for name, each in named.items() if each.annotation not in (each.empty, Any, "Any")}
         self._annotated = declared.keys()
+        self._is_builtin = (getattr(method, "__module__", None) or "").startswith("copycat.")
         self._iterables = {name for name, each in declared.items() if _is_iterable_annotation(each.annotation)}
 
     def read_iterables(
@@ -87,10 +91,14 @@ class Parameters:
         return tuple(map(convert, names, arguments)), {name: convert(name, each) for name, each in options.items()}
 
     def _is_iterated(self, name: str, value: object) -> bool:
-        if name in self._annotated:
-            return name in self._iterables
-        # Without an annotation, the method may need more of a file or a cursor than its items.
-        return isinstance(value, Iterator) and (isinstance(value, _LAZY_ITERATORS) or _is_listing(value))
+        if name in self._annotated and name not in self._iterables:
+            return False
+        # A user's method may take only some items of a stream, and its caller would lose the others. A listing can
+        # never be read on the event loop.
+        may_be_stream = isinstance(value, Iterator) or not isinstance(value, Sized)
+        if may_be_stream and not self._is_builtin:
+            return _is_listing(value)
+        return name in self._iterables
 
 
 def inherited_parameters(handle: object, method: Callable[..., object]) -> Parameters:
