@@ -114,7 +114,7 @@ def kept(cc: blocking.Copycat) -> None:
     other = f"import sys; from copycat import blocking; cc = blocking.open({place!r}); sys.stdin.read()"
     with subprocess.Popen([sys.executable, "-c", other], stdin=subprocess.PIPE):
         while not any(
-            note.startswith(KEEPER_RELEASE_LINE_PREFIX) for note in shared._replica_host._read_lock_file_lines()
+            note.startswith(KEEPER_RELEASE_LINE_PREFIX) for note in shared._replica_host.read_lock_file_lines()
         ):
             assert cc.exists("counter")
             time.sleep(0.01)
