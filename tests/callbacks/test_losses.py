@@ -7,6 +7,7 @@ import asyncio
 import gc
 import sqlite3
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -284,10 +285,10 @@ async def test_on_lost_follows_a_slow_callback_once_and_the_callback_is_reported
 @in_apis(BLOCKING)
 async def test_prompt_callbacks_cause_no_warning(program, monkeypatch):
     timers = []
-    monkeypatch.setattr(program.cc._bridge._loop, "call_later", lambda _seconds, *call: timers.append(partial(*call)))
+    loop = SimpleNamespace(call_later=lambda _seconds, *call: timers.append(partial(*call)))
+    monkeypatch.setattr(leading, "asyncio", SimpleNamespace(get_running_loop=lambda: loop))
     _, _, steps = await lead(program)
     await program.lose_session()
-    monkeypatch.undo()
     for timer in timers:  # as if their time had come
         await program.on_loop(timer)
     assert (len(timers), steps, program.logged()) == (3, ["elected", "lost", "elected"], [])
