@@ -50,8 +50,11 @@ def are_immutable(arguments: Arguments, options: Options) -> bool:
     """Return whether it is certain that the event loop's thread would read the same as the caller's thread."""
     # Encoding an ephemeral write also records whether the entry may be restored. These records must be made in the
     # order of the calls, so all of them are made on the callers' threads.
-    is_ephemeral = options.get("mode") is _EPHEMERAL
-    return not is_ephemeral and _IMMUTABLE_TYPES.issuperset(map(type, (*arguments, *options.values())))
+    return (
+        _IMMUTABLE_TYPES.issuperset(map(type, arguments))
+        and _IMMUTABLE_TYPES.issuperset(map(type, options.values()))
+        and options.get("mode") is not _EPHEMERAL
+    )
 
 
 class Parameters:
