@@ -15,7 +15,6 @@ from copycat.retry_locks import (
     ENTRY_LOCKS_PATH,
     LOCKS_MAX,
     TRANSACTION_LOCK_PATH,
-    WRITTEN_LOCK_TIMEOUT_SECONDS,
     RetryLocks,
 )
 from copycat.testing import local_client
@@ -100,8 +99,9 @@ async def test_entries_that_are_shared_but_not_contended_delay_nobody(client: in
 
 @pytest.mark.parametrize("client", [0, 1])
 @virtual
-async def test_transaction_waits_briefly_for_the_holder_of_a_counter_that_it_only_adds_to(client: int) -> None:
-    """It holds the lock of "b" meanwhile, so a long wait would stall transactions that use only "b"."""
+async def test_transaction_waits_for_the_holder_of_a_counter_that_it_only_adds_to_and_frees_its_own_locks(
+    client: int,
+) -> None:
     clients = await two_clients()
     read, added = [await each.create("sales", DistributedCounter) for each in (clients[0], clients[client])]
     finish = asyncio.Event()
@@ -112,20 +112,15 @@ async def test_transaction_waits_briefly_for_the_holder_of_a_counter_that_it_onl
         await (read.add(changes.pop()) if changes else finish.wait())
 
     async def sell(t: Transaction) -> None:
-        times.append(asyncio.get_running_loop().time())
         t.use(added).add()
 
     slow = asyncio.create_task(clients[0].transaction(report))
     await asyncio.sleep(SETTLE_SECONDS)
 
-    times: list[float] = []
     seller = await start_conflicting(clients[client], "b", "b", also=sell)
-    await asyncio.sleep(SETTLE_SECONDS)
 
-    assert seller.result() is None
-    assert times[-1] - times[0] >= WRITTEN_LOCK_TIMEOUT_SECONDS
-    finish.set()
-    await slow
+    assert (await start_conflicting(clients[client], "b", "b")).result() is None
+    await assert_waits_until(finish, slow, seller)
 
 
 @virtual
