@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from copycat.coordination import DistributedQueue
-from copycat.coordination.queue_machine import ACCEPT_OFFERS, LENGTHS, OFFERED, PUT, QueueMachine
+from copycat.coordination.queue_machine import ACCEPT_OFFERS, CLEAR, LENGTHS, OFFERED, PUT, QueueMachine
 from copycat.coordination.wait_queue import ACQUIRE, GRANTED, RELEASE, WITHDRAW
 from copycat.errors import OverloadedError
 from copycat.testing import StateMachineHarness, simulate
@@ -123,16 +123,21 @@ def test_offer_that_is_not_accepted_neither_counts_nor_sets_the_item_aside(end):
     queue.check_replay()
 
 
-@pytest.mark.parametrize(("version", "is_newest_next"), [(7, True), (6, False)])
-def test_withdrawn_item_goes_to_the_request_that_is_furthest_from_its_timeout(version, is_newest_next):
-    queue = StateMachineHarness(QueueMachine, version=version)
-    oldest, older, newest = workers = [queue.session() for _ in range(3)]
-    for worker in workers:
-        queue.apply(ACQUIRE, -1, 1000, 0, 1, session=worker)
-    queue.apply(PUT, b"a", 0, 0)
-    queue.apply(WITHDRAW, -1, session=oldest)
-    assert (bool(event_ids(queue, newest)), bool(event_ids(queue, older))) == (is_newest_next, not is_newest_next)
-    queue.check_replay()
+@pytest.mark.parametrize(("version", "receivers"), [(7, {"patient", "newest"}), (6, {"patient"})])
+def test_withdrawn_item_goes_to_the_oldest_or_the_newest_request_so_that_neither_starves(version, receivers):
+    found = set()
+    for earlier_commands in range(4):
+        queue = StateMachineHarness(QueueMachine, version=version)
+        workers = {name: queue.session() for name in ("impatient", "patient", "middle", "newest")}
+        for _ in range(earlier_commands):
+            queue.apply(CLEAR)
+        for worker in workers.values():
+            queue.apply(ACQUIRE, -1, 1000, 0, 1, session=worker)
+        queue.apply(PUT, b"a", 0, 0)
+        queue.apply(WITHDRAW, -1, session=workers.pop("impatient"))
+        found |= {name for name, worker in workers.items() if event_ids(queue, worker)}
+        queue.check_replay()
+    assert found == receivers
 
 
 @pytest.mark.slow
