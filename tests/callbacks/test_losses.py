@@ -153,6 +153,17 @@ async def test_closing_calls_on_lost_only_if_the_async_callback_has_begun(progra
 
 
 @in_apis(ASYNCIO)
+async def test_closing_cancels_the_on_lost_of_an_earlier_term(program):
+    standby = []
+    stand_by, _ = program.slow(lambda _: standby.append(asyncio.current_task()))
+    election, listener, _ = await lead(program, on_lost=stand_by)
+    await election.resign()
+    listener.close()
+    await election.close()
+    assert ([each.cancelled() for each in standby], program.logged()) == ([True], [])
+
+
+@in_apis(ASYNCIO)
 async def test_cancelled_close_still_calls_on_lost(program):
     steps = []
 

@@ -184,9 +184,12 @@ async def test_messages_raise_their_errors_in_the_loop_and_not_at_the_call(progr
     assert program.errors() == []
 
 
-@pytest.mark.parametrize("is_over", [True, False])
+@pytest.mark.parametrize("is_read_at_once", [True, False])
 @in_apis()
-async def test_messages_that_were_created_in_an_outage_register_again_if_it_is_over(program, is_over):
+async def test_messages_from_an_outage_register_again_unless_they_are_read_at_once(
+    program, monkeypatch, is_read_at_once
+):
+    monkeypatch.setattr("copycat.coordination.topic.RECENT_FAILURE_SECONDS", 3600 if is_read_at_once else -1)
     topic = await program.create(DistributedTopic)
     awaited = getattr(topic, "_awaited", topic)
 
@@ -199,8 +202,8 @@ async def test_messages_that_were_created_in_an_outage_register_again_if_it_is_o
     awaited._submit_command = time_out_once
     messages = topic.messages()
     await program.settle()
-    if not is_over:
-        await program.on_loop(program.client.suspend)
+    await program.on_loop(program.client.suspend)  # the client notices the end of an outage late
+    if is_read_at_once:
         with pytest.raises(CommandTimeoutError, match="no answer"):
             await program.next(messages)
         return
