@@ -20,8 +20,10 @@ def schedule(term: Term) -> None:
     scheduler = BackgroundScheduler()
     scheduler.add_job(report, "interval", seconds=1)
     scheduler.start()
-    term.wait()  # until this process is no longer the leader
-    scheduler.shutdown()
+    try:
+        term.wait()  # until this process is no longer the leader
+    finally:
+        scheduler.shutdown()  # waits for a running job, also after Ctrl-C, before another process leads
 
 
 with blocking.open("~/shop-data", shared=True) as cc:  # a path that outlasts deployments

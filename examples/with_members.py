@@ -3,6 +3,7 @@
 MEMBER=a MEMBERS=a=h1:5001,b=h2:5001,c=h3:5001 uvicorn with_members:app
 """
 
+import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -11,8 +12,7 @@ from fastapi import FastAPI, Request, Response
 
 import copycat
 from copycat.collections import DistributedMap
-from copycat.errors import ClosedError, NotYetSupportedError, UnknownResourceError, UnknownResourceTypeError
-from copycat.plugins import TROUBLE
+from copycat.errors import CopycatError, UnknownResourceError
 
 MEMBER = os.environ["MEMBER"]
 supervisor = copycat.Supervisor(f"~/shop-{MEMBER}", id=MEMBER, members=os.environ["MEMBERS"], tls=f"{MEMBER}.pem")
@@ -25,11 +25,11 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 
 
 async def refuse(request: Request, error: Exception) -> Response:
+    logging.getLogger("shop").warning("request failed: %r", error)
     return Response(status_code=503)  # a write may still take effect
 
 
-UNAVAILABLE = (*TROUBLE, ClosedError, NotYetSupportedError, UnknownResourceTypeError)  # outages and deployments
-app = FastAPI(lifespan=lifespan, exception_handlers=dict.fromkeys(UNAVAILABLE, refuse))
+app = FastAPI(lifespan=lifespan, exception_handlers={CopycatError: refuse})
 
 
 async def find_flags() -> DistributedMap[str, bool]:

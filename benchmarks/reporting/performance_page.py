@@ -39,7 +39,7 @@ CLUSTER_TEMPLATE: Final = """\
 | Question | Answer |
 |---|---|
 | How many writes a second from one busy client? | \
-{commands: put 100 B, 1 × 1,024: per_second: ,.0f} with 1,024 in flight |
+{peers: Copycat: put, 1,024: per_second: ,.0f} with 1,024 in flight |
 | How soon does a waiting process get a released lock? | {locks: hand-off between 2 sessions: median_ms: .1f} ms |
 | How soon does it get the lock of a killed process? | \
 {locks: holder killed, session of 5 s: median_ms: ,.0f} ms with the default session timeout of 5 s |

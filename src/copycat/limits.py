@@ -1,7 +1,7 @@
 """A storage for the `limits` library (used by flask-limiter and slowapi) that shares rate limits between processes.
 
     import copycat.limits
-    Limiter(key_func, app=app, storage_uri="copycat:///srv/shop/data")
+    Limiter(key_func, storage_uri="copycat:///srv/shop/data")
 
 Importing this module registers the `copycat://` scheme with `limits`.
 """

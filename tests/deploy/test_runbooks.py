@@ -18,6 +18,8 @@ OTHERS = [
     "A member does not answer",
     "Exit status 71",
     "A command halts members",
+    "Undo an edited command",
+    "Return to the earlier version",
     "A stray machine",
     "Majority lost",
     "Member replaced",

@@ -1,4 +1,4 @@
-"""Runs each row of the table in `change-a-state-machine.md`."""
+"""Runs each row of the table in `class-edits.md`."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.machines.edit_grid import EDITS, KINDS, UNTYPED_EDITS, Edit, retyping
 from tests.machines.members import Members
 from tests.machines.test_edits import program, work
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "change-a-state-machine.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "class-edits.md"
 CELLS = re.findall(r"(?m)^\| (.+?) \| (?:(.+?) \| )?(.+) \|$", PAGE.read_text(encoding="utf-8"))
 TABLE = {edit: rest for edit, *rest in CELLS if edit != "Edit"}  # the second table has no column "Write"
 

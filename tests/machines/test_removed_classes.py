@@ -1,4 +1,4 @@
-"""Follows "Remove a state machine" in `change-a-state-machine.md`."""
+"""Follows "Remove a state machine" in `class-edits.md`."""
 
 import asyncio
 import subprocess

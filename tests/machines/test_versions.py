@@ -18,14 +18,29 @@ from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from copycat.util.class_edits import ROLLBACK_ADVICE
 from tests.io.transport.support import wait_until
-from tests.machines.test_edit_table import PAGE
 from tests.machines.test_edited_code import load
-from tests.test_docs import EXAMPLES_TEXT, PAGES, blocks
+from tests.test_docs import EXAMPLES_TEXT, PAGES, ROOT, blocks
 
 pytestmark = pytest.mark.slow
 
 IMPORTS = "from copycat.resource import StateMachine, command, query\n"
-SOURCES = [IMPORTS + each for each in blocks(PAGE) if each.startswith("class Bank")]
+PAGE = ROOT / "docs" / "how-to" / "change-a-state-machine.md"
+VERSION_1 = """
+class Bank(StateMachine):
+    balance: int = 0
+
+    @command
+    def deposit(self, amount: int) -> int:
+        self.balance += amount
+        return self.balance
+"""
+(VERSION_2,) = (each for each in blocks(PAGE) if each.startswith("class Bank"))
+FEE_OF_VERSION_3 = {
+    "version=2": "version=3",
+    "    limit: int  #": "    fee: int\n    limit: int  #",
+    "self.limit = 100\n": "self.limit = 100\n        if version == 3:\n            self.fee = 1\n",
+    "self.balance +=": "if self.executor.version >= 3:\n            amount -= self.fee\n        self.balance +=",
+}
 WAIT_SECONDS = 8  # the simulated `level_after`
 NEW_PARAMETER = {"amount: int)": 'amount: int, reason: str = "")'}
 
@@ -35,6 +50,9 @@ def edited(source, changes):
         assert old in source
         source = source.replace(old, new)
     return source
+
+
+SOURCES = [IMPORTS + each for each in (VERSION_1, VERSION_2, edited(VERSION_2, FEE_OF_VERSION_3))]
 
 
 def bank_class(version, changes=None):

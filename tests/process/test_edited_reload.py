@@ -1,7 +1,8 @@
-"""Reloads gunicorn on a shared directory after a harmful edit, as `change-a-state-machine.md` describes."""
+"""Reloads gunicorn on a shared directory after a harmful edit, as `class-edits.md` describes."""
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -38,6 +39,8 @@ def test_reload_with_a_harmful_edit_fails_with_advice_and_keeps_the_data(tmp_pat
     (tmp_path / "site_app.py").write_text(APPLICATION)
     (tmp_path / "shop.py").write_text(source(KINDS["dataclass"], spelling="bare"))
     check = re.search(r"```sh\n(python -c.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)[1]
+    check = check.replace("/srv/shop", str(tmp_path))
+    (release := tmp_path / "release-2").mkdir()
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     options = {"cwd": tmp_path, "env": os.environ | {"PATH": path}, "stderr": subprocess.PIPE, "text": True}
     command = [
@@ -50,8 +53,11 @@ def test_reload_with_a_harmful_edit_fails_with_advice_and_keeps_the_data(tmp_pat
             deadline = time.monotonic() + PATIENCE_SECONDS
             while not (tmp_path / "ready").exists() and server.poll() is None and time.monotonic() < deadline:
                 time.sleep(0.05)
-            (tmp_path / "shop.py").write_text(source(edit.changes, KINDS["dataclass"], spelling="bare"))
-            checked = subprocess.run(["sh", "-c", check], check=False, **options)
+            for folder in (tmp_path, release):
+                (folder / "shop.py").write_text(source(edit.changes, KINDS["dataclass"], spelling="bare"))
+            shutil.copy(tmp_path / "gunicorn.pid", release)
+            # In a new release folder, a relative path would check an empty directory, and pass.
+            checked = subprocess.run(["sh", "-c", check], check=False, **options | {"cwd": release})
             assert (checked.returncode, server.poll()) == (1, None)
 
             server.send_signal(signal.SIGHUP)

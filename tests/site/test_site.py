@@ -1,5 +1,6 @@
 """Tests that every link on the documentation site has a target, and that pages fit the screen."""
 
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,31 @@ def test_moved_page_exists_only_at_its_new_path(old: str) -> None:
 
     assert not (ROOT / "docs" / old).exists()
     assert section in {"", *anchors(ROOT / "docs" / page)}
+
+
+@pytest.mark.parametrize(
+    "page",
+    ["ways-to-run.md", "how-to/run-on-one-worker.md", "how-to/change-a-state-machine.md", "reference/settings.md"],
+)
+def test_shortened_page_keeps_the_anchors_of_0_17(page: str, tmp_path: Path) -> None:
+    (old := tmp_path / "old.md").write_bytes(
+        subprocess.check_output(["git", "show", f"a0a01ab5:docs/{page}"], cwd=ROOT)
+    )
+
+    assert anchors(old) - anchors(ROOT / "docs" / page) == set()
+
+
+@needs_site
+@needs_browser
+@pytest.mark.long
+def test_settings_need_no_sideways_scrolling_on_a_desktop() -> None:
+    count_wide_tables = """return [...document.querySelectorAll("article table")].filter(each =>
+        each.scrollWidth > document.querySelector("article").clientWidth).length"""
+    with Browser() as browser:
+        browser.open((look.SITE / "reference" / "settings.html").as_uri())
+        browser.look(width=1280)
+
+        assert browser.run(count_wide_tables) == 0
 
 
 @needs_site

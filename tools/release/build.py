@@ -144,7 +144,7 @@ def run_readme_programs(python: Path, directory: Path) -> None:
         ReleaseError: If a program fails, or its output is wrong.
     """
     programs = re.findall(r"^```python\n(.*?)^```", (ROOT / "README.md").read_text("utf-8"), re.S | re.M)
-    for name, program in zip(("job.py", "logins.py", "tickets.py"), programs, strict=True):
+    for name, program in zip(("job.py", "logins.py", "mail.py", "tickets.py"), programs, strict=True):
         (directory / name).write_text(program, "utf-8")
     for number in (1, 2):
         with subprocess.Popen([python, "job.py"], cwd=directory, stdout=subprocess.PIPE, text=True) as process:
@@ -155,7 +155,8 @@ def run_readme_programs(python: Path, directory: Path) -> None:
             process.kill()
         if not re.fullmatch(r"process \d+ works\n", line):
             raise ReleaseError(f"run {number} of the README's job.py prints {line!r}")
-        for name, word in (("tickets.py", "ticket"), ("logins.py", "login")):
+        outputs = {"tickets.py": f"ticket {number}", "logins.py": f"login {number}", "mail.py": "sending Dear Ann"}
+        for name, output in outputs.items():
             done = subprocess.run(
                 [python, name],
                 cwd=directory,
@@ -164,7 +165,7 @@ def run_readme_programs(python: Path, directory: Path) -> None:
                 timeout=EXAMPLE_TIMEOUT_SECONDS,
                 check=False,
             )
-            if done.returncode or done.stdout != f"{word} {number}\n":
+            if done.returncode or done.stdout != f"{output}\n":
                 raise ReleaseError(f"run {number} of the README's {name} prints {done.stdout!r}\n{done.stderr}")
 
 

@@ -14,7 +14,13 @@ def _pages(folder: str, *names: str) -> Entries:
 
 
 MENU: Final[Entries] = [
-    {"Start": ["index.md", "how-to/run-on-one-worker.md", "tutorial.md", "when-to-use.md", "ways-to-run.md", "faq.md"]},
+    {
+        "Start": [
+            *("index.md", "tutorial.md"),
+            *_pages("how-to", "use-copycat-in-a-web-application", "run-on-one-worker"),
+            *("when-to-use.md", "ways-to-run.md", "faq.md"),
+        ]
+    },
     {
         "Guides": [
             *_pages("how-to", "share-a-directory", "use-copycat-without-async", "develop-on-windows"),
@@ -51,7 +57,7 @@ MENU: Final[Entries] = [
         "Reference": [
             *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
             *_pages("reference", "state-machines", "class-edits", "repairs", "certificates", "celery", "plug-ins"),
-            *_pages("reference", "metrics", "export-format", "local-reads", "models"),
+            *_pages("reference", "web-servers", "metrics", "export-format", "local-reads", "models"),
             *_pages("reference", "promises", "locks", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
             "reference/upgrade-notes.md",
