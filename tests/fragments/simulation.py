@@ -47,7 +47,7 @@ def run_scenario(row, text, fault=NO_FAULT, step=0, seed=0):
     """Run a row's scenario with `text`, inject `fault` at `step`, and return the number of steps."""
 
     async def main(cluster):
-        run = Run(cluster, text, fault, step)
+        run = Run(cluster, text, resources, fault, step)
         run.cc = await cluster.client("observer", session_timeout=60, timeout=SETTLE_SECONDS_MAX)
         try:
             await row.scenario(run)
@@ -58,7 +58,8 @@ def run_scenario(row, text, fault=NO_FAULT, step=0, seed=0):
                 process.stop()
         return run.step_count
 
-    return simulate(main, seed=seed, config=CONFIG, resources=row.resources(text))
+    resources = row.resources(text)
+    return simulate(main, seed=seed, config=CONFIG, resources=resources)
 
 
 def define(text, **names):
@@ -75,13 +76,15 @@ class Run:
 
     Attributes:
         text: The fragment.
+        resources: The row's classes, which the members have.
         cc: A Copycat for the scenario's own calls. Faults delay these calls, but never fail them.
         processes: The programs that were started. Only the first is the target of a client's fault.
     """
 
-    def __init__(self, cluster, text, fault, step):
+    def __init__(self, cluster, text, resources, fault, step):
         self.cluster = cluster
         self.text = text
+        self.resources = resources
         self.fault = fault
         self.cc = None
         self.processes = []
@@ -141,7 +144,7 @@ class Run:
         self._writers.append(asyncio.create_task(write_all()))
 
     async def settle(self, condition=None, what="the programs to end"):
-        """Wait for the writers, the end of the fault, and `condition()`, which by default is that all programs have ended.
+        """Wait for the writers, the end of the fault, and `condition()`: by default, that all programs have ended.
 
         The condition may be a coroutine function. If it stays false, the scenario fails.
         """
@@ -229,6 +232,11 @@ class Process:
         if run.fault == TIMEOUT and number == 0:
             self._options["timeout"] = CALL_TIMEOUT_SECONDS
         self._supervision = self._attempt = None
+
+    @property
+    def is_running(self):
+        """Whether the program runs, and neither waits for its restart nor has ended."""
+        return self._attempt is not None and not self._attempt.done() and not self.run.cluster.is_dead(self.host_name)
 
     @property
     def is_back(self):

@@ -50,7 +50,7 @@ class Team(SyncOnlyScope, MapMirror[str, V]):
         super().reached(version, timeout=timeout)
 
     def wait_for(self, condition: Callable[[group.Team[V]], object], *, timeout: Timeout = ...) -> None:
-        """Wait until `condition(team)` is true: `team.wait_for(lambda team: len(team) >= 3)`.
+        """Wait until `condition(team)` is true: `team.wait_for(lambda team: "scheduler" in team)`.
 
         The condition is checked now and whenever a member joins or leaves. It runs on Copycat's background thread, so
         it must be quick and use only its argument. An exception from `condition`, or an error that stops the updates of
