@@ -167,10 +167,11 @@ async def elements_with_lifetimes(run):
     async def program(process):
         await process.execute(run.text.replace("ttl=30", f"ttl={SHORT_TTL}"))
         assert ("cy",) in process.printed
-        await process.cc.close()
 
     await run.start(program)
     await run.settle()
+    for process in run.processes:
+        await run.cluster.run_on(process.host_name, process.cc.close())
     await asyncio.sleep(SHORT_TTL + 1)
 
     assert await online.members() == ["cy"]

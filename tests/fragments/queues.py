@@ -9,7 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
 from tests.fragments.checks import Holders, printed, record_changes
 from tests.fragments.rows import NoInvariant, Simulated, Tested
-from tests.fragments.simulation import KILL, NEW_LEADER, NO_FAULT, Process
+from tests.fragments.simulation import KILL, LOST_SESSION, NEW_LEADER, NO_FAULT, Process
 
 Mail = DistributedQueue[str]
 ITEM_COUNT = 8
@@ -25,7 +25,8 @@ async def one_item(run):
     await run.settle()
 
     assert len(printed(run, "sending")) >= 3
-    assert await mail.size() <= run.attempt_count - 3  # only an interrupted program leaves an item behind
+    # An interrupted program leaves an item behind. So does one that is cut off before it can mark its item as done.
+    assert await mail.size() <= run.attempt_count - 3 + (run.fault == LOST_SESSION)
 
 
 def workers(*paths, failures=0):

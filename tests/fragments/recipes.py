@@ -233,6 +233,7 @@ async def session_states(run):
         await process.work()
         await asyncio.sleep(LATE_SECONDS if run.is_fault_active else 0)
         await process.cc.paths()
+        await run.until(lambda: process.cc.state is ClientState.CONNECTED, "the connection")
         states = [state for (state,) in process.printed]
         assert (ClientState.EXPIRED in states) == (process.cc._client.session_id != first_session)
         assert states[-1:] in ([], [ClientState.CONNECTED])
