@@ -1,11 +1,13 @@
 """Tests that blocking calls yield to other greenlets under gevent: in a program, in gunicorn and in Celery."""
 
+import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from importlib.util import find_spec
 from pathlib import Path
@@ -68,6 +70,29 @@ def app(environ, start_response):
     start_response("200 OK", [])
     return [b"%d" % meet()]
 """
+JOBS = """
+import atexit, threading, time
+
+is_exiting = threading.Event()
+
+def do(name, grant):
+    Path(f"{name} began").touch()
+    is_exiting.wait()
+    time.sleep(3)  # longer than the steps of an exit that does not wait
+    if not grant.lost:
+        Path(f"{name} ended").touch()
+
+def work(cc):
+    cc.start_periodic("report", lambda run: do("run", run.term), every=1e9, first_run_now=True, shutdown_timeout=50)
+    cc.create("payments", blocking.DistributedQueue).run(lambda job: do("item", job), attempts=1, shutdown_timeout=50)
+
+blocking.Supervisor(PLACE, work=work).start().opened(timeout=150)
+atexit.register(is_exiting.set)
+
+def app(environ, start_response):
+    start_response("200 OK", [])
+    return []
+"""
 TASKS = """
 from celery import Celery
 import copycat.celery
@@ -84,7 +109,7 @@ if __name__ == "__main__":
 
 
 @contextmanager
-def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = ()) -> Iterator[None]:
+def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = ()) -> Iterator[subprocess.Popen]:
     (folder / "meeting.py").write_text(MEETING + text, encoding="utf-8")
     environment = {**clean_environment(), "PYTHONPATH": str(folder)}
     command = [sys.executable, "-m", *arguments]
@@ -92,7 +117,7 @@ def running(folder: Path, text: str, *arguments: str, files: tuple[int, ...] = (
         command, cwd=folder, env=environment, stderr=subprocess.PIPE, text=True, pass_fds=files
     ) as it:
         try:
-            yield
+            yield it
         finally:
             it.terminate()
             try:
@@ -133,6 +158,35 @@ def test_gunicorn_gevent_worker_serves_requests_while_other_requests_block(
             ThreadPoolExecutor(10) as all_,
         ):
             assert sorted(all_.map(ask, range(10))) == list(range(1, 11))
+
+
+@pytest.mark.nightly_after(1)
+@pytest.mark.long
+@pytest.mark.parametrize("cause", ["SIGTERM", "SIGHUP", "--max-requests"])
+def test_gunicorn_gevent_worker_finishes_its_jobs_before_it_exits(cause: str, tmp_path: Path) -> None:
+    def wait_for_both_jobs(event: str) -> None:
+        deadline = time.monotonic() + 150
+        while len([*tmp_path.glob(f"* {event}")]) < 2 and server.poll() is None and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+    with blocking.open(tmp_path / "data", shared=True) as cc:
+        cc.create("payments", blocking.DistributedQueue).put("payment")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port, number = listener.getsockname()[1], listener.fileno()
+        options = ("--worker-class=gevent", f"--bind=fd://{number}", "--max-requests=1", "--no-control-socket")
+        with running(tmp_path, JOBS, "gunicorn", *options, "meeting:app", files=(number,)) as server:
+            wait_for_both_jobs("began")
+            if cause == "--max-requests":
+                with closing(HTTPConnection("127.0.0.1", port, timeout=150)) as connection:
+                    connection.request("GET", "/")
+                    assert connection.getresponse().status == 200
+            else:
+                server.send_signal(getattr(signal, cause))
+            wait_for_both_jobs("ended")
+    assert sorted(each.name for each in tmp_path.glob("* ended")) == ["item ended", "run ended"]
+    with blocking.open(tmp_path / "data", shared=True) as cc:
+        payments = cc.create("payments", blocking.DistributedQueue)
+        assert (payments.size(), [*payments.taken()], [*payments.dead()]) == (0, [], [])
 
 
 @pytest.mark.long
