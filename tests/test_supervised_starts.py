@@ -107,7 +107,7 @@ def members():
     return ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
 @pytest.mark.parametrize("api", [copycat, blocking])
 async def test_member_outlasts_its_timeouts_before_and_after_its_cluster_has_formed(
@@ -127,7 +127,7 @@ async def test_member_outlasts_its_timeouts_before_and_after_its_cluster_has_for
         assert starts == {"a": count, "b": count}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.parametrize("shared", [False, True], ids=["alone", "shared"])
 async def test_waiting_member_opens_a_volume_that_is_mounted_late(shared, members, starts, tmp_path):
@@ -144,7 +144,7 @@ async def test_waiting_member_opens_a_volume_that_is_mounted_late(shared, member
             assert await (await supervisor.opened(timeout=30)).exists("served", timeout=30)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("patience", "error"), [(None, NoLeaderError), (0.01, ConnectError)])
 def test_member_of_a_location_keeps_running_while_its_callers_time_out(patience, error, members, starts, tmp_path):
     options = {"id": "a", "members": members, "timeout": 0.05}
@@ -159,7 +159,7 @@ def test_member_of_a_location_keeps_running_while_its_callers_time_out(patience,
     assert starts == {"a": 1, "b": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fixture_stops_the_waiting_member_of_a_location(members, tmp_path):
     place = Location(tmp_path / "a", {"id": "a", "members": members, "timeout": 0.05}, setting="PLACE")
     with pytest.raises(NoLeaderError):

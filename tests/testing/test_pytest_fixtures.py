@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from copycat.testing.processes import free_ports
 from tests.forked import run
 
 ASYNC_TESTS = """
@@ -91,6 +92,116 @@ def test_configured_locations_are_unchanged():
     assert (cache.get("key"), queued(), UNUSED.exists()) == ("real", 1, False)
 """
 
+SUPERVISOR_TESTS = """
+import tempfile, threading, time
+from pathlib import Path
+import pytest, pytest_asyncio
+from anyio.from_thread import start_blocking_portal
+import copycat
+from copycat import blocking
+from copycat.coordination import DistributedQueue
+from copycat.io.transport import TcpTransport
+from copycat.resource import StateMachine, command
+
+REAL = Path(__file__).parent / "real"  # in the system's temporary directory, like this whole project
+UNUSED = Path(tempfile.gettempdir()) / "unused"
+MEMBER = {"id": "a", "members": "a=127.0.0.1:PORT,b=127.0.0.1:OTHER", "transport": TcpTransport(insecure=True)}
+shipped = []
+
+class Echo(StateMachine):
+    @command
+    def echo(self, text: str) -> str:
+        return text
+
+def work(cc):
+    cc.create("orders", blocking.DistributedQueue[str]).run(lambda job: shipped.append(job.item))
+
+async def async_work(cc):
+    async def ship(job):
+        shipped.append(job.item)
+    await (await cc.create("orders", DistributedQueue[str])).run(ship)
+
+def ship_through(cc, order, path="orders"):
+    shipped.clear()
+    cc.create(path, blocking.DistributedQueue[str]).put(order)
+    deadline = time.monotonic() + 30
+    while not shipped and time.monotonic() < deadline:
+        time.sleep(0.01)
+    assert shipped == [order]
+
+@pytest.mark.parametrize(("target", "options", "path"), [
+    (UNUSED, {}, "orders"),
+    (UNUSED / "data", MEMBER | {"namespace": "shop"}, "shop/orders"),
+    ("copycat://127.0.0.1:PORT/shop", {}, "shop/orders"),
+])
+def test_configured_place_is_replaced(target, options, path, copycat_blocking):
+    with blocking.Supervisor(target, work=work, **options):
+        ship_through(copycat_blocking, "test", path)
+    assert not UNUSED.exists()
+
+async def test_classes_and_timeout_are_kept(copycat_async):
+    async with copycat.Supervisor(UNUSED, resources=[Echo], timeout=25) as supervisor:
+        echo = await (await supervisor.opened(30)).create("echo", Echo)
+        assert (await echo.echo("a"), echo.default_timeout) == ("a", 25)
+        assert await copycat_async.exists("echo")
+
+def test_own_places_are_kept(copycat_blocking, tmp_path):
+    with tempfile.TemporaryDirectory() as directory:
+        for target in [tmp_path / "data"], [f"copycat://{directory}"], []:
+            with blocking.Supervisor(*target) as supervisor:
+                supervisor.opened(30).create("own", blocking.DistributedCounter)
+    assert not copycat_blocking.exists("own")
+
+left_running = blocking.Supervisor(UNUSED, work=work)
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_supervisor_that_a_test_leaves_running(is_first, copycat_blocking):
+    if is_first:
+        left_running.start()
+    ship_through(left_running.opened(30), "test")
+    assert copycat_blocking.exists("orders")
+
+@pytest.fixture(scope="class", params=["blocking", "loop of another thread"])
+def supervisor(request):
+    with start_blocking_portal() as portal, (
+        blocking.Supervisor(REAL, shared=True, work=work) if request.param == "blocking"
+        else portal.wrap_async_context_manager(copycat.Supervisor(REAL, shared=True, work=async_work))
+    ):
+        yield
+
+class TestWiderFixtures:
+    @pytest.mark.parametrize("number", range(2))
+    def test_isolated(self, supervisor, number, copycat_blocking):
+        with blocking.open(REAL, shared=True) as real:
+            orders = real.create("orders", blocking.DistributedQueue[str])
+            orders.put("real")
+            ship_through(copycat_blocking, "test")
+            assert orders.size() == number + 1
+
+    def test_not_isolated(self, supervisor):
+        with blocking.open(REAL, shared=True) as real:
+            deadline = time.monotonic() + 30
+            while real.create("orders", blocking.DistributedQueue[str]).size() and time.monotonic() < deadline:
+                time.sleep(0.01)
+        assert shipped == ["test", "real", "real"]
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def on_own_loop():
+    async with copycat.Supervisor(REAL) as supervisor:
+        yield supervisor
+
+def test_nothing_is_left():
+    assert not UNUSED.exists()
+    assert [each.name for each in threading.enumerate() if each.name.startswith("copycat-blocking")] == []
+
+@pytest.mark.asyncio(loop_scope="module")
+@pytest.mark.parametrize("number", range(2))
+async def test_supervisor_on_the_loop_of_the_tests(on_own_loop, number, copycat_async):
+    assert await (await on_own_loop.opened(30)).paths() == []
+    await copycat_async.create("orders", DistributedQueue[str])
+    assert await (await on_own_loop.opened()).paths() == ["orders"]
+"""
+
 
 def run_pytest(directory: Path, text: str, *arguments: str) -> str:
     (directory / "test_it.py").write_text(text, encoding="utf-8")
@@ -151,3 +262,13 @@ def test_it(request):
 @pytest.mark.long
 def test_plugins_use_the_copycat_of_the_test_and_then_their_own_again(tmp_path: Path) -> None:
     assert "4 passed" in run_pytest(tmp_path, PLUGIN_TESTS, "-p", "pytest_asyncio.plugin", "-o", "asyncio_mode=auto")
+
+
+@pytest.mark.long
+def test_supervisors_use_the_copycat_of_the_test_unless_it_names_its_own_directory(tmp_path: Path) -> None:
+    port, other = free_ports(2)
+    text = SUPERVISOR_TESTS.replace("PORT", str(port)).replace("OTHER", str(other))
+    (project := tmp_path / "project").mkdir()
+    (project / "conftest.py").write_text(f"import tempfile\ntempfile.tempdir = {str(tmp_path)!r}", encoding="utf-8")
+
+    assert "16 passed" in run_pytest(project, text, "-p", "pytest_asyncio.plugin", "-o", "asyncio_mode=auto")
