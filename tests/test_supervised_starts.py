@@ -10,7 +10,7 @@ import pytest
 import copycat
 from copycat import blocking, builtin_resources, opening, replica
 from copycat.atomic import DistributedCounter
-from copycat.errors import ConnectError, NoLeaderError
+from copycat.errors import ConnectError, NoLeaderError, UnavailableError
 from copycat.plugins import Location, _redirect_locations
 from copycat.raft.client.client import RaftClient
 from copycat.raft.server.server import RaftServer
@@ -118,7 +118,7 @@ async def test_member_outlasts_its_timeouts_before_and_after_its_cluster_has_for
         caplog.clear()
         async with running(supervisor), AsyncExitStack() as stack:
             await until(lambda: "cannot open, and keeps trying" in caplog.text)
-            assert "refused" in caplog.text
+            assert "within 0.05 s" in caplog.text
             health = await ask(supervisor.health)
             assert (health.live, health.ready) == (True, False)
             await stack.enter_async_context(copycat.open(tmp_path / "b", id="b", members=members))
@@ -145,7 +145,7 @@ async def test_waiting_member_opens_a_volume_that_is_mounted_late(shared, member
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("patience", "error"), [(None, NoLeaderError), (0.01, ConnectError)])
+@pytest.mark.parametrize(("patience", "error"), [(None, UnavailableError), (0.01, ConnectError)])
 def test_member_of_a_location_keeps_running_while_its_callers_time_out(patience, error, members, starts, tmp_path):
     options = {"id": "a", "members": members, "timeout": 0.05}
     place = Location(tmp_path / "a", options, setting="PLACE", patience=patience)
@@ -162,7 +162,7 @@ def test_member_of_a_location_keeps_running_while_its_callers_time_out(patience,
 @pytest.mark.long
 def test_fixture_stops_the_waiting_member_of_a_location(members, tmp_path):
     place = Location(tmp_path / "a", {"id": "a", "members": members, "timeout": 0.05}, setting="PLACE")
-    with pytest.raises(NoLeaderError):
+    with pytest.raises(UnavailableError):
         place.handle("served", blocking.DistributedCounter)
     with _redirect_locations(str(tmp_path / "fixture")), pytest.raises(NoLeaderError):  # not DirectoryInUseError
         blocking.open(tmp_path / "a", id="a", members=members, timeout=0.05)
