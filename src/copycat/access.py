@@ -1,12 +1,14 @@
 """Management of a cluster's users, rights and quotas, available as `cc.access`."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from copycat.errors import ConfigurationError
+from copycat.errors import AuthenticationError, ConfigurationError, PermissionDeniedError
 from copycat.raft.protocol.rights import (
+    MEMBER_PREFIX,
     PATH_QUOTA_SCOPE,
     USER_PREFIX,
     USER_QUOTA_SCOPE,
@@ -14,12 +16,19 @@ from copycat.raft.protocol.rights import (
     Mode,
     Quota,
     Right,
+    base_name,
+    is_superuser,
+    parse_serial,
+    qualified_user_name,
     validate_quota,
 )
 
 __all__ = ["Access", "AccessLog", "Grants", "Mode", "Quota", "Record", "Refusal", "Right", "Usage"]
 
 _ALL_RESOURCE_RIGHTS = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK
+
+_ARGUMENT_BYTES_MAX = 1024
+"""The size from which the client refuses an argument itself, because a leader ignores a command of over 4 KiB."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,14 +171,34 @@ class Access:
         """Revoke a certificate, so that it is refused from now on. This cannot be undone.
 
         Args:
-            user: The certificate's owner, such as `member/a` for a member. The owner's other certificates stay valid.
-            serial: The certificate's serial number, in hexadecimal.
+            user: The name of the user, or the id of the member. The owner's other certificates stay valid.
+            serial: The certificate's serial number, in hexadecimal or as `openssl x509` prints it.
 
         Raises:
-            ConfigurationError: If the same number was revoked for another user, and the cluster has not yet been
-                upgraded to release 0.10 and its feature level.
+            ConfigurationError: If the certificate is known to belong to somebody else. Also if the same number was
+                revoked for another user, and the cluster has not yet been upgraded to release 0.10 and its feature
+                level.
         """
-        await self._administer(AdminCommand.REVOKE_CERTIFICATE, user, serial)
+        digits = parse_serial(serial) if isinstance(serial, str) else serial  # the cluster refuses any other type
+        if await self._administer(AdminCommand.REVOKE_CERTIFICATE, user, digits) is None:
+            # These errors mean that the caller has revoked its own certificate, or that the cluster is below level 20.
+            with suppress(AuthenticationError, PermissionDeniedError, ConfigurationError):
+                await self._revoke_for_member_names(user, digits)
+
+    async def _revoke_for_member_names(self, user: str, serial: str) -> None:
+        """Repeat a revocation for each name that the certificate of a member with the id `user` may have.
+
+        Below level 34, a revocation holds only for the exact name, and a name without a prefix is that of a user.
+        """
+        name = qualified_user_name(user)
+        is_user = not name.startswith(MEMBER_PREFIX) and (
+            is_superuser(name) or name.removeprefix(USER_PREFIX) in (await self.show()).users
+        )
+        names = {MEMBER_PREFIX + name.partition("/")[2], MEMBER_PREFIX + base_name(name)} - {name}
+        if names and not is_user:
+            # The given name comes last, because releases before 0.10 keep only the latest name of a serial number.
+            for each in (*sorted(names), user):
+                await self._administer(AdminCommand.REVOKE_CERTIFICATE, each, serial)
 
     async def set_mode(self, mode: Mode | str) -> None:
         """Set whether permissions are enforced.
@@ -265,6 +294,11 @@ class Access:
         return AccessLog(acts, refusals)
 
     async def _administer(self, act: AdminCommand, *arguments: str | int) -> Any:
+        for each in arguments:
+            if isinstance(each, str) and (size := len(each.encode(errors="replace"))) > _ARGUMENT_BYTES_MAX:
+                raise ConfigurationError(
+                    f"{each[:50]!r}... has {size:,} bytes: a user's name has at most 200 bytes, and a path at most 512"
+                )
         return await self._client.administer(act, *arguments, timeout=self._timeout)
 
 

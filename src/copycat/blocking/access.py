@@ -49,12 +49,13 @@ class Access(Wrapper):
         """Revoke a certificate, so that it is refused from now on. This cannot be undone.
 
         Args:
-            user: The certificate's owner, such as `member/a` for a member. The owner's other certificates stay valid.
-            serial: The certificate's serial number, in hexadecimal.
+            user: The name of the user, or the id of the member. The owner's other certificates stay valid.
+            serial: The certificate's serial number, in hexadecimal or as `openssl x509` prints it.
 
         Raises:
-            ConfigurationError: If the same number was revoked for another user, and the cluster has not yet been
-                upgraded to release 0.10 and its feature level.
+            ConfigurationError: If the certificate is known to belong to somebody else. Also if the same number was
+                revoked for another user, and the cluster has not yet been upgraded to release 0.10 and its feature
+                level.
         """
         return self._wait(self._awaited.revoke_certificate, user, serial)
 

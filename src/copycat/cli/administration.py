@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 from copycat.access import Access, AccessLog, Grants, Mode, Record, Refusal, Right, Usage
@@ -25,7 +26,9 @@ from copycat.cli.command import (
 )
 from copycat.cli.servers import open_cluster_location
 from copycat.cli.text import format_table
+from copycat.errors import ConfigurationError
 from copycat.io.transport.tcp import TcpTransport
+from copycat.io.transport.tls import load_tls_contexts
 from copycat.io.transport.transport import Transport
 from copycat.raft.inquiry import administer
 from copycat.raft.protocol.members import Member
@@ -37,6 +40,9 @@ from copycat.raft.protocol.rights import (
     describe_quota_key,
     format_admin_command,
     format_rights,
+    is_random_serial,
+    normalize_serial,
+    parse_serial,
     qualified_user_name,
     quota_key,
 )
@@ -321,9 +327,8 @@ def revoke(options: Namespace) -> int:
 USER_EPILOG = f"""\
 example: copycat user revoke orders 4F2A
 
-The certificate with this hexadecimal serial number is refused from now on. Other certificates of the same user stay
-valid. `copycat access log` shows the serial number of each certificate that was used for an admin command. For a
-member, NAME is member/ followed by its id, such as member/a.
+The certificate with this serial number is refused from now on. Other certificates of the same user or member stay
+valid. `copycat access log` shows the serial number of each certificate that was used for an admin command.
 
 JSON: user and serial.
 
@@ -336,18 +341,33 @@ JSON: user and serial.
     epilog=USER_EPILOG,
     arguments=(
         Argument("action", choices=["revoke"], help="the action to perform"),
-        Argument("name", metavar="NAME", help="the name in the certificate"),
-        Argument("serial", metavar="SERIAL", help="the serial number of the certificate"),
+        Argument("name", metavar="NAME", help="the name of the user, or the id of the member"),
+        Argument("serial", metavar="SERIAL", help="the serial number, in hexadecimal or as openssl prints it"),
         JSON_FLAG,
     ),
 )
 def user(options: Namespace) -> int:
     """Revoke a certificate."""
-    run_access_action(options, lambda access: access.revoke_certificate(options.name, options.serial))
-    facts = {"user": options.name, "serial": options.serial}
-    return print_result(
-        options, f"certificate {options.serial} of {format_inline_value(options.name)} is revoked", facts
-    )
+    serial = parse_serial(options.serial)
+    if options.tls:
+        _refuse_serial_of_authority(normalize_serial(serial), options.tls)
+    run_access_action(options, lambda access: access.revoke_certificate(options.name, serial))
+    facts = {"user": options.name, "serial": serial}
+    return print_result(options, f"certificate {serial} of {format_inline_value(options.name)} is revoked", facts)
+
+
+def _refuse_serial_of_authority(serial: str, tls: str) -> None:
+    """Raise ConfigurationError if `serial` is that of a CA in `tls`, whose certificates would all stay valid."""
+    try:
+        authorities = load_tls_contexts(Path(tls)).client_context.get_ca_certs()
+    except ConfigurationError:  # connecting reports this error, unless the target is a directory, which needs no file
+        return
+    # A CA may have given its own short number to a user, too.
+    if is_random_serial(serial) and any(normalize_serial(str(each["serialNumber"])) == serial for each in authorities):
+        raise ConfigurationError(
+            f"certificate {serial} is that of a CA, which cannot be revoked: change the CA, as the guide "
+            '"Secure a cluster" describes'
+        )
 
 
 # -- quota -------------------------------------------------------------------------------------------------------------

@@ -39,7 +39,12 @@ from copycat.io.http import (
 from copycat.io.transport.connection import describe_error
 from copycat.io.transport.group import DROPPED_CONNECTION_LOG_INTERVAL_SECONDS
 from copycat.io.transport.tcp import enable_keep_alive
-from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal, principal_from_certificate
+from copycat.io.transport.transport import (
+    CERTIFICATE_SCOPE_KEY,
+    PRINCIPAL_SCOPE_KEY,
+    Principal,
+    principal_from_certificate,
+)
 from copycat.util.extras import missing_package_message
 from copycat.util.open_files import is_short_of_descriptors
 from copycat.util.tasks import TaskOwner
@@ -512,8 +517,8 @@ def _check_uvicorn_internals(config: "uvicorn.Config") -> None:
 def _instrument_protocol(protocol: Any) -> Any:
     """Subclass uvicorn's h11 protocol, so that it reports its progress to an `HttpConnection`.
 
-    The subclass also adds the identity from the caller's certificate to each request's scope, under
-    `PRINCIPAL_SCOPE_KEY`.
+    The subclass also adds the caller's certificate and its identity to each request's scope, under
+    `CERTIFICATE_SCOPE_KEY` and `PRINCIPAL_SCOPE_KEY`.
     """
     import h11  # uvicorn requires it
 
@@ -531,7 +536,8 @@ def _instrument_protocol(protocol: Any) -> Any:
                     connection.is_streaming = message.get("more_body", False)
                     return send(message)
 
-                await app({**scope, PRINCIPAL_SCOPE_KEY: principal}, receive, observed_send)
+                caller = {PRINCIPAL_SCOPE_KEY: principal, CERTIFICATE_SCOPE_KEY: self._certificate}
+                await app({**scope, **caller}, receive, observed_send)
 
             self.app = app_with_principal
             self._next_h11_event = self.conn.next_event
@@ -539,6 +545,7 @@ def _instrument_protocol(protocol: Any) -> Any:
 
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
+            self._certificate = transport.get_extra_info("peercert")
             # uvicorn resumes reading after each response, however much pipelined input is waiting.
             self.flow = type(self.flow)(self._connection)
 

@@ -44,9 +44,11 @@ from copycat.raft.protocol.rights import (
     Mode,
     Quota,
     Right,
+    base_name,
     describe_path_scope,
     format_admin_command,
     format_rights,
+    is_random_serial,
     is_superuser,
     normalize_serial,
     qualified_user_name,
@@ -344,6 +346,8 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.revoked_user_by_serial: dict[str, str] = {}  # user name by certificate serial number
         # Further users for whom a serial number is revoked.
         self.earlier_revoked_users_by_serial: dict[str, list[str]] = {}
+        # The serial numbers that were revoked at level 34 or later; replaced, never mutated. See `is_revoked`.
+        self.serials_revoked_for_other_names: frozenset[str] = frozenset()
         self.owners: dict[int, Caller] = {}  # by session
         self.evicted_sessions: set[int] = set()  # sessions to which no leader responds any more
         # Whether etcd clients need a right even though no user has one at the etcd path.
@@ -373,8 +377,18 @@ class AccessMachine(StateMachine, name="copycat.access"):
         return known
 
     def is_revoked(self, caller: Caller) -> bool:
-        """Return whether the caller's certificate has been revoked."""
-        return caller.serial in self.revoked_user_by_serial and caller.name in self.users_revoked_for(caller.serial)
+        """Return whether the caller's certificate has been revoked.
+
+        The cluster has no list of its certificates, so it cannot always refuse a revocation that gives a wrong name.
+        From level 34 on, a random serial number is therefore revoked whatever the name. Two CAs may both issue a short
+        number, so that is revoked only for the same base name: `b`, `member/b` and `member/b.2` stand for each other.
+        """
+        if caller.serial not in self.revoked_user_by_serial:
+            return False
+        names = self.users_revoked_for(caller.serial)
+        if caller.serial not in self.serials_revoked_for_other_names:
+            return caller.name in names
+        return is_random_serial(caller.serial) or base_name(caller.name) in map(base_name, names)
 
     def users_revoked_for(self, serial: str) -> list[str]:
         """Return the users for whom this certificate serial number is revoked.
@@ -571,15 +585,19 @@ class AccessMachine(StateMachine, name="copycat.access"):
             )
         self.etcd_stays_closed = False
 
-    def _revoke_certificate(self, user: str, serial: str) -> None:
+    def _revoke_certificate(self, user: str, serial: str) -> JsonObject | None:
         name = _validate_user_name(user)
         serial = _validate_serial(serial)
         others = [each for each in self.users_revoked_for(serial) if each != name]
         if others and self._has_level(Level.REVOCATIONS_KEPT):
             self.earlier_revoked_users_by_serial = {**self.earlier_revoked_users_by_serial, serial: others}
         self.revoked_user_by_serial = {**self.revoked_user_by_serial, serial: name}
+        covers_other_names = self._has_level(Level.KEPT_LIFETIMES)
+        if covers_other_names:
+            self.serials_revoked_for_other_names = self.serials_revoked_for_other_names | {serial}
         self._evict_sessions(self.is_revoked)
         self.refresh_session_rights()
+        return {"covers_other_names": True} if covers_other_names else None
 
     def _set_mode(self, mode: str) -> None:
         if mode not in list(Mode):
@@ -658,8 +676,9 @@ class AccessMachine(StateMachine, name="copycat.access"):
         rows = ((session_id, *owner, session_id in left) for session_id, owner in owners.items())
         parts = iter(lambda: [each for row in islice(rows, _SESSIONS_PER_PART) for each in row], [])
         quotas = self._show_quotas()["quotas"]
-        # The header ends with three optional fields. Empty fields at the end are omitted.
-        later = [quotas, self.etcd_stays_closed, self.earlier_revoked_users_by_serial]
+        # The header ends with four optional fields. Empty fields at the end are omitted.
+        serials = sorted(self.serials_revoked_for_other_names)
+        later = [quotas, self.etcd_stays_closed, self.earlier_revoked_users_by_serial, serials]
         while later and not later[-1]:  # earlier releases must get exactly the fields that they write
             later.pop()
         return chain([[self.mode, self.grants, self.revoked_user_by_serial, self.admin_history, *later]], parts)
@@ -671,6 +690,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.quotas = {team: Quota(*numbers) for team, numbers in later[0].items()} if later else {}
         self.etcd_stays_closed = len(later) > 1 and later[1]
         self.earlier_revoked_users_by_serial = later[2] if len(later) > 2 else {}
+        self.serials_revoked_for_other_names = frozenset(later[3] if len(later) > 3 else ())
         for part in rows:
             fields = iter(part)
             for session_id, name, serial, is_left in zip(*[fields] * 4, strict=True):

@@ -7,6 +7,7 @@ Source: protocol §5.10, §5.13.
 """
 
 import enum
+import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -77,7 +78,7 @@ class AdminCommand(enum.StrEnum):
 
     GRANT = "grant"  # user, path, rights
     REVOKE = "revoke"  # user, path, rights
-    REVOKE_CERTIFICATE = "revoke certificate"  # user, serial number
+    REVOKE_CERTIFICATE = "revoke certificate"  # user, serial number; -> a result from level 34 on
     MODE = "mode"  # a Mode
     SHOW = "show"  # -> mode, grants, revoked certificates
     LOG = "log"  # -> the latest admin commands; the leader adds the refusals that it has recorded
@@ -125,6 +126,50 @@ def qualified_user_name(name: str) -> str:
 def normalize_serial(serial: str) -> str:
     """Normalize a certificate's serial number for comparison: lower case, without colons or leading zeros."""
     return serial.replace(":", "").lower().lstrip("0")
+
+
+_PRINTED_SERIAL_PATTERN: Final = re.compile(
+    r"(?:serial ?(?:number)? ?[=:])? ?(?:-?\d+ \((?=.*\)$)|\(negative\) ?)?-?(?:0x)?(?P<digits>[0-9a-f:]+)\)?",
+    re.IGNORECASE,
+)
+
+
+def parse_serial(text: str) -> str:
+    """Return the hexadecimal digits, with any colons, of a serial number as `openssl x509` prints it.
+
+    `-serial` prints `serial=4F2A`. `-text` prints `Serial Number:`, and then `20266 (0x4f2a)`, or `4f:2a:...` for a
+    long number. Digits alone are hexadecimal.
+
+    Raises:
+        ConfigurationError: If `text` has none of these forms, or the number is not positive.
+    """
+    found = _PRINTED_SERIAL_PATTERN.fullmatch(" ".join(text.split()))
+    if found is None:
+        raise ConfigurationError(
+            f"the number of a certificate is in hexadecimal, as 4f2a; not {text!r:.50}. "
+            "`openssl x509 -noout -serial -in FILE` prints it"
+        )
+    if "-" in text or "negative" in text.lower() or not normalize_serial(found["digits"]):
+        raise ConfigurationError(
+            f"a certificate whose serial number is not positive cannot be revoked: {text!r:.50}. Change the CA instead"
+        )
+    return found["digits"]
+
+
+RANDOM_SERIAL_DIGITS_MIN: Final = 14
+"""The length from which a serial number counts as random. Of all numbers with 64 random bits, 1 in 4,096 is shorter."""
+
+
+def is_random_serial(serial: str) -> bool:
+    """Return whether a normalized serial number is so long that no other CA has issued it, too."""
+    return len(serial) >= RANDOM_SERIAL_DIGITS_MIN
+
+
+def base_name(name: str) -> str:
+    """Return a qualified name without its role and its replacement number: `b` for `member/b.2` and for `user/b`."""
+    name = name.partition("/")[2]
+    replaced, dot, number = name.rpartition(".")
+    return replaced if dot and number.isdecimal() else name
 
 
 def format_rights(rights: int) -> str:

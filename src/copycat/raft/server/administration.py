@@ -10,6 +10,7 @@ Source: protocol §5.10.
 """
 
 import logging
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -89,14 +90,22 @@ def _find_pattern_in_grant_path(path: str, paths: Iterable[str]) -> str:
 
 
 def _find_wrong_certificate_owner(certificate: Caller, access: AccessMachine, callers: Iterable[Caller]) -> str:
-    """Return an error message if the certificate to revoke is known to belong to another user, or else "".
+    """Return an error message if the name and the serial number to revoke are known not to match, or else "".
 
-    A revocation under the wrong user name would leave the certificate valid.
+    Either of them may be the mistake, so the intended certificate could stay valid.
     """
-    shown = users_of_certificate(certificate.serial, access, callers)
-    valid = shown.difference(access.users_revoked_for(certificate.serial))
-    if valid and certificate.name not in shown:
-        return f"certificate {certificate.serial} belongs to {', '.join(sorted(valid))}, not to {certificate.name}"
+    name, serial = certificate
+    known = {*callers, *access.owners.values(), *(Caller(*act[2:4]) for act in access.admin_history)}
+    if certificate in known:
+        return ""
+    if owners := sorted(
+        each.name for each in known if each.name and each.serial == serial and not access.is_revoked(each)
+    ):
+        return f"certificate {serial} belongs to {', '.join(owners)}, not to {name}"
+    # `openssl x509 -text` prints a number of up to 19 digits in decimal first. With fewer than four digits, a user may
+    # well have both certificates, such as 0x10 and 10.
+    if re.fullmatch("[0-9]{4,19}", serial) and Caller(name, meant := f"{int(serial):x}") in known:
+        return f"{serial} is the decimal number of a certificate of {name}: write it in hexadecimal, as {meant}"
     return ""
 
 
@@ -106,12 +115,6 @@ def _revoked_certificate(act: str, arguments: Sequence[object]) -> Caller | None
         case AdminCommand.REVOKE_CERTIFICATE, [str(user), str(serial)]:
             return Caller(qualified_user_name(user), normalize_serial(serial))
     return None
-
-
-def users_of_certificate(serial: str, access: AccessMachine, callers: Iterable[Caller]) -> set[str]:
-    """Return the users who are known to have presented a certificate with this serial number."""
-    known = {*callers, *access.owners.values(), *(Caller(*act[2:4]) for act in access.admin_history)}
-    return {each.name for each in known if each.name and each.serial == serial}
 
 
 _audit_log = logging.getLogger("copycat.audit")
@@ -184,9 +187,8 @@ class Administration:
             # Mistakes must be caught before they reach the log, because members on earlier releases would execute the
             # command unchecked.
             paths = (host.path for host in hosts.values())
-            if why := find_obvious_mistake(
-                command.act, command.arguments, access, paths, self._get_connected_callers()
-            ):
+            callers = [origin.caller, *self._get_connected_callers()]
+            if why := find_obvious_mistake(command.act, command.arguments, access, paths, callers):
                 refusal = AccessOutcome(error=escape_unprintable(why), is_final=True)
                 self._after_leadership_confirmed(origin, partial(send_outcome, origin, request, refusal))
                 return
