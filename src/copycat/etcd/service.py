@@ -21,7 +21,7 @@ from copycat.etcd.messages import GrpcStatusCode, Message
 from copycat.etcd.session import PermissionCheckingSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
 from copycat.io.http import Scope, get_header, is_loopback_client, request_host
-from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
+from copycat.io.transport.transport import CERTIFICATE_SCOPE_KEY, PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.util.function_checks import report_unusable_hook
 from copycat.util.tasks import ask_hook
@@ -125,7 +125,8 @@ class EtcdService:
         is_stream = call in STREAMING_RPCS
         # The cluster authorizes each operation in a caller's own session, but not the operations that the gateway makes
         # in its own session on a caller's behalf.
-        may_be_revoked = bool(needed) and calls is self._rpc_handlers and scope.get(PRINCIPAL_SCOPE_KEY) is not None
+        has_certificate = bool(scope.get(PRINCIPAL_SCOPE_KEY) or scope.get(CERTIFICATE_SCOPE_KEY))
+        may_be_revoked = bool(needed) and calls is self._rpc_handlers and has_certificate
         if self._permission_check is None or not (is_stream or may_be_revoked):
             return calls
         loop = asyncio.get_running_loop()
@@ -149,7 +150,9 @@ class EtcdService:
             raise TypeError(f"check= must return None or a Copycat, not {cc!r}: raise an exception to refuse a call")
         if self._rpc_handlers is None:
             raise CallError(GrpcStatusCode.UNAVAILABLE, "etcdserver: no leader")
-        return self._rpc_handlers if cc is None else self._rpc_handlers.for_caller(cc)
+        if cc is None:
+            return self._rpc_handlers
+        return self._rpc_handlers.for_caller(cc, scope.get(PRINCIPAL_SCOPE_KEY))
 
     def _reject_browser_or_insecure_caller(self, scope: Scope, check_host: bool) -> None:
         """Raise CallError for a request from a web page, or from another host without TLS.
