@@ -181,6 +181,30 @@ def test_member_with_suffixed_id_reloads_a_certificate_for_its_base_name(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("member_id", "accepted"),
+    [("b", {"b"}), ("b.2", {"b", "b.2"}), ("", {"b", "b.2", "b.3"})],
+    ids=["b", "b.2", "client"],
+)
+def test_every_port_reloads_exactly_the_certificates_with_which_its_member_could_start(
+    certificates: Certificates, tmp_path: Path, member_id: str, accepted: set[str]
+) -> None:
+    texts = {name: certificates.member(name).read_text() for name in ("b", "b.2", "b.3", "c", "c.2")}
+    texts["user b"] = certificates.user("b").read_text()
+    file = tmp_path / "own.pem"
+    for first in accepted:
+        for name, text in texts.items():
+            file.write_text(texts[first])
+            own, third_party = Credentials(file), ThirdPartyServerCredentials(file, is_member_file=True)
+            own.member_id = third_party.member_id = member_id
+            before = own.contexts
+            file.write_text(text)
+            own.reload_if_changed(force=True)
+            reloaded = (own.contexts is not before, third_party.reload_if_changed(force=True))
+            assert reloaded == (name in accepted,) * 2, (first, name)
+
+
+@pytest.mark.slow
 def test_credential_files_are_polled_periodically_until_close(certificates: Certificates) -> None:
     credentials = Credentials(certificates.member("a"))
 
