@@ -3,14 +3,20 @@
 import gzip
 import json
 import re
+from base64 import b64encode
 from io import BytesIO
+from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import copycat
 from copycat.adapters.json_form import _CLASS_AND_PARSER_BY_TAG, _KEY_ENCODER_BY_TAG, _PACKER_BY_TAG
+from copycat.collections import DistributedMap
 from copycat.errors import DecodeError
+from copycat.io.serializer import Serializer, decode_key
+from copycat.portable import export_state, import_state
 from copycat.portable.importing import ExportFile
 
 FIRST = '{"copycat":"export","format":1}'
@@ -223,3 +229,60 @@ def test_file_ending_inside_a_utf8_character_is_reported_as_truncated() -> None:
 
     with pytest.raises(DecodeError, match="line 4: the file ends within this line"):
         read(text[: letter + 1].encode()[:-1])
+
+
+def nested(depth: int, opening: str = "[", closing: str = "]") -> str:
+    return f"{opening * depth}1{closing * depth}"
+
+
+def export_with(type_name: str, fields: str, header: str = "") -> bytes:
+    lines = [
+        f"{FIRST[:-1]}{header}}}",
+        f'{{"resource":"r","type":"copycat.{type_name}"}}',
+        f'{{"resource":"r",{fields}}}',
+        '{"end":"export","resources":1,"entries":1}',
+    ]
+    return "\n".join(lines).encode()
+
+
+@pytest.mark.parametrize("brackets", [("[", "]"), ('{"a":', "}"), ('{"$tuple":[', "]}")])
+@pytest.mark.parametrize(
+    ("type_name", "field"),
+    [("map", '"key":1,"value":'), ("cache", '"key":1,"value":'), ("value", '"value":'), ("queue", '"item":')],
+)
+def test_value_is_imported_only_if_a_client_can_read_it(type_name: str, field: str, brackets: tuple[str, str]) -> None:
+    (entry,) = read(export_with(type_name, field + nested(64, *brackets))).items()
+    assert Serializer().decode_value(entry.value)
+    with pytest.raises(DecodeError, match=r"line 3: a value nested deeper than 64, .*deep_values"):
+        read(export_with(type_name, field + nested(65, *brackets)))
+
+
+@pytest.mark.parametrize("header", [',"deep_values":true', ',"release":"0.17.0"', ',"release":"0.9.1"'])
+def test_export_of_programs_with_a_larger_max_depth_is_imported(header: str) -> None:
+    assert read(export_with("value", f'"value":{nested(256)}', header)).entry_count == 1
+    with pytest.raises(DecodeError, match=r"nested deeper than 256, which clients cannot read$"):
+        read(export_with("value", f'"value":{nested(257)}', header))
+
+
+def test_key_is_imported_only_if_a_client_can_read_it() -> None:
+    tuples = ('{"$tuple":[', "]}")
+    (entry,) = read(export_with("set", f'"member":{nested(16, *tuples)}')).items()
+    assert decode_key(entry.key)
+    with pytest.raises(DecodeError, match="line 3: a key of tuples nested deeper than 16"):
+        read(export_with("set", f'"member":{nested(17, *tuples)}'))
+
+
+def test_bytes_of_etcd_have_no_depth() -> None:
+    like_arrays = b64encode(b"\x91" * 300).decode()
+    assert read(export_with("etcd", f'"key":"a","value":{{"$bytes":"{like_arrays}"}}')).entry_count == 1
+
+
+@pytest.mark.slow
+async def test_deep_values_survive_an_export_and_an_import_by_a_default_client(tmp_path: Path) -> None:
+    deep = json.loads(nested(100))
+    async with copycat.open(serializer=Serializer(max_depth=200)) as cc:
+        await (await cc.create("r", DistributedMap)).put("k", deep)
+        await export_state(cc, tmp_path / "export")
+        await import_state(cc, BytesIO(export_with("value", f'"value":{nested(200)}').replace(b'"r"', b'"v"')))
+    async with copycat.open() as cc:
+        assert (await import_state(cc, tmp_path / "export")).entries == 1

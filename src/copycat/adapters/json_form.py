@@ -28,7 +28,7 @@ from uuid import UUID
 import msgspec
 
 from copycat.errors import CopycatError, DecodeError
-from copycat.io.keys import KEY_SIZE_BYTES_MAX
+from copycat.io.keys import KEY_DEPTH_MAX, KEY_SIZE_BYTES_MAX
 from copycat.io.msgpack import (
     BIG_INT,
     DECODE_ERRORS,
@@ -424,14 +424,14 @@ def _split_tuple_key(body: bytes) -> list[bytes]:
     return members
 
 
-def _key_from_json(json_value: Any) -> bytes:
+def _key_from_json(json_value: Any, depth: int = 0) -> bytes:
     if json_value.__class__ is not dict:
         if json_value is None or json_value.__class__ is list:
             raise _invalid_key_error(json_value)
         return encode_key(json_value)
     try:
         ((tag, body),) = json_value.items()
-        return _KEY_ENCODER_BY_TAG[tag](body)
+        return _tuple_key_from_json(body, depth + 1) if tag == "$tuple" else _KEY_ENCODER_BY_TAG[tag](body)
     except KeyError:
         raise _invalid_key_error(json_value) from None
     except CopycatError:
@@ -444,8 +444,10 @@ def _invalid_key_error(json_value: JsonValue) -> DecodeError:
     return DecodeError(f"{json_value!r} is not a valid key: use a string, an integer, true, false, or a tagged value")
 
 
-def _tuple_key_from_json(members: JsonValue) -> bytes:
-    parts = [_key_from_json(member) for member in _require_list(members)]
+def _tuple_key_from_json(members: JsonValue, depth: int) -> bytes:
+    if depth > KEY_DEPTH_MAX:
+        raise DecodeError(f"a key of tuples nested deeper than {KEY_DEPTH_MAX}")
+    parts = [_key_from_json(member, depth) for member in _require_list(members)]
     return b"(" + b"".join(len(part).to_bytes(_LENGTH_PREFIX_BYTES, "big") + part for part in parts)
 
 
@@ -458,7 +460,6 @@ _KEY_ENCODER_BY_TAG: Final[dict[str, Callable[[JsonValue], bytes]]] = {
     "$bytes": lambda body: encode_key(b64decode(_require_str(body), validate=True)),
     "$int": lambda body: encode_key(int(_require_str(body))),
     "$uuid": lambda body: encode_key(UUID(_require_str(body))),
-    "$tuple": _tuple_key_from_json,
     "$enum": _enum_key_from_json,
     "$raw": lambda body: b64decode(_require_str(body), validate=True),
 }
