@@ -4,6 +4,7 @@ import asyncio
 import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from copycat.testing.processes import free_ports
 from copycat.web import Console
 from tests.certificates import Certificates
 from tests.cli.support import finish, first_line, start
+from tests.platforms import WINDOWS
 from tests.web.support import ask
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
@@ -319,6 +321,72 @@ async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     assert sum("forged" in each for each in said) >= len(steps) - 3
     assert [each for each in said if "\nforged" in each or "\x1b" in each] == []
     assert [each for each in caplog.messages if not each.isprintable()] == []
+
+
+@pytest.mark.long
+async def test_commands_escape_the_control_characters_of_arguments_and_of_the_log(
+    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    odd = "x\nforged\x1b[31m\x9b"
+    said = [(await run("grant", "orders", "read", odd, by="orders"))[1], (await run("put", "map", odd, odd))[1]]
+    for words in (
+        *(("get", odd), ("get", "map", odd * 2), ("remove", odd, odd), ("queue", odd), ("release", odd)),
+        *(("resources", odd), ("locks", odd), ("jobs", "--run", odd), ("export", "--names", odd)),
+        *(("member", "remove", odd), ("member", "transfer", odd), ("user", "revoke", "orders", odd)),
+        *(("import", odd), ("backup", f"{odd}/file"), ("status", "--config", odd), ("access", "show", odd)),
+    ):
+        with suppress(SystemExit):
+            said.append((await run(*words))[1])
+    offline: list[tuple[object, ...]] = [
+        ("inspect", tmp_path / "data", "--records"),
+        ("inspect", tmp_path / "data", "--at", "end", "--resource", "map"),
+        ("inspect", tmp_path / "data", "--records", odd),
+        *((command, odd) for command in ("inspect", "status")),
+    ]
+    if not WINDOWS:  # its file names have no control characters
+        file = tmp_path / odd
+        for words in (("backup", f"{file}.b"), ("export", "--output", f"{file}.e"), ("import", f"{file}.e")):
+            status, text = await run(*words)
+            assert status == 0
+            said.append(text)
+        offline += [
+            ("inspect", f"{file}.b"),
+            ("restore", f"{file}.b", "--check"),
+            ("restore", f"{file}.b", "--id", "a", "--data", file, "--members", "a=127.0.0.1:1"),
+            ("repair", file, "--to", f"{file}.r", "--accept-loss"),
+            ("certificates", "--members", "a", "--directory", f"{file}.c"),
+        ]
+    for arguments in offline:
+        with suppress(SystemExit):
+            await asyncio.to_thread(main, [*map(str, arguments)])
+        said.append("".join(capsys.readouterr()))
+        assert "forged" in said[-1], arguments
+
+    assert [each for each in said if "\nforged" in each or "\x1b" in each or "\x9b" in each] == []
+
+
+@pytest.mark.slow
+async def test_user_revoke_takes_the_output_of_openssl_and_refuses_the_number_of_a_ca(run: Run, tmp_path: Path) -> None:
+    status, said = await run("user", "revoke", "ca", f"serial={AUTHORITY.certificate.serial_number:X}")
+    assert (status, "is that of a CA, which cannot be revoked" in said) == (1, True)
+
+    serial = serial_of(tmp_path / "orders.pem")
+    assert await run("user", "revoke", "orders", f"serial={serial}\n") == (
+        0,
+        f"certificate {serial} of orders is revoked",
+    )
+    assert (await run("quota", by="orders"))[0] == EXIT_UNAVAILABLE
+
+
+@pytest.mark.long
+async def test_program_whose_file_was_renewed_before_the_revocation_keeps_its_watch(run: Run, tmp_path: Path) -> None:
+    url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
+    old = serial_of(file)
+    async with copycat.open(url, tls=file) as cc, (await cc.create("map", DistributedMap)).watch() as watch:
+        Certificates(tmp_path, AUTHORITY).user("orders")
+        assert (await run("user", "revoke", "orders", old))[0] == 0
+        assert (await run("put", "map", "k", "1"))[0] == 0
+        assert [each.new for each in await anext(watch)] == [1]
 
 
 @pytest.mark.long

@@ -38,6 +38,7 @@ from copycat.io.storage.storage import ReadOnlyDisk
 from copycat.raft.client.backup import Backup
 from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
 from copycat.raft.protocol.members import parse_servers
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.util.clock import Clock, SystemClock
 from copycat.util.waiting import Backoff
 
@@ -131,7 +132,7 @@ def _print_backup_summary(backup: Backup, options: Namespace, file: TextIO | Non
     cluster = backup.cluster_id.hex()
     text = f"{backup.path}: the state of cluster {cluster[:8]} at index {backup.index}, {backup.size} bytes"
     facts = {"path": backup.path, "index": backup.index, "size": backup.size, "cluster_id": cluster}
-    print_result(options, text, facts, file)
+    print_result(options, escape_unprintable(text), facts, file)
 
 
 # -- --every -----------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ from copycat.cli.files import require_distinct_file_names
 from copycat.cli.text import format_table
 from copycat.errors import ConfigurationError
 from copycat.io.transport.transport import Role
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.util.extras import missing_package_message
 
 ADMIN_USER = "admin"
@@ -75,9 +76,10 @@ def certificates(options: Namespace) -> int:
         return 0
     rows = [[str(file), _describe_where_to_install(role, name, directory)] for file, (role, name) in made.items()]
     print(format_table(["file", "goes to"], rows))
+    shown = Path(escape_unprintable(str(directory)))
     if (Role.USER, ADMIN_USER) in made.values() and ADMIN_USER not in options.users:
-        print(f"The CA in {directory} is new: members and users of another CA do not trust these files.")
-    print(f"{directory / 'ca.key'} stays here, or better offline: with it, anyone can pose as any member or user.")
+        print(f"The CA in {shown} is new: members and users of another CA do not trust these files.")
+    print(f"{shown / 'ca.key'} stays here, or better offline: with it, anyone can pose as any member or user.")
     return 0
 
 

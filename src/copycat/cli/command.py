@@ -34,8 +34,10 @@ from copycat.errors import (
     PermissionDeniedError,
     RetryableError,
     SessionExpiredError,
+    StorageError,
     TransportError,
 )
+from copycat.raft.protocol.rights import escape_unprintable
 from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, parse_boolean, parse_quantity
 
 # -- settings ----------------------------------------------------------------------------------------------------------
@@ -242,7 +244,7 @@ def read_config_table(
     known = {setting.attribute_name for setting in settings}
     # Only warn: these parts were always ignored, and a server with such a file must still start after an upgrade.
     for warning in _describe_ignored_parts(content, command, known, {command, *other_commands}):
-        print(f"{file}: {warning}", file=sys.stderr)
+        print(escape_unprintable(f"{file}: {warning}"), file=sys.stderr)
     found = {name.replace("-", "_"): value for name, value in table.items()}
     unknown = sorted(set(found) - known)
     if unknown:
@@ -615,19 +617,26 @@ class Subcommand(Struct, frozen=True, kw_only=True):
     def __call__(self, run: Callable[[Namespace], int]) -> "Subcommand":
         return replace(self, run=run, name=run.__name__.rstrip("_").replace("_", "-"))
 
-    def print_error(self, error: CopycatError) -> None:
+    def print_error(self, error: CopycatError, options: Namespace) -> None:
         """Print an error to stderr, with flags in place of Python argument names, and name the flag that caused it."""
         text = replace_python_names_with_flags(str(error), self.settings).removeprefix(f"{self.name}: ")
         option = error.option if isinstance(error, ConfigurationError) else ""
         flag = next((f"--{each.name}" for each in self.settings if each.attribute_name == option), "")
         if flag not in text:
             text = f"{flag}: {text}"
-        # The message comes from a server and may contain user-supplied names, so keep it on one line.
-        if isinstance(error, _UNAVAILABLE_ERRORS):
-            from copycat.raft.protocol.rights import escape_unprintable
-
-            text = escape_unprintable(text)
+        # Only these errors have line breaks of their own, as in a list of a class's mistakes.
+        keeps_lines = isinstance(error, ConfigurationError | StorageError) and not _has_line_break(
+            [*vars(options).values()]
+        )
+        text = "\n".join(map(escape_unprintable, text.split("\n") if keeps_lines else [text]))
         print(f"copycat {self.name}: {text}", file=sys.stderr)
+
+
+def _has_line_break(value: object) -> bool:
+    """Return whether an argument, or a list of arguments, contains a line break."""
+    if isinstance(value, list | tuple):
+        return any(map(_has_line_break, value))
+    return isinstance(value, str | Path) and "\n" in str(value)
 
 
 def print_result(options: Namespace, text: str, json_value: object, file: TextIO | None = None) -> int:

@@ -23,6 +23,7 @@ from copycat.cli.servers import open_cluster_location
 from copycat.errors import StorageError
 from copycat.portable.exporting import BACKUP_FILE_NAME, AtomicFileWriter, Export, temporary_directory, write_export
 from copycat.raft.client.client import BACKUP_SECONDS, RaftClient
+from copycat.raft.protocol.rights import escape_unprintable
 
 SETTINGS = (
     *CLUSTER_SETTINGS,
@@ -145,8 +146,8 @@ def format_summary(result: Export, options: Namespace) -> str:
         f"{words} {result.left_out[each]:,}" for each, words in OMITTED_DATA_LABELS.items() if result.left_out.get(each)
     )
     summary = (
-        f"{options.output or 'exported'}: the state at index {result.index}; resources {result.resources:,}, entries "
-        f"{result.entries:,}" + (f"; left out: {left_out}" if left_out else "")
+        f"{escape_unprintable(options.output or 'exported')}: the state at index {result.index}; resources "
+        f"{result.resources:,}, entries {result.entries:,}" + (f"; left out: {left_out}" if left_out else "")
     )
     if rules := [each for each in OMITTED_RULES if each in result.left_out]:
         summary += (

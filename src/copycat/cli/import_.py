@@ -25,6 +25,7 @@ from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
 from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, describe_made_durable, import_state
+from copycat.raft.protocol.rights import escape_unprintable
 
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
@@ -109,7 +110,11 @@ def import_(options: Namespace) -> int:
         print(f"warning: {describe_made_durable(done.made_durable)}", file=sys.stderr)
     skipped = f"; skipped: {', '.join(done.skipped)}" if done.skipped else ""
     text = f"{options.file}: written; resources {done.resources:,}, entries {done.entries:,}{skipped}"
-    print_result(options, text, {"resources": done.resources, "entries": done.entries, "skipped": done.skipped})
+    print_result(
+        options,
+        escape_unprintable(text),
+        {"resources": done.resources, "entries": done.entries, "skipped": done.skipped},
+    )
     return 0
 
 
