@@ -179,7 +179,7 @@ class Access:
                 revoked for another user, and the cluster has not yet been upgraded to release 0.10 and its feature
                 level.
         """
-        digits = parse_serial(serial) if isinstance(serial, str) else serial  # the cluster refuses any other type
+        digits = parse_serial(serial) if type(serial) is str else serial  # the cluster refuses any other type
         if await self._administer(AdminCommand.REVOKE_CERTIFICATE, user, digits) is None:
             # These errors mean that the caller has revoked its own certificate, or that the cluster is below level 20.
             with suppress(AuthenticationError, PermissionDeniedError, ConfigurationError):

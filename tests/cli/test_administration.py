@@ -329,6 +329,9 @@ async def test_commands_escape_the_control_characters_of_arguments_and_of_the_lo
 ) -> None:
     odd = "x\nforged\x1b[31m\x9b"
     said = [(await run("grant", "orders", "read", odd, by="orders"))[1], (await run("put", "map", odd, odd))[1]]
+    await asyncio.to_thread(main, ["inspect", str(tmp_path / "data"), "--records"])  # before a backup compacts the log
+    said.append(capsys.readouterr().out)
+    assert r"asks for: grant orders x\nforged" in said[-1]
     for words in (
         *(("get", odd), ("get", "map", odd * 2), ("remove", odd, odd), ("queue", odd), ("release", odd)),
         *(("resources", odd), ("locks", odd), ("jobs", "--run", odd), ("export", "--names", odd)),
@@ -338,7 +341,6 @@ async def test_commands_escape_the_control_characters_of_arguments_and_of_the_lo
         with suppress(SystemExit):
             said.append((await run(*words))[1])
     offline: list[tuple[object, ...]] = [
-        ("inspect", tmp_path / "data", "--records"),
         ("inspect", tmp_path / "data", "--at", "end", "--resource", "map"),
         ("inspect", tmp_path / "data", "--records", odd),
         *((command, odd) for command in ("inspect", "status")),
