@@ -1,7 +1,8 @@
 """Runs real workers of Celery's oldest supported release and of its newest release, which pip installs.
 
 `copycat.celery.internals` relies on private names, and most renames would raise no error there. These tests check the
-behaviour that depends on those names. `CELERY_RELEASES="5.5 5.6"` selects other releases.
+behaviour that depends on those names. The tests of chords also run on the releases in between, because each has changed
+Celery's canvas. `CELERY_RELEASES="5.5 5.6"` selects other releases.
 """
 
 import os
@@ -220,7 +221,16 @@ def test_revoked_greenlet_is_acknowledged(shop):
         shop.wait_until(lambda: not queue.taken() and not queue.size())
 
 
+def run_tests(environment, *arguments):
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+    subprocess.run(command, cwd=ROOT, env=environment, check=True)
+
+
 def test_other_tests_of_internals_pass(environment):
     files = [f"tests/frameworks/test_celery_{name}.py" for name in ("refusals", "sighup")]
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not nightly", *files]
-    subprocess.run(command, cwd=ROOT, env=environment, check=True)
+    run_tests(environment, "-m", "not nightly", *files)
+
+
+@pytest.mark.parametrize("environment", os.environ.get("CELERY_RELEASES", "5.4 5.5 5.6 newest").split(), indirect=True)
+def test_tests_of_chords_pass(environment):
+    run_tests(environment, "tests/frameworks/test_celery_chords.py")
