@@ -15,6 +15,7 @@ from typing import Any, Final
 from celery import Celery, Task
 from celery.app.task import Context
 from celery.canvas import Signature, maybe_signature, maybe_unroll_group
+from celery.utils.functional import maybe_list
 
 _WRAPPER_FLAG: Final = "copycat_keeps_task_id"
 
@@ -27,32 +28,48 @@ def wrap_replace(backend_class: type) -> None:
 
     @wraps(original)
     def replace(self: Task, sig: Signature) -> Any:
-        is_in_header = self.request.chord and isinstance(self.backend, backend_class)
-        if is_in_header and "chord" not in sig.options:  # Celery refuses a signature with that option
-            sig = _end_in_task_without_id(sig, self)
-        return original(self, sig)
+        request = self.request
+        is_in_header = request.chord and isinstance(self.backend, backend_class)
+        # Celery handles a plain group, and refuses a signature with the option `chord`.
+        is_left_to_celery = not is_in_header or sig.subtask_type == "group" or "chord" in sig.options
+        if is_left_to_celery or _can_take_id(sig, request.id):
+            return original(self, sig)
+        # Celery would link the callbacks to the last step. Before 5.7, that fails if the step is a chord.
+        callbacks = request.callbacks
+        accumulate = self.app.tasks["celery.accumulate"].s(index=0)
+        own_callbacks = sig.options.pop("link", None) if sig.subtask_type == "chain" else None
+        for callback in (*maybe_list(own_callbacks or []), *maybe_list(callbacks or [])):
+            accumulate.link(callback)
+        request.callbacks = None
+        try:
+            return original(self, _append_step(sig, accumulate))
+        finally:
+            request.callbacks = callbacks  # for a retry after a failed send
 
     setattr(replace, _WRAPPER_FLAG, True)
     Task.replace = replace
 
 
-def _end_in_task_without_id(signature: Signature, replaced: Task) -> Signature:
-    """Return a signature with the same result, whose last step is a single task that can take the id of `replaced`."""
-    signature = maybe_signature(signature, app=replaced.app)
-    match signature.subtask_type:
-        case "chain" if signature.tasks:
-            *steps, last = signature.tasks
-            if not _is_group_of_one_task(last):  # which Celery handles, with a result that depends on its release
-                signature.tasks = [*steps, _end_in_task_without_id(last, replaced)]
-        case "chord" if signature.body is not None:
-            signature.body = _end_in_task_without_id(signature.body, replaced)
-        case kind if kind == "group" or signature.id not in (None, replaced.request.id):
-            return signature | replaced.app.tasks["celery.accumulate"].s(index=0)
+def _can_take_id(signature: Signature, task_id: str) -> bool:
+    """Return whether Celery would store the result of a replacement under the id of the replaced task."""
+    if signature.subtask_type == "chain" and signature.tasks:
+        last = maybe_signature(signature.tasks[-1], app=signature.app)
+        return _can_take_id(maybe_unroll_group(last) if last.subtask_type == "group" else last, task_id)
+    if signature.subtask_type == "chord":
+        return signature.body is None or _can_take_id(signature.body, task_id)
+    return signature.subtask_type != "group" and signature.id in (None, task_id)
+
+
+def _append_step(signature: Signature, step: Signature) -> Signature:
+    """Append a step to the innermost end of a signature. `|` on the whole signature could drop its options."""
+    if signature.subtask_type == "chain" and signature.tasks:
+        *earlier, last = signature.tasks
+        signature.tasks = [*earlier, _append_step(maybe_signature(last, app=signature.app), step)]
+    elif signature.subtask_type == "chord":
+        signature.body = _append_step(signature.body, step)
+    else:
+        return signature | step
     return signature
-
-
-def _is_group_of_one_task(signature: Signature) -> bool:
-    return signature.get("subtask_type") == "group" and not maybe_unroll_group(signature).get("subtask_type")
 
 
 def find_final_tasks(app: Celery, step: dict[str, Any], outer_body: dict[str, Any] | None = None) -> Iterator[Context]:
