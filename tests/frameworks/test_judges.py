@@ -3,6 +3,7 @@
 `make judges` installs their dependencies and runs this file. The tests come from the PyPI source archives of the
 installed releases. Only the name of the backend is changed. Tests that do not apply are listed below, with the reasons.
 The Celery and kombu suites also run against three servers, whose leader is killed every ten seconds.
+Celery's suite for chains, groups and chords runs with and without `count_chords`.
 """
 
 import asyncio
@@ -151,11 +152,14 @@ CHANNELS_NOT = {
 }
 
 CELERY = """
+    import os
+
     import copycat.celery
     from celery.app.backends import BACKEND_ALIASES
 
     class Backend(copycat.celery.Backend):
         def __init__(self, app, url=None, **options):
+            app.conf.result_backend_transport_options = {"count_chords": os.environ["COUNT_CHORDS"] == "True"}
             super().__init__(app, url=url.replace("redis-notes", "copycat"), **options)
 
     BACKEND_ALIASES["redis-notes"] = "on_copycat:Backend"
@@ -173,11 +177,13 @@ CANVAS_NOT = {
     "test_chord_header_id_duplicated": "sends an object with a message, which only RabbitMQ's client leaves out",
     "test_add_to_chord": "Task.add_to_chord works with Redis only",
     "test_add_chord_to_chord": "Task.add_to_chord works with Redis only",
-    "(test_chord and test_parent_ids)": "a task of Celery's begins the body, and not the last one of the header",
     "test_chord_on_error": "looks for what Redis's backend stores of a chord",
     "test_nested_chord_header_link_error": "fails with Celery's own results in files, too",
     "(test_chord and test_generator)": "the header is known when the chord begins; with Redis, tasks are sent earlier",
     "(test_error_propagates_from_chord and not test_error_propagates_from_chord2)": "fails on Redis, too",
+}
+POLLED_CANVAS_NOT = CANVAS_NOT | {
+    "(test_chord and test_parent_ids)": "a task of Celery's begins the body, and not the last one of the header",
 }
 
 
@@ -269,14 +275,21 @@ def notebook(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("suites", "without", "least"),
+    ("suites", "counts_chords", "without", "least"),
     [
-        (("inspect", "tasks"), CELERY_NOT, 50),
-        pytest.param(("canvas",), CANVAS_NOT, 200, marks=pytest.mark.timeout(3600)),
+        pytest.param(("inspect", "tasks"), False, CELERY_NOT, 50, id="tasks"),
+        pytest.param(("canvas",), False, POLLED_CANVAS_NOT, 200, marks=pytest.mark.timeout(3600), id="canvas-polled"),
+        pytest.param(("canvas",), True, CANVAS_NOT, 200, marks=pytest.mark.timeout(3600), id="canvas-counted"),
     ],
 )
 def test_upstream_celery_integration_tests_pass_on_copycat(
-    suites: Iterable[str], without: Iterable[str], least: int, tmp_path: Path, notebook: str, where: str
+    suites: Iterable[str],
+    counts_chords: bool,
+    without: Iterable[str],
+    least: int,
+    tmp_path: Path,
+    notebook: str,
+    where: str,
 ) -> None:
     if find_spec("pydantic") is None:
         pytest.skip("what Celery's tests need is not installed: make judges")
@@ -288,7 +301,7 @@ def test_upstream_celery_integration_tests_pass_on_copycat(
     files = [f"t/integration/test_{suite}.py" for suite in suites]
 
     options = (*plugins, "-o", "python_classes=test_*")
-    passed = judged(folder, *options, *files, without=without, **places, **notes)
+    passed = judged(folder, *options, *files, without=without, COUNT_CHORDS=str(counts_chords), **places, **notes)
 
     assert passed >= least
 
