@@ -2,10 +2,16 @@
 
     python -m benchmarks.celery_tasks steady [--against ../other] [--rate 50]
     python -m benchmarks.celery_tasks gevent
+    python -m benchmarks.celery_tasks chords
 
 `steady` sends empty tasks at a fixed rate to three prefork workers, and prints the CPU time that the sender, the server
 and the workers together spend on a task. `gevent` prints how long 20 greenlets take for 100 queued tasks of 0.2 s.
-Figures are medians of the rounds. Redis keeps its data only in memory. It needs Celery, gevent, psutil and Redis.
+Their figures are medians of the rounds.
+
+`chords` takes six minutes. It prints the delay between the end of a header and the start of its body, alone and beside
+300 waiting chords, and the CPU time of those chords once they are five minutes old.
+
+Redis keeps its data only in memory. The program needs Celery, gevent, psutil and Redis.
 """
 
 import argparse
@@ -20,7 +26,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
@@ -33,6 +39,10 @@ APP: Final = "benchmarks.workers.celery_app"
 WAIT_SECONDS: Final = 120
 STEADY_CASES: Final = {"1": (1, 1), "8, one in use": (8, 1), "8, all in use": (8, 8)}
 """The number of queues that the workers consume, and the number that receive tasks."""
+WAITING_CHORDS: Final = 300
+POLL_PERIOD_SECONDS: Final = 300
+"""The time between the polls of an old chord. Earlier polls come at the ages of 10, 30, 70, 150 and 310 seconds."""
+WINDOW_SECONDS: Final = 50
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
@@ -46,7 +56,7 @@ def wait_until(condition: Callable[[], object], what: str) -> None:
 class System:
     """A broker with a sender and workers, which end with `stack`. A `checkout` of None means Redis."""
 
-    def __init__(self, stack: ExitStack, checkout: Path | None) -> None:
+    def __init__(self, stack: ExitStack, checkout: Path | None, *, has_backend: bool = False) -> None:
         self._stack = stack
         self._is_redis = checkout is None
         self._folder = Path(stack.enter_context(TemporaryDirectory()))
@@ -59,10 +69,13 @@ class System:
             "PYTHONPATH": os.pathsep.join(map(str, paths)),
             "BENCHMARK_BROKER": f"{'redis' if self._is_redis else 'copycat'}://{self._member.address}",
         }
+        if has_backend:
+            self._environment["BENCHMARK_BACKEND"] = self._environment["BENCHMARK_BROKER"]
 
     def start(self) -> None:
         """Start the broker, and then the sender."""
         (self._folder / "finished").touch()
+        (self._folder / "polls").touch()
         redis = ["redis-server", "--bind", self._member.host, "--port", str(self._member.port), "--save", ""]
         self._spawn(redis if self._is_redis else self._cluster.command("a"))
         wait_until(self._is_listening, "the broker")
@@ -89,11 +102,27 @@ class System:
             return probe.connect_ex((self._member.host, self._member.port)) == 0
 
     def send(self, count: int, queues: list[str], *, interval: float = 0, task_seconds: float = 0) -> None:
+        self._ask_sender(count, interval, task_seconds, queues, False)
+        self._sent_count += count
+
+    def send_chords(self, count: int, header_queue: str) -> None:
+        self._ask_sender(count, 0, 0, [header_queue], True)
+
+    def _ask_sender(self, *arguments: object) -> None:
         sender = self._processes[1]
-        print(json.dumps([count, interval, task_seconds, queues]), file=sender.stdin, flush=True)
+        print(json.dumps(arguments), file=sender.stdin, flush=True)
         if not sender.stdout.readline():
             sys.exit("the sender has failed")
-        self._sent_count += count
+
+    def measure_body_delay(self) -> float:
+        """Run a chord, and return the milliseconds from the end of its header to the start of its body."""
+        (self._folder / "finished").write_text("")
+        self.send_chords(1, "celery")
+        self._sent_count = 1
+        return self.wait_for_tasks() * 1000
+
+    def count_polls(self) -> int:
+        return (self._folder / "polls").stat().st_size
 
     def wait_for_tasks(self) -> float:
         """Wait until all tasks have finished, and return the seconds from the first start to the last end."""
@@ -105,12 +134,12 @@ class System:
     def measure_traffic(self, count: int, queues: list[str], interval: float) -> tuple[float, float]:
         """Return the CPU milliseconds and the log entries for each task."""
         first_index = self._read_commit_index()
-        began = self._read_cpu_seconds()
+        began = self.read_cpu_seconds()
         self.send(count, queues, interval=interval)
         self.wait_for_tasks()
-        return (self._read_cpu_seconds() - began) * 1000 / count, (self._read_commit_index() - first_index) / count
+        return (self.read_cpu_seconds() - began) * 1000 / count, (self._read_commit_index() - first_index) / count
 
-    def _read_cpu_seconds(self) -> float:
+    def read_cpu_seconds(self) -> float:
         parents = [psutil.Process(each.pid) for each in self._processes]
         return sum(sum(each.cpu_times()[:4]) for parent in parents for each in (parent, *parent.children()))
 
@@ -159,15 +188,64 @@ def compare_gevent(checkouts: dict[str, Path | None], options: argparse.Namespac
         print(f"| {name} | {median(each[position] for each in rounds):.2f} s | {ratio:.2f} |")
 
 
+def measure_body_delays(systems: list[System], seconds: float) -> list[str]:
+    """Run one chord after another on the systems in turn. Return the median and the 90th percentile of each system."""
+    deadline = time.monotonic() + seconds
+    rounds: list[list[float]] = []
+    while time.monotonic() < deadline or len(rounds) < 2:
+        rounds.append([system.measure_body_delay() for system in systems])
+        time.sleep(0.2)
+    return [
+        f"{median(delays):.1f} ms ({quantiles(delays, n=10, method='inclusive')[-1]:.1f})"
+        for delays in zip(*rounds, strict=True)
+    ]
+
+
+def measure_window(systems: list[System], start: float) -> list[tuple[float, int]]:
+    """Return the CPU seconds and the number of polls of each system in the window that begins at `start`."""
+    readings = []
+    for moment in (start, start + WINDOW_SECONDS):
+        time.sleep(max(0, moment - time.monotonic()))
+        readings.append([(system.read_cpu_seconds(), system.count_polls()) for system in systems])
+    return [(last[0] - first[0], last[1] - first[1]) for first, last in zip(*readings, strict=True)]
+
+
+def compare_chords(checkouts: dict[str, Path | None], options: argparse.Namespace) -> None:
+    def show(label: str, cells: list[str]) -> None:
+        print(f"| {label} | {' | '.join(cells)} |", flush=True)
+
+    show("", list(checkouts))
+    print("|---|" + "---:|" * len(checkouts))
+    with ExitStack() as stack:
+        systems = [System(stack, checkout, has_backend=True) for checkout in checkouts.values()]
+        for system in systems:
+            system.start()
+            system.start_workers(1, f"--concurrency={options.concurrency}")
+        measure_body_delays(systems, 2)  # creates the handles, and warms up every process
+        show("Delay of a body: median (90th percentile)", measure_body_delays(systems, 10))
+        began = time.monotonic()
+        for system in systems:
+            system.send_chords(WAITING_CHORDS, "unserved")
+        show(f"The same, in the first 40 s beside {WAITING_CHORDS} waiting chords", measure_body_delays(systems, 40))
+        # The polls come in bursts. The second window has one burst, whose cost is spread over the period.
+        before = measure_window(systems, began + POLL_PERIOD_SECONDS - WINDOW_SECONDS)
+        after = measure_window(systems, began + POLL_PERIOD_SECONDS)
+    windows = list(zip(before, after, strict=True))
+    show("Polls in the 50 s before and after the fifth minute", [f"{one[1]}, {other[1]}" for one, other in windows])
+    show("CPU time in those windows", [f"{one[0]:.2f} s, {other[0]:.2f} s" for one, other in windows])
+    shares = [one[0] / WINDOW_SECONDS + (other[0] - one[0]) / POLL_PERIOD_SECONDS for one, other in windows]
+    show("Share of a core after five minutes, of all processes", [f"{100 * share:.1f} %" for share in shares])
+
+
 def main() -> None:
-    comparisons = {"steady": compare_steady, "gevent": compare_gevent}
+    comparisons = {"steady": compare_steady, "gevent": compare_gevent, "chords": compare_chords}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("comparison", choices=comparisons)
     parser.add_argument("--against", type=Path, action="append", default=[], help="another checkout")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=3, help="the length of a round of steady traffic")
     parser.add_argument("--rate", type=float, default=50, help="its tasks per second")
-    parser.add_argument("--concurrency", type=int, default=2, help="the processes of each of its workers")
+    parser.add_argument("--concurrency", type=int, default=2, help="the processes of each prefork worker")
     options = parser.parse_args()
     for checkout in options.against:
         if not (checkout / "src" / "copycat").is_dir():
