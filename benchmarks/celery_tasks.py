@@ -231,7 +231,10 @@ def compare_chords(checkouts: dict[str, Path | None], options: argparse.Namespac
         before = measure_window(systems, began + POLL_PERIOD_SECONDS - WINDOW_SECONDS)
         after = measure_window(systems, began + POLL_PERIOD_SECONDS)
     windows = list(zip(before, after, strict=True))
-    show("Polls in the 50 s before and after the fifth minute", [f"{one[1]}, {other[1]}" for one, other in windows])
+    show(
+        "Polls in the 50 s before and after the fifth minute, which should be 0 and 300",
+        [f"{one[1]}, {other[1]}" for one, other in windows],
+    )
     show("CPU time in those windows", [f"{one[0]:.2f} s, {other[0]:.2f} s" for one, other in windows])
     shares = [one[0] / WINDOW_SECONDS + (other[0] - one[0]) / POLL_PERIOD_SECONDS for one, other in windows]
     show("Share of a core after five minutes, of all processes", [f"{100 * share:.1f} %" for share in shares])
