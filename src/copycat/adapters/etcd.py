@@ -51,7 +51,7 @@ class EtcdAdapter(ResourceAdapter[EtcdStore]):
     cli_unsupported_message = "an etcd store: read and write it with etcd's HTTP calls; see copycat server --etcd"
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry | None] | None:
-        if section == "kept":  # the length of the history is a setting of the members
+        if section in ("kept", "lease restart"):  # neither the members' settings nor leases are exported
             return []
         if section != "records":
             return None

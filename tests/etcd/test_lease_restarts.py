@@ -1,0 +1,168 @@
+"""Tests that a new leader restarts the leases of etcd's clients, as etcd does, from the feature level 34 on."""
+
+import asyncio
+import time
+from contextlib import closing, suppress
+
+import pytest
+
+from copycat.etcd import Etcd
+from copycat.etcd.machine import LEASE_RESTART_DELAY_MS
+from copycat.etcd.messages import PutRequest, RangeRequest
+from copycat.etcd.store import EtcdStore
+from copycat.raft.protocol.levels import Level
+from copycat.testing import simulate
+from copycat.testing.simulator.releases import Release
+from tests.etcd import peer
+from tests.etcd.caller import Caller, text
+
+pytestmark = pytest.mark.slow
+
+TTL = 8
+RESTARTED_TTL = TTL + LEASE_RESTART_DELAY_MS / 1000
+OUTAGE_SECONDS = 2 * TTL
+EARLIER = Release.of(EtcdStore, level_max=Level.KEPT_LIFETIMES - 1)
+
+
+async def store_with_lease(cluster):
+    """Return a store with the key `lock`, whose lease has two seconds left."""
+    store = await (await cluster.client(session_timeout=120, timeout=120)).create("etcd", EtcdStore)
+    await store.grant_lease(1, TTL)
+    await store.put(PutRequest(b"lock", b"", 1))
+    await asyncio.sleep(TTL - 2)
+    return store
+
+
+async def seconds_until_expiry(cluster, store):
+    await cluster.elected()
+    start = cluster.now
+    while (await store.range(RangeRequest(b"lock"))).count:
+        await asyncio.sleep(0.1)
+    return cluster.now - start
+
+
+def followers(cluster):
+    return [name for name in cluster.nodes if name != cluster.leader()]
+
+
+async def stop_for_a_while(cluster, *names, power=False):
+    cluster.crash(*names, power=power)
+    await asyncio.sleep(OUTAGE_SECONDS)
+    cluster.start(*names)
+
+
+async def lose_leader(cluster):
+    cluster.crash(cluster.leader())
+
+
+async def lose_followers(cluster):
+    await stop_for_a_while(cluster, *followers(cluster))
+
+
+async def lose_leader_and_follower(cluster):
+    await stop_for_a_while(cluster, cluster.leader(), followers(cluster)[0])
+
+
+async def lose_network(cluster):
+    heal = cluster.partition(*([name] for name in cluster.nodes))
+    await asyncio.sleep(OUTAGE_SECONDS)
+    heal()
+
+
+async def lose_power(cluster):
+    await stop_for_a_while(cluster, *cluster.nodes, power=True)
+
+
+async def shut_down(cluster):
+    for name in cluster.nodes:
+        cluster.stop(name)
+    await asyncio.sleep(0.5)
+    await stop_for_a_while(cluster, *cluster.nodes)
+
+
+MAJORITY_OUTAGES = [lose_followers, lose_leader_and_follower, lose_network]
+
+
+@pytest.mark.parametrize(
+    ("members", "fault"),
+    [*((3, each) for each in (lose_leader, *MAJORITY_OUTAGES, lose_power)), (1, lose_power), (1, shut_down)],
+)
+def test_lease_lasts_its_whole_ttl_after_an_election_and_then_expires(members, fault):
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await fault(cluster)
+        assert TTL < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
+        assert (await store.leases()).ids == ()
+
+    simulate(scenario, members, resources=[EtcdStore])
+
+
+@pytest.mark.parametrize("earlier_members", ["c", "abc"])
+@pytest.mark.parametrize("fault", [lose_leader, lose_followers, lose_power])
+def test_lease_keeps_running_while_a_member_lacks_the_level(earlier_members, fault):
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await fault(cluster)
+        assert await seconds_until_expiry(cluster, store) < 3
+
+    simulate(scenario, resources=[EtcdStore], releases=dict.fromkeys(earlier_members, EARLIER))
+
+
+def test_time_to_live_and_the_order_of_leases_include_the_restart():
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await store.grant_lease(2, TTL // 2)
+        assert (await store.leases()).ids == (1, 2)
+
+        await lose_followers(cluster)
+
+        assert (await store.leases()).ids == (2, 1)
+        assert (await store.lease_time_to_live(1)).ttl in (TTL - 1, TTL)
+        await store.revoke_lease(1)
+        assert not (await store.range(RangeRequest(b"lock"))).count
+        await asyncio.sleep(TTL)
+        await store.grant_lease(3, TTL)
+        await store.put(PutRequest(b"lock", b"", 3))
+        assert await seconds_until_expiry(cluster, store) == pytest.approx(TTL, abs=0.3)
+
+    simulate(scenario, resources=[EtcdStore])
+
+
+@pytest.mark.parametrize("fault", [*MAJORITY_OUTAGES, lose_power])
+def test_holder_that_keeps_renewing_through_the_gateway_keeps_its_lock(fault):
+    ttl = 3
+
+    async def scenario(cluster):
+        async with Etcd(await cluster.client()) as gateway:
+            caller = Caller(gateway)
+
+            async def renew():
+                while True:
+                    await caller.ask("/v3/lease/keepalive", {"ID": 1})
+                    await asyncio.sleep(ttl / 3)
+
+            await caller.post("lease/grant", ID=1, TTL=ttl)
+            await caller.post("kv/put", key=text("lock"), lease=1)
+            renewing = asyncio.create_task(renew())
+            await fault(cluster)
+            await asyncio.sleep(OUTAGE_SECONDS)
+            renewing.cancel()
+            with suppress(asyncio.CancelledError):
+                await renewing
+            assert (await caller.post("kv/range", key=text("lock"))).get("count") == "1"
+
+    simulate(scenario, resources=[EtcdStore])
+
+
+@pytest.mark.nightly
+@pytest.mark.process
+def test_real_etcd_restarts_its_leases_too(tmp_path):
+    ttl = 60
+    with closing(peer.Etcd(tmp_path)) as etcd:
+        etcd.wait()
+        etcd.call("lease/grant", {"ID": 1, "TTL": ttl})
+        while int(etcd.call("lease/timetolive", {"ID": 1})["TTL"]) > ttl - 10:
+            time.sleep(0.2)
+    with closing(peer.Etcd(tmp_path)) as etcd:
+        etcd.wait()
+        assert int(etcd.call("lease/timetolive", {"ID": 1})["TTL"]) > ttl - 10
