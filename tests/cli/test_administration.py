@@ -150,6 +150,20 @@ async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
 
 
 @pytest.mark.slow
+async def test_get_does_not_print_the_default_for_a_resource_that_permissions_hide(run: Run) -> None:
+    await run("put", "config", "limit", "5")
+    await run("grant", "orders", "read", "orders")
+    assert await run("get", "nothing", "limit", "--default", "100", by="orders") == (0, "100")
+    await run("access", "on")
+
+    status, message = await run("get", "config", "limit", "--default", "100", by="orders")
+
+    assert status == 3
+    assert "no right to read at 'config'" in message
+    assert await run("get", "orders/config", "limit", "--default", "100", by="orders") == (0, "100")
+
+
+@pytest.mark.slow
 async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     async with copycat.open(url, tls=tmp_path / "admin.pem") as cc:

@@ -94,6 +94,28 @@ async def test_values_put_from_the_cli_are_readable_from_python(cc: Copycat, run
 
 
 @pytest.mark.long
+async def test_get_prints_the_default_only_in_place_of_something_missing(cc: Copycat, run: Run) -> None:
+    await (await cc.create("map", DistributedMap)).put("zero", 0)
+    await cc.create("set", DistributedSet)
+    await cc.create("cache", DistributedCache)
+    await cc.create("value", DistributedAtomicValue)
+    await cc.create("counter", DistributedCounter)
+    await cc.create("tally", Tally)
+
+    for missing in ("map limit", "set limit", "cache limit", "value", "nothing", "nothing limit", "map limit --stale"):
+        assert (await run("get", *missing.split(), "--default", "100"))[:2] == (0, "100\n"), missing
+    assert await run("get", "map", "limit", "--default", "") == (0, "\n", "")
+    assert await run("get", "map", "limit", "--default", "[1]", "--json") == (0, '{"value": [1]}\n', "")
+    for present in ("map zero", "counter"):
+        assert await run("get", *present.split(), "--default", "100") == (0, "0\n", "")
+    for mistake in ("counter limit", "tally limit", "cache", "map limit --key-json"):
+        assert (await run("get", *mistake.split(), "--default", "100"))[:2] == (1, ""), mistake
+    with pytest.raises(SystemExit, match="2"):
+        main(["get", "map", "--prefix", "a", "--default", "100", "--members", "127.0.0.1:1"])
+    assert not await cc.exists("nothing")
+
+
+@pytest.mark.long
 async def test_values_put_from_python_are_readable_from_the_cli(cc: Copycat, run: Run) -> None:
     users = await cc.create("users", DistributedMap)
     for key, value in {"ann": 41, "bob": "two\nlines", "al": User("al")}.items():

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from copycat.adapters.base import CliArguments, format_inline_value, parse_json_or_text
+from copycat.adapters.base import CliArguments, MissingEntryError, format_inline_value, parse_json_or_text
 from copycat.adapters.json_form import key_from_json, key_to_json
 from copycat.errors import CopycatError, DecodeError
 from copycat.util.typedefs import JsonValue
@@ -65,9 +65,9 @@ def describe_choice(text: str, key: JsonValue) -> str:
     return f"{shown} was read as JSON: for text, write {shlex.quote(json.dumps(text))}"
 
 
-def missing_key_error(arguments: CliArguments, key: JsonValue, noun: str = "key") -> CopycatError:
+def missing_key_error(arguments: CliArguments, key: JsonValue, noun: str = "key") -> MissingEntryError:
     """Return the error for a key that does not exist, with a hint if the user may have meant a key of another type."""
     message = f"{arguments.path!r} has no {noun} {format_inline_value(key)}"
     if arguments.key is not None and not arguments.is_key_json and is_ambiguous(arguments.key):
         message += f" ({describe_choice(arguments.key, key)})"
-    return CopycatError(message)
+    return MissingEntryError(message)

@@ -12,6 +12,7 @@ from copycat.adapters.base import (
     FlatRows,
     ImportEntry,
     KeyLookupResult,
+    MissingEntryError,
     OutputLine,
     ResourceAdapter,
     SnapshotEntry,
@@ -24,7 +25,6 @@ from copycat.adapters.base import (
 )
 from copycat.atomic import DistributedAtomicValue
 from copycat.atomic import value as value_machine
-from copycat.errors import CopycatError
 from copycat.util.typedefs import JsonValue
 
 JsonAtomicValue = DistributedAtomicValue[JsonValue]
@@ -69,7 +69,7 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
     async def get(self, handle: JsonAtomicValue, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         value = await handle.get()
         if value is None:
-            raise CopycatError(f"{arguments.path!r} has no value")
+            raise MissingEntryError(f"{arguments.path!r} has no value")
         yield output_line(format_standalone_value(value), value=value)
 
     async def put(self, handle: JsonAtomicValue, arguments: CliArguments) -> OutputLine:
@@ -81,5 +81,5 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
             return await super().delete(handle, arguments)
         previous = await handle.get_and_set(None, guard=arguments.guard)
         if previous is None:
-            raise CopycatError(f"{arguments.path!r} has no value")
+            raise MissingEntryError(f"{arguments.path!r} has no value")
         return output_line(f"removed, it was {format_inline_value(previous)}", previous=previous)
