@@ -50,7 +50,7 @@ NOT_HERE: Final = {
     "limit=": "needs a shell",
     "echo": "needs a shell",
     ". .venv/bin/activate": "needs a shell",
-    "copycat get users --json | jq": "needs jq",
+    **dict.fromkeys(("users=", "printf"), "needs a shell; tests/fragments/test_shell.py"),
     "copycat server": "tests/process starts servers",
     "copycat console": "runs until it is interrupted; tests/cli/test_console.py",
     "copycat access": "needs certificates; tests/cli/test_administration.py",

@@ -51,8 +51,9 @@ def test_documented_script_tells_a_refusal_from_an_outage(
 
     (script,) = re.findall(r"```sh\n(.*?)```", (DOCS / "how-to/use-the-shell.md").read_text(encoding="utf-8"), re.S)
     fake = 'copycat() { echo "$STDERR" >&2; return 3; }\n'
-    said = subprocess.check_output(["/bin/sh", "-c", fake + script], env={"STDERR": stderr}, text=True, timeout=150)
-    assert said.startswith("refused" if is_refused else "no answer")
+    done = subprocess.run(["/bin/sh", "-c", fake + script], env={"STDERR": stderr}, capture_output=True, text=True)
+    assert done.stdout.startswith("refused" if is_refused else "no answer")
+    assert done.returncode == 1
 
 
 def test_help_of_every_command_with_status_3_mentions_refusals() -> None:

@@ -60,8 +60,9 @@ class LocalStatefulSet:
                 wait_until(lambda: sum(map(self.passes_probes, self.pods)) == 3)
             case ["exec", "--stdin", pod, "--", *words, "<", file]:
                 return self.execute(pod, words, (self.home / file).read_bytes())
-            case ["exec", pod, "--", *words, ">", file]:
+            case ["exec", pod, "--", *words, ">", file, "&&", "mv", source, target]:
                 (self.home / file).write_bytes(self.execute(pod, words))
+                (self.home / source).rename(self.home / target)
             case ["exec", pod, "--", *words]:
                 return self.execute(pod, words)
             case _:

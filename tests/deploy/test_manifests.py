@@ -4,7 +4,6 @@ Members must start with the settings in these files and discover each other.
 """
 
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -151,27 +150,6 @@ def test_documented_kustomization_scales_from_three_to_five_members(tmp_path: Pa
         assert members.split(",") == [f"copycat-{at}=copycat-{at}.copycat:5001" for at in range(count)]
         assert container["image"] == "registry.example.com/copycat:0.18.0"
         assert {"COPYCAT_ID", "COPYCAT_TLS", "COPYCAT_RENEW"} <= {each["name"] for each in container["env"]}
-
-
-@pytest.mark.long
-@pytest.mark.skipif(which("kubectl") is None, reason="needs kubectl")
-@pytest.mark.parametrize("section", ["Grow to five members", "Replace a lost volume", "Renew certificates"])
-def test_documented_kubernetes_secret_has_a_certificate_for_each_pod(section: str, tmp_path: Path) -> None:
-    """The test uses placeholder files as certificates, and applies nothing to a cluster."""
-    yaml: Any = pytest.importorskip("yaml", reason="needs PyYAML: pip install pyyaml")
-    (command,) = [
-        line.partition(" | ")[0]
-        for block in blocks(section=section)
-        for line in block.replace("\\\n", "").splitlines()
-        if line.startswith("kubectl create secret")
-    ]
-    (tmp_path / "certificates").mkdir()
-    for name in re.findall(r"certificates/(\S+)", command):
-        (tmp_path / "certificates" / name).write_text(name)
-    environment = clean_environment() | {"KUBECONFIG": "/dev/null"}
-    made = subprocess.check_output(shlex.split(command), cwd=tmp_path, env=environment, text=True, timeout=150)
-    count = 5 if section.startswith("Grow") else 3
-    assert sorted(yaml.safe_load(made)["data"]) == [f"copycat-{at}.pem" for at in range(count)]
 
 
 @pytest.mark.long

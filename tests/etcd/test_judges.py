@@ -277,6 +277,19 @@ def test_documented_tooz_worker_example_runs(cluster: EtcdCluster) -> None:
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (0, "one of 1 works\n"), done.stderr
 
+    # Workers on different hosts, and especially in containers, can have the same process id.
+    waiting = program.replace("with coordinator", "print(flush=True); input()\nwith coordinator")
+    waiting = waiting.replace("coordinator.leave_group", "sys.stdout.flush(); input()\ncoordinator.leave_group")
+    command = [sys.executable, "-c", f"import os, sys; os.getpid = lambda: 1\n{waiting}"]
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "bufsize": 1}
+    with subprocess.Popen(command, **pipes) as one, subprocess.Popen(command, **pipes) as other:
+        workers: list[Any] = [one, other]
+        for expected in ("\n", "one of 2 works\n"):
+            assert [worker.stdout.readline() for worker in workers] == [expected, expected]
+            for worker in workers:
+                worker.stdin.write("\n")
+    assert (one.returncode, other.returncode) == (0, 0)
+
 
 def test_patroni_cluster_starts_with_the_documented_tls_setup() -> None:
     if reason := missing():

@@ -36,9 +36,10 @@ async def store_with_lease(cluster):
 async def seconds_until_expiry(cluster, store):
     await cluster.elected()
     start = cluster.now
-    while (await store.range(RangeRequest(b"lock"))).count:
+    while True:
+        if not (await store.range(RangeRequest(b"lock"))).count:
+            return cluster.now - start
         await asyncio.sleep(0.1)
-    return cluster.now - start
 
 
 def followers(cluster):

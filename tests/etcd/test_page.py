@@ -1,4 +1,4 @@
-"""Test that the example service in the etcd documentation starts and answers requests."""
+"""Test that the example service in the etcd documentation answers requests, and keeps its keys."""
 
 import re
 import subprocess
@@ -18,24 +18,22 @@ PAGE = Path(__file__).parents[2] / "docs" / "resources" / "etcd.md"
 
 @pytest.mark.process
 @pytest.mark.long
-def test_documented_etcd_service_example_accepts_a_put(tmp_path: Path) -> None:
+def test_documented_etcd_service_keeps_its_keys_through_a_kill(tmp_path: Path) -> None:
     program, *_ = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     (port,) = free_ports(1)
-    process = subprocess.Popen(
-        [sys.executable, "-c", program.replace("2379", str(port))],
-        cwd=tmp_path,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        status = 0
-        while status != 200:
-            try:
-                status = post(port, "kv/put", key=text("a"))[0]
-            except ConnectionRefusedError:
-                assert process.poll() is None, process.communicate()
-            assert status in (0, 200)  # it listens when it can answer
-            time.sleep(0.05)
-    finally:
-        finish(process)
+    command = [sys.executable, "-c", program.replace("2379", str(port))]
+    for call in ("kv/put", "kv/range"):
+        process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        try:
+            status = 0
+            while status != 200:
+                try:
+                    status, answer = post(port, call, key=text("a"))
+                except ConnectionRefusedError:
+                    assert process.poll() is None, process.communicate()
+                assert status in (0, 200)  # it listens when it can answer
+                time.sleep(0.05)
+        finally:
+            finish(process)
+
+    assert answer["count"] == "1"
