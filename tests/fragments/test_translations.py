@@ -315,6 +315,7 @@ WRITES = {
 }
 
 
+@pytest.mark.nightly_after(3)
 @pytest.mark.parametrize("write", WRITES)
 @simulated
 async def test_writes_and_expiries_are_those_of_redis(one, other, r, write):
