@@ -4,17 +4,18 @@
     python examples/workers.py b
     python examples/workers.py c
 
-Each process is a member of the cluster and holds the map of claims; nothing else needs to be installed or run. They
-end when all jobs are done. If one is stopped, the others continue: its unfinished job is claimed again, because
-claims are ephemeral and end with its session.
+Each process is a member of the cluster; nothing else needs to be installed or run. They end when all jobs are done. If
+one is stopped, the others continue: its lock ends with its session, and another worker repeats its unfinished job.
 """
 
 import asyncio
 import sys
+from contextlib import suppress
 
 import copycat
-from copycat import PersistenceMode
 from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLocks
+from copycat.errors import IndeterminateError, LockLostError, LockTimeoutError
 
 MEMBERS = "a=127.0.0.1:5101,b=127.0.0.1:5102,c=127.0.0.1:5103"
 JOBS = [f"report {number}" for number in range(1, 7)]
@@ -22,15 +23,15 @@ JOBS = [f"report {number}" for number in range(1, 7)]
 
 async def main(worker: str, members: str = MEMBERS) -> None:
     async with copycat.open(f"data/{worker}", id=worker, members=members) as cc:
-        claims = await cc.create("claims", DistributedMap[str, str])
+        locks = await cc.create("locks", DistributedLocks[str])
         results = await cc.create("results", DistributedMap[str, str])
         while await results.size() < len(JOBS):
             for job in JOBS:
-                if await results.contains_key(job):
-                    continue
-                if await claims.insert(job, worker, mode=PersistenceMode.EPHEMERAL):  # ours while our session lives
-                    await do(job)
-                    await results.put(job, f"done by {worker}")
+                with suppress(LockTimeoutError, LockLostError, IndeterminateError):  # the next round looks again
+                    async with locks.hold(job, timeout=0) as held:  # cancelled if the lock is lost
+                        if not await results.contains_key(job):
+                            await do(job)
+                            await results.put(job, f"done by {worker}", guard=held)
             await asyncio.sleep(0.1)
         print(
             worker,

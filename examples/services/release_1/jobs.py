@@ -33,12 +33,16 @@ class Jobs(StateMachine):
 
     @command
     def take(self, count: int = 1) -> list[str]:
-        """Jobs that are due, for this worker alone until it has done them, or is gone."""
-        names = [*self.due][:count]
-        for name in names:
+        """Take up to `count` more jobs, and return all jobs that this worker has taken and not done.
+
+        A call that times out or is cancelled may still take jobs, so the next call returns them, too. A worker is a
+        session: tasks that share a Copycat get the same jobs.
+        """
+        worker = self.commit.session.id
+        for name in [*self.due][:count]:
             self.taken[name] = self.due.pop(name)
-            self.taken[name].worker = self.commit.session.id
-        return names
+            self.taken[name].worker = worker
+        return [job.name for job in self.taken.values() if job.worker == worker]
 
     @command
     def done(self, name: str) -> None:

@@ -43,7 +43,7 @@ class Ledger(StateMachine, errors=[OverdrawnError]):
         if left < 0 and source != BANK:
             raise OverdrawnError(f"{source} has only {left + cents}")
         self.books.db.executemany(ADD, [(source, -cents), (target, cents)])
-        return left
+        return self.cents(source)
 
     @query
     def balance(self, name: str) -> int:

@@ -8,7 +8,8 @@ from zoneinfo import ZoneInfo
 from jobs import Jobs
 
 import copycat
-from copycat.coordination import DistributedLeaderElection, Term
+from copycat.atomic import DistributedAtomicValue
+from copycat.coordination import DistributedLeaderElection
 
 ROME = ZoneInfo("Europe/Rome")
 
@@ -22,15 +23,25 @@ def next_morning(now: datetime) -> datetime:
 async def main() -> None:
     async with copycat.open("copycat://127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003") as cc:
         jobs = await cc.create("jobs", Jobs)
+        planned = await cc.create("planned", DistributedAtomicValue[datetime])
         election = await cc.create("planner", DistributedLeaderElection)
 
-        async def plan(term: Term) -> None:
+        # `jobs` forgets a job that is done, so only `planned` tells the next leader which reports were added.
+        async def add_next_report(t: copycat.Transaction) -> datetime:
+            now = datetime.now(UTC)
+            morning = await t.use(planned).get() or now
+            if morning <= now:
+                morning = next_morning(morning)  # in the past, if no planner has run for days
+                t.submit(jobs, Jobs.add(f"report of {morning:%d %B %Y}", round(morning.timestamp() * 1000)))
+                t.use(planned).set(morning.astimezone(UTC))
+            return morning
+
+        async def plan() -> None:
             while True:
-                morning = next_morning(datetime.now(UTC))
-                await jobs.add(f"report of {morning:%d %B %Y}", round(morning.timestamp() * 1000))
+                morning = await cc.transaction(add_next_report)
                 await asyncio.sleep((morning - datetime.now(UTC)).total_seconds() + 1)
 
-        await election.run(plan)
+        await election.keep(plan)
 
 
 if __name__ == "__main__":

@@ -39,3 +39,8 @@ class Flags(StateMachine):
     @query
     def all(self) -> list[Flag]:
         return [*self.flags.values()]
+
+    @query
+    def current(self) -> tuple[int, list[Flag]]:
+        """The version from which to watch `changed`, and the flags at that version."""
+        return self.commit.index, [*self.flags.values()]

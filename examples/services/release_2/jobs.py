@@ -31,6 +31,8 @@ class Jobs(StateMachine, version=2, upgrades=1):
         """due: in milliseconds since 1970. False if there is a job of this name."""
         if name in self.waiting or name in self.due or name in self.taken:
             return False
+        if self.executor.version >= 2 and name in self.failed:
+            return False
         self.waiting[name] = Job(name)
         self.executor.schedule(max(1, due - self.commit.time), self.ring, name)
         return True
@@ -40,12 +42,16 @@ class Jobs(StateMachine, version=2, upgrades=1):
 
     @command
     def take(self, count: int = 1) -> list[str]:
-        """Jobs that are due, for this worker alone until it has done them, or is gone."""
-        names = [*self.due][:count]
-        for name in names:
+        """Take up to `count` more jobs, and return all jobs that this worker has taken and not done.
+
+        A call that times out or is cancelled may still take jobs, so the next call returns them, too. A worker is a
+        session: tasks that share a Copycat get the same jobs.
+        """
+        worker = self.commit.session.id
+        for name in [*self.due][:count]:
             self.taken[name] = self.due.pop(name)
-            self.taken[name].worker = self.commit.session.id
-        return names
+            self.taken[name].worker = worker
+        return [job.name for job in self.taken.values() if job.worker == worker]
 
     @command
     def done(self, name: str) -> None:

@@ -53,7 +53,7 @@ class Ledger(StateMachine, version=2, upgrades=1, errors=[OverdrawnError]):
         if left < -credit and source != BANK:
             raise OverdrawnError(f"{source} has only {left + cents}")
         self.books.db.executemany(ADD, [(source, -cents), (target, cents)])
-        return left
+        return self.cents(source)
 
     @query
     def balance(self, name: str) -> int:
