@@ -26,6 +26,7 @@ ELSEWHERE: Final = {
     **{f"docs/resources/{page}.md": "tests/test_snippets.py" for page in SHOWN},
     "docs/how-to/use-the-console.md": "tests/test_snippets.py",
     "docs/how-to/recipes.md": "tests/test_docs.py",
+    "docs/how-to/use-transactions.md": "tests/fragments",
     "docs/how-to/state-machine-examples.md": "tests/examples",
     "docs/how-to/use-copycat-without-async.md": "tests/blocking",
     "docs/resources/etcd.md": "tests/etcd/test_page.py",

@@ -576,7 +576,3 @@ ROWS = [
         wrong={former.PLANS_BY_THE_CLOCK: NO_FAULT},
     ),
 ]
-
-# CI causes the faults only where a client's own steps keep the invariant. In the other rows, one command does.
-_FAULTS_IN_CI = (payments_are_followed, follow_flags, jobs_are_done, workers_share_jobs, reports_are_due_once)
-NIGHTLY_KEYS = {row.key for row in ROWS if isinstance(row, Simulated) and row.scenario not in _FAULTS_IN_CI}

@@ -1,5 +1,18 @@
 """The table of fragments: for each, what it is for and how that is tested, or why it needs no test."""
 
-from tests.fragments import locks, maps, queues, recipes
+from tests.fragments import (
+    locks,
+    machines,
+    maps,
+    operations,
+    queues,
+    recipes,
+    security,
+    shell,
+    tasks,
+    translations,
+    web,
+)
 
-ROWS = [*locks.ROWS, *maps.ROWS, *queues.ROWS, *recipes.ROWS]
+MODULES = (locks, machines, maps, operations, queues, recipes, security, shell, tasks, translations, web)
+ROWS = [row for module in MODULES for row in module.ROWS]
