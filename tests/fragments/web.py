@@ -194,7 +194,7 @@ ROWS = [
     Tested(
         "use-the-console#in-a-program/1",
         "only the administrator is admitted, also after an outage",
-        ("tests/test_snippets.py::test_documented_console_example_admits_only_administrator", *OUTAGES),
+        ("tests/fragments/test_console.py::test_documented_console_example_admits_only_administrator", *OUTAGES),
     ),
     Tested(
         "change-a-state-machine#rename-or-remove/1",

@@ -1,5 +1,6 @@
 """Tests that code fragments in the manual run with the names defined so far, unless a table lists a reason to skip."""
 
+import ast
 import asyncio
 import runpy
 import sqlite3
@@ -20,11 +21,10 @@ from copycat.coordination import DistributedTopic
 from copycat.testing.history import Operation
 from copycat.testing.linearizability import Model
 from tests.test_docs import EXAMPLES, EXAMPLES_TEXT, GROWING, INTERNAL, PAGES, PROGRAMS, TESTS, blocks, name
-from tests.test_snippets import SHOWN, run
 
 ELSEWHERE: Final = {
-    **{f"docs/resources/{page}.md": "tests/test_snippets.py" for page in SHOWN},
-    "docs/how-to/use-the-console.md": "tests/test_snippets.py",
+    **{f"docs/resources/{page}.md": "tests/fragments" for page in ("group", "lock", "map", "queue")},
+    "docs/how-to/use-the-console.md": "tests/fragments",
     "docs/how-to/recipes.md": "tests/test_docs.py",
     "docs/how-to/use-transactions.md": "tests/fragments",
     "docs/how-to/state-machine-examples.md": "tests/examples",
@@ -68,7 +68,6 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
     raft_only = runpy.run_path(str(EXAMPLES / "raft_only.py"))
     ran = 0
     async with copycat.open(resources=[bank]) as cc:
-        flags = await cc.create("flags", DistributedMap[str, bool])
         users = await cc.create("users", DistributedMap[str, int])
         orders = await cc.create("orders", DistributedTopic[str])
         known: dict[str, Any] = {}
@@ -83,7 +82,9 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
                 names = dict(known)
                 for block in blocks(page):
                     if block not in whole:
-                        await run(block, name(page), names, flags)
+                        code = compile(block, name(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+                        if (running := eval(code, names)) is not None:
+                            await running
                         ran += 1
 
     assert ran > 15
