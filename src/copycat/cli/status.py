@@ -33,7 +33,7 @@ from copycat.raft.inquiry import (
 from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.levels import cap_levels
 from copycat.raft.protocol.rights import escape_unprintable
-from copycat.raft.protocol.status import StatusView
+from copycat.raft.protocol.status import StatusView, describe_absence
 from copycat.util.typedefs import JsonObject
 from copycat.util.waiting import Backoff
 
@@ -105,6 +105,8 @@ def format_cluster_status(cluster: JsonObject) -> str:
         line = f"no leader: {'no member answered' if is_silent else cluster['why_no_leader']}"
     # Feature levels cannot rise without a leader.
     levels = format_feature_level_lines(cluster["members"]) if cluster["leader"] else []
+    held_back = cluster["members"].get(cluster["leader"], {}).get("held_back", {})
+    levels += [describe_absence(name, subjects) for name, subjects in held_back.items()]
     lines = [*levels, *format_certificate_lines(cluster["members"]), *format_problem_lines(cluster["members"])]
     return "\n".join([format_table(list(COLUMNS), rows), *map(escape_unprintable, [line, *lines])])
 
@@ -181,10 +183,21 @@ def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
                 if cap_levels({name: newest}, answer.get("level_max", 0))[name] <= active
             ]
             silent = [f"{each} does not answer" for each in members if each not in present]
-            waiting = "it rises when no member has changed for level-after, ten minutes by default"
-            why = "; ".join([*behind, *capped, *silent]) or waiting
+            why = "; ".join([*behind, *capped, *silent]) or _describe_level_wait(present)
             lines.append(f"level {active} of {name}, and {newest} is possible: {why}")
     return lines
+
+
+def _describe_level_wait(members: Mapping[str, StatusView]) -> str:
+    leader = next((answer for answer in members.values() if answer.get("role") == "leader"), {})
+    if "level_wait_ms" not in leader:  # up to release 0.17
+        return "it rises when no member has changed for level-after, ten minutes by default"
+    text = f"it has waited {leader['level_wait_ms'] // 1000} of {leader['level_after_ms'] / 1000:g} s (level-after)"
+    if len(members) == 1:
+        return text
+    if member := leader["level_wait_reset_by"]:
+        return f"{text}, since {member} started with other code or after a crash"
+    return f"{text}, since the members changed"
 
 
 READY_ROLES = ("leader", "follower", "passive")

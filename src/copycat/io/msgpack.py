@@ -185,6 +185,24 @@ def parse_extension_header(data: bytes) -> tuple[int, int, int]:
     return 0, 0, 0
 
 
+def array_length(data: bytes, start: int = 0) -> int:
+    """Return the length in the MessagePack array header at `start`, or -1 if there is none."""
+    lead = data[start] if len(data) > start else 0
+    if 0x90 <= lead <= 0x9F:
+        return lead & 0x0F
+    if lead == 0xDC:
+        return int.from_bytes(data[start + 1 : start + 3], "big")
+    if lead == 0xDD:
+        return int.from_bytes(data[start + 1 : start + 5], "big")
+    return -1
+
+
+def tuple_length(data: bytes) -> int:
+    """Return the length of an encoded tuple without decoding it, or -1 for other data."""
+    start, _, code = parse_extension_header(data)
+    return array_length(data, start) if code == TUPLE else -1
+
+
 def exceeds_nesting_depth(data: bytes, depth: int) -> bool:
     """Return whether the MessagePack `data` nests containers more than `depth` levels deep, without decoding it."""
     # Data with at most `depth` container header bytes cannot be nested too deeply, so it needs no scan.

@@ -115,6 +115,10 @@ class ClusterStatus(TypedDict):
     levels: dict[str, int]
     levels_known: dict[str, int]
     level_max: int
+    level_wait_ms: int
+    level_after_ms: int
+    level_wait_reset_by: str
+    held_back: dict[str, list[str]]
     sessions: int
     clients: int
     flushes: dict[str, int]

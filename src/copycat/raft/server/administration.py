@@ -164,7 +164,8 @@ class Administration:
         request, command = decode_access_frame(frame)
         level, what = _required_feature_level(command)
         if not admission.has_feature_level(level):
-            self._after_leadership_confirmed(origin, partial(refuse_unsupported_command, origin, frame, what))
+            refuse = partial(refuse_unsupported_command, origin, frame, what, admission.explain_absences)
+            self._after_leadership_confirmed(origin, refuse)
             return
         access = self._state.executor.access
         hosts = self._state.executor.machines.hosts
@@ -397,14 +398,16 @@ def _required_feature_level(command: AccessRequest) -> tuple[Level, str]:
     return Level.ACCESS, "permissions"
 
 
-def refuse_unsupported_command(origin: Origin, frame: bytes, feature: str = "permissions") -> None:
+def refuse_unsupported_command(
+    origin: Origin, frame: bytes, feature: str = "permissions", explain: Callable[[str], str] = str
+) -> None:
     """Refuse the admin command in `frame`, because not every member supports `feature` yet.
 
     Raises:
         ProtocolError: When the frame is malformed.
     """
     request, _ = decode_access_frame(frame)
-    why = f"not every member knows {feature} yet: {UPGRADE_ADVICE}"
+    why = explain(f"not every member knows {feature} yet: {UPGRADE_ADVICE}")
     send_outcome(origin, request, AccessOutcome(error=why, is_final=True))
 
 

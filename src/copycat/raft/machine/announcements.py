@@ -1,0 +1,166 @@
+"""What a member announces about the commands of users' state machines, so that a new command waits for all members.
+
+Every member refuses a call whose command, or whose number of arguments, the log does not list. But a client always
+sends all fields, so a new field would stop every call of its command until the deployment ends. Members therefore also
+announce a digest of each default value. The leader removes trailing arguments that not all members accept, if they have
+an announced default. The members that have those fields then fill in the same values.
+
+Source: protocol §4.3.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from hashlib import blake2b
+from inspect import signature
+from types import FunctionType, GenericAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from copycat.errors import DecodeError, SerializationError, TooLargeError
+from copycat.io.msgpack import tuple_length
+from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
+from copycat.raft.protocol.operations import Method, Query, ValueCodec, operation_methods
+from copycat.util.typedefs import TypeHint
+
+if TYPE_CHECKING:
+    from copycat.raft.machine.host import MachineHost
+
+ANNOUNCED_BYTES_MAX: Final = 40_000
+"""The room for capabilities in a hello. It has at most 64 KiB, and also holds defaults and the members' starts."""
+
+DEFAULTS_MAX: Final = 1000
+"""The most defaults that a member announces. Each takes nine bytes."""
+
+
+class Announcement(NamedTuple):
+    """The commands of one or more classes.
+
+    Attributes:
+        commands: The commands of all versions.
+        method_counts: The numbers of arguments that `@command` methods accept.
+        field_counts: The numbers of fields that `Command` classes accept.
+        defaults: The result of `default_digest` for each argument that the leader may remove.
+    """
+
+    commands: frozenset[Capability] = frozenset()
+    method_counts: frozenset[Capability] = frozenset()
+    field_counts: frozenset[Capability] = frozenset()
+    defaults: frozenset[int] = frozenset()
+
+    def union(self, other: "Announcement") -> "Announcement":
+        """Return all that either announcement has."""
+        return self._make(own | more for own, more in zip(self, other, strict=True))
+
+
+def fit_into_hello(*choices: Collection[Capability]) -> list[Capability]:
+    """Return the first of `choices` that a hello has room for, or else the last, in sorted order."""
+    fitting = (each for each in choices if sum(len(name.encode()) + 6 for name, _ in each) <= ANNOUNCED_BYTES_MAX)
+    return sorted(next(fitting, choices[-1]))
+
+
+def find_announcement(host: "MachineHost", *, has_method_defaults: bool = False) -> Announcement:
+    """Return the commands that a state machine has registered, for its current version and all later versions.
+
+    Args:
+        has_method_defaults: Whether the leader may remove the default arguments of `@command` methods, too.
+    """
+    if host.user_state is None:  # built-in commands are never removed, and new ones wait for a level
+        return Announcement()
+    cls = type(host.machine)
+    name = cls.type_name
+    methods = operation_methods(cls)
+    log_names = {each.operation_id: each.log_name for each in methods}
+    commands = set[Capability]()
+    method_counts = set[Capability]()
+    table = host.table.copy()
+    for version in range(host.version, cls.latest_version + 1):
+        if version > host.version:
+            table.upgrade(version)
+        commands |= {command_capability(name, version, log_names.get(each, str(each)), each) for each in table.commands}
+        method_counts |= {
+            argument_count_capability(name, version, each.log_name, each.operation_id, count)
+            for each in methods
+            if each.operation_id in table.commands and each.since <= version < each.until
+            for count in range(each.count_min, len(each.parameters) + 1)
+        }
+    field_counts = set[Capability]()
+    defaults = set[int]()
+    classes = [(each.operation_id, since, *_fields_of(each)) for each, since in host.user_state.command_classes]
+    # The counts of an id apply to all versions. So one version announces them, and all its classes must have counts.
+    uncounted = {number for number, _, counts, _ in classes if not counts}
+    for number, since, counts, values in classes:
+        if number in uncounted:
+            continue
+        field_counts |= {argument_count_capability(name, since, str(number), number, each) for each in counts}
+        defaults.update(_digests(host._codec, name, number, ((place, value, Any) for place, value in values.items())))
+    for method in methods if has_method_defaults else ():
+        if method.kind is not Query:
+            defaults.update(_digests(host._codec, name, method.operation_id, _defaults_of(method)))
+    return Announcement(frozenset(commands), frozenset(method_counts), frozenset(field_counts), frozenset(defaults))
+
+
+def default_digest(type_name: str, operation_id: int, position: int, encoded: bytes) -> int:
+    """Return the 64-bit digest which says that an argument of a command has the default value `encoded`."""
+    subject = f"{type_name} {operation_id} {position} ".encode()
+    return int.from_bytes(blake2b(subject + encoded, digest_size=8).digest())
+
+
+def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, defaults: Collection[int]) -> bytes:
+    """Return the arguments of a call without those that not all members accept, if each of those has its default."""
+    name = host.machine.type_name
+    counts = host._context.argument_counts.get(name, {}).get(operation_id)
+    if not counts or 0 <= tuple_length(data) <= max(counts):
+        return data
+    kept = max(counts)
+    exact = host._codec._exact(())
+    try:
+        new = exact.split_arguments(data)[kept:]
+    except DecodeError:
+        return data
+    if new and all(default_digest(name, operation_id, at, each) in defaults for at, each in enumerate(new, kept)):
+        return exact.keep_first_arguments(data, kept)
+    return data
+
+
+def _fields_of(operation: type) -> tuple[range, dict[int, Any]]:
+    """Return how many arguments the constructor of a command class takes, and its defaults by position.
+
+    The range is empty if the signature does not tell. Calls with any number of arguments are then applied.
+    """
+    if not isinstance(operation.__init__, FunctionType):  # type: ignore[misc]  # it is not called
+        return range(0), {}
+    # A decorator may pass other arguments than it receives.
+    parameters = signature(operation, follow_wrapped=False).parameters.values()
+    if any(each.kind is each.VAR_POSITIONAL for each in parameters):
+        return range(0), {}
+    positional = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    optional = {place: each for place, each in enumerate(positional) if each.default is not each.empty}
+    defaults = {}
+    for place, parameter in optional.items():
+        field = getattr(operation, "__dataclass_fields__", {}).get(parameter.name)
+        if not callable(factory := getattr(field, "default_factory", None)):
+            defaults[place] = parameter.default
+        elif _is_constant(factory):
+            defaults[place] = factory()
+    return range(len(positional) - len(optional), len(positional) + 1), defaults
+
+
+def _is_constant(factory: object) -> bool:
+    """Return whether a default factory always returns the same value, as `list` does, but `date.today` does not."""
+    if isinstance(factory, FunctionType):
+        return not (factory.__code__.co_names or factory.__code__.co_freevars or factory.__code__.co_argcount)
+    return isinstance(factory, type) and factory.__module__ in ("builtins", "collections", "decimal")
+
+
+def _defaults_of(method: Method) -> Iterator[tuple[int, Any, TypeHint]]:
+    for place, (name, kind) in enumerate(zip(method.parameters, method.kinds, strict=True)):
+        if name in method.defaults:
+            yield place, method.defaults[name], kind
+
+
+def _digests(
+    codec: ValueCodec, type_name: str, operation_id: int, defaults: Iterable[tuple[int, Any, TypeHint]]
+) -> Iterator[int]:
+    for place, value, kind in defaults:
+        with suppress(SerializationError, TooLargeError):  # no client can send such a default either
+            data = codec.encode_by_type((value,), GenericAlias(tuple, (kind,))) or codec.encode_value((value,))
+            yield default_digest(type_name, operation_id, place, codec._exact(()).split_arguments(data)[0])
