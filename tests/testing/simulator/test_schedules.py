@@ -53,5 +53,14 @@ def test_sick_member_that_blocks_the_others_is_found_within_ten_seeds(canary: Ca
     assert search(canary, 0, seeds=10).seed is not None
 
 
+@pytest.mark.nightly
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "canary", [each for each in CANARIES if each.simulation in ("commands", "recycling")], ids=lambda it: it.name
+)
+def test_bug_in_a_deployment_is_found_within_ten_seeds(canary: Canary) -> None:
+    assert search(canary, 0, seeds=10).seed is not None
+
+
 def test_recorded_seeds_refer_to_existing_canaries() -> None:
     assert FOUND.keys() <= {canary.name for canary in RETURNING}
