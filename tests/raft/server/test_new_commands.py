@@ -5,6 +5,7 @@ import enum
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date
 from decimal import Decimal
+from fractions import Fraction
 from functools import wraps
 
 import pytest
@@ -288,7 +289,7 @@ class Mood(enum.Enum):
     LOUD = 2
 
 
-@pytest.mark.parametrize("text", ["plain", Decimal("1.5"), (1, 2)], ids=repr)
+@pytest.mark.parametrize("text", ["plain", Fraction(1, 3)], ids=["ordinary encoding", "exact encoding"])
 @virtual
 async def test_method_of_a_bare_server_may_leave_new_parameters_at_their_defaults(text):
     class Old(StateMachine, name="test.board"):
@@ -298,12 +299,12 @@ async def test_method_of_a_bare_server_may_leave_new_parameters_at_their_default
             self.notes = []
 
         @command
-        def note(self, text: object) -> None:
+        def note(self, text: type(text)) -> None:
             self.notes.append(str(text))
 
     class New(Old, name="test.board"):
         @command
-        def note(self, text: object, mood: Mood = Mood.CALM, *, times: int = 1) -> None:
+        def note(self, text: type(text), mood: Mood = Mood.CALM, *, times: int = 1) -> None:
             self.notes += [str(text)] * times
 
     async with Deployment(True, Old) as deployment:
@@ -320,7 +321,7 @@ async def test_method_of_a_bare_server_may_leave_new_parameters_at_their_default
     [
         (field(default=None), True),
         (field(default=Decimal("0.00")), True),
-        (field(default_factory=lambda: ["a"]), True),
+        (field(default_factory=lambda: ["a", Decimal(1)]), True),
         (field(default_factory=date.today), False),  # a replay would compute another value
     ],
 )
