@@ -18,7 +18,6 @@ from types import FunctionType, GenericAlias
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
-from copycat.io.msgpack import tuple_length
 from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
 from copycat.raft.protocol.operations import Method, Query, ValueCodec, operation_methods
 from copycat.util.typedefs import TypeHint
@@ -52,7 +51,12 @@ class Announcement(NamedTuple):
 
     def union(self, other: "Announcement") -> "Announcement":
         """Return all that either announcement has."""
-        return self._make(own | more for own, more in zip(self, other, strict=True))
+        return Announcement(
+            self.commands | other.commands,
+            self.method_counts | other.method_counts,
+            self.field_counts | other.field_counts,
+            self.defaults | other.defaults,
+        )
 
 
 def fit_into_hello(*choices: Collection[Capability]) -> list[Capability]:
@@ -112,7 +116,7 @@ def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, de
     """Return the arguments of a call without those that not all members accept, if each of those has its default."""
     name = host.machine.type_name
     counts = host._context.argument_counts.get(name, {}).get(operation_id)
-    if not counts or 0 <= tuple_length(data) <= max(counts):
+    if not counts or 0 <= host._codec._tuple_length(data) <= max(counts):
         return data
     kept = max(counts)
     exact = host._codec._exact(())
@@ -153,7 +157,8 @@ def _is_constant(factory: object) -> bool:
     """Return whether a default factory always returns the same value, as `list` does, but `date.today` does not."""
     if isinstance(factory, FunctionType):
         code = factory.__code__
-        used = (factory.__globals__.get(name, factory.__builtins__.get(name)) for name in code.co_names)
+        known = {each.__name__: each for each in _CONSTANT_CLASSES} | factory.__globals__
+        used = map(known.get, code.co_names)
         return not code.co_freevars and all(isinstance(each, type) and _is_constant(each) for each in used)
     if not isinstance(factory, type):
         return False
@@ -173,5 +178,6 @@ def _digests(
 ) -> Iterator[int]:
     for place, value, kind in defaults:
         with suppress(SerializationError, TooLargeError):  # no client can send such a default either
-            data = codec.encode_by_type((value,), GenericAlias(tuple, (kind,))) or codec.encode_value((value,))
+            hint: Any = GenericAlias(tuple, (kind,))
+            data = codec.encode_by_type((value,), hint) or codec.encode_value((value,))
             yield default_digest(type_name, operation_id, place, codec._exact(()).split_arguments(data)[0])
