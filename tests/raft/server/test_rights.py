@@ -257,6 +257,8 @@ NEEDS = {
     "LISTEN": Right.READ,
     "WATCH": Right.READ,
     "ACQUIRE": Right.LOCK,
+    "ACQUIRE_IF_FREE": Right.LOCK,
+    "RELEASE_IF_HELD": Right.LOCK,  # like the check of a token
     "IS_HOLDER": Right.LOCK,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "WRITE_KEEPING": Right.READ | Right.WRITE,
