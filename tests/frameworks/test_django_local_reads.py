@@ -3,11 +3,13 @@
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 
 from copycat.plugins import Location
+from copycat.shared.local_reads import LocalReads
 from copycat.util import system
 
 pytest.importorskip("django")
@@ -45,6 +47,36 @@ def test_get_and_get_many_are_local_and_return_fresh_objects(place: Location) ->
     assert read_until_local(place, lambda cache: cache.get("absent", 7)) == 7
     assert read_until_local(place, lambda cache: cache.get_many(["list", "absent"])) == {"list": [1]}
     assert read_until_local(place, lambda cache: asyncio.run(cache.aget_many(["list"]))) == {"list": [1]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [False, True])
+def test_get_many_asks_only_for_lacking_keys_and_repeats_the_query_after_a_change(
+    is_async: bool, place: Location, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = make_cache(place)
+    cache.set("large", bytes(10_000))
+    read_until_local(place, lambda cache: cache.get_many(["large"]))
+    asked_counts = []
+
+    def get_many(*keys: str) -> Any:
+        return asyncio.run(cache.aget_many(keys)) if is_async else cache.get_many(keys)
+
+    def prepare(reads: LocalReads, target: int, keys: list[bytes], original: Any = LocalReads.prepare_partial_query):
+        asked, merge = original(reads, target, keys)
+        asked_counts.append(len(asked))
+        if len(asked_counts) == 2:  # these writes precede the query
+            writes = cache._entries()
+            for key in "large", "changed":
+                write = partial(writes.put, cache._to_stored_key(key, None), 7)
+                write() if asyncio._get_running_loop() else place.loop.wait(write)
+        return asked, merge
+
+    monkeypatch.setattr(LocalReads, "prepare_partial_query", prepare)
+    assert get_many("large", f"cold-{is_async}") == {"large": bytes(10_000)}
+    cache.delete("changed")
+    assert get_many("large", "changed", f"colder-{is_async}") == {"large": 7, "changed": 7}
+    assert asked_counts[0] == 1 <= asked_counts[1] <= 2
 
 
 def test_aget_follows_an_earlier_aset_and_lets_other_tasks_run(place: Location) -> None:
