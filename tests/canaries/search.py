@@ -29,6 +29,8 @@ CPU_SECONDS_MAX = 800.0
 SIMULATIONS = {
     "cluster": ("copycat_trials.seeds.run", "run_seed"),
     "shared directory": ("tools.host_simulator.run", "run_shared_seed"),
+    "cached function": ("tools.host_simulator.caches", "run_function_cache_seed"),
+    "get_many": ("tools.host_simulator.caches", "run_get_many_seed"),
     "fences": ("tests.coordination.test_fences_simulated", "run_fences_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
