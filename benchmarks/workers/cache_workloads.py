@@ -11,7 +11,7 @@ from itertools import accumulate, count, cycle, islice
 from math import inf
 from pathlib import Path
 
-from benchmarks.workers.stores import CopycatCache, Store, batches
+from benchmarks.workers.stores import CopycatCache, DjangoStore, Store, batches
 from benchmarks.workers.timing import Result, Step, Workload, time_threads
 
 ZIPF_EXPONENT = 0.99  # as in YCSB
@@ -43,8 +43,12 @@ def zipf_keys(size: int, length: int, seed: int) -> list[str]:
     return list(map(key_name, random.Random(seed).choices(range(size), cum_weights=cumulative_weights(size), k=length)))
 
 
-def fill_cache(store: Store, *, size: int, value_bytes: int, ttl: int | None, warm_up_reads: int) -> None:
+def fill_cache(
+    store: Store, *, size: int, value_bytes: int, ttl: int | None, warm_up_reads: int, is_django: bool = False
+) -> None:
     """Write all keys, and then read some, like a process that has been running for a while."""
+    if is_django:
+        store = DjangoStore(store)
     store.fill(map(key_name, range(size)), ttl, os.urandom(value_bytes))
     if store.get(key_name(0)) is None:
         raise RuntimeError(f"{store.location} has evicted keys, so the cache is smaller than the benchmark says")
@@ -62,6 +66,11 @@ def prepare_get_many(store: Store, *, size: int, calls: int, seed: int, batch_si
     """Draw `batch_size` keys at a time, and read the distinct keys with one call."""
     drawn = batches(zipf_keys(size, calls * batch_size, seed), batch_size)
     return partial(time_threads, [[(partial(store.get_many, list(dict.fromkeys(keys))), True) for keys in drawn]], inf)
+
+
+def prepare_django_get_many(store: Store, **arguments: int) -> Workload:
+    """Do the same as `prepare_get_many`, through the store's backend for Django's cache."""
+    return prepare_get_many(DjangoStore(store), **arguments)
 
 
 def prepare_function_calls(store: Store, *, calls: int, seed: int, cached_count: int = 0) -> Workload:

@@ -158,6 +158,7 @@ WORKLOADS: dict[str, Callable[..., Workload]] = {
     "locks": prepare_locks,
     "gets": cache_workloads.prepare_gets,
     "get_many": cache_workloads.prepare_get_many,
+    "Django's get_many": cache_workloads.prepare_django_get_many,
     "puts": cache_workloads.prepare_puts,
     "function calls": cache_workloads.prepare_function_calls,
     "takeover": cache_workloads.prepare_takeover,

@@ -154,6 +154,11 @@ class CopycatCache(Store):
 
         return FunctionCache(self._copycat).memoize(ttl=RESULT_TTL_SECONDS)(price)
 
+    def create_django_cache(self) -> Any:
+        from copycat.django import Cache
+
+        return Cache(self.location, {"OPTIONS": {"DURABLE": self._is_durable, "LIMIT": CACHE_BYTES_MAX}})
+
 
 class RedisStore(Store):
     """A Redis server behind the Unix socket `location`."""
@@ -239,6 +244,20 @@ class DiskcacheStore(Store):
         cache = DjangoCache(f"{self.location}/django", {})
         self.resources.callback(cache.close)
         return cache
+
+
+class DjangoStore(Store):
+    """Another store's backend for Django's cache."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__(store.location)
+        self._cache = store.django_cache
+        self.get = self._cache.get
+        self.get_many = self._cache.get_many
+
+    def fill(self, keys: Iterable[str], ttl: float | None, value: bytes = VALUE) -> None:
+        for batch in batches(keys, min(BATCH_SIZE, BATCH_BYTES_MAX // len(value))):
+            self._cache.set_many(dict.fromkeys(batch, value), timeout=ttl)
 
 
 def batches(keys: Iterable[str], size: int = BATCH_SIZE) -> Iterator[list[str]]:

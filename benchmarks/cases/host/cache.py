@@ -56,6 +56,7 @@ class Contents:
     value_bytes: int = 100
     ttl: int | None = None
     warm_up_reads: int = 0
+    is_django: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,7 +109,7 @@ ROWS = (
         workload="get_many",
         calls=500,
         contents=SMALL_VALUES,
-        goals={MEAN_US: 1.3},
+        goals={MEAN_US: 1.2},
         arguments={"batch_size": 20},
     ),
     Row(
@@ -116,7 +117,15 @@ ROWS = (
         workload="get_many",
         calls=500,
         contents=LARGE_VALUES,
-        goals={MEAN_US: 2.0},
+        goals={MEAN_US: 1.0},
+        arguments={"batch_size": 20},
+    ),
+    Row(
+        name="Django's get_many of 20 × 10 KB among 6,000 keys",
+        workload="Django's get_many",
+        calls=500,
+        contents=replace(LARGE_VALUES, is_django=True),
+        goals={MEAN_US: 1.0},
         arguments={"batch_size": 20},
     ),
     expiring_puts(1000, {MEAN_US: 2.0}),
@@ -139,7 +148,7 @@ ROWS = (
         is_durable=True,
         arguments={"cached_count": 50},
     ),
-    Row(name="miss of a cached function", workload="function calls", calls=200, goals={MEAN_US: 2.0}, is_durable=True),
+    Row(name="miss of a cached function", workload="function calls", calls=200, goals={MEAN_US: 1.2}, is_durable=True),
 )
 COMPARISONS = (
     *((row.name, column, goal, row.peers) for row in ROWS for column, goal in row.goals.items()),
