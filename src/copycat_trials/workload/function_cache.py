@@ -17,7 +17,7 @@ from typing import Any
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLocks
-from copycat.coordination.wait_queue import LIST_REQUESTS
+from copycat.coordination.wait_queue import LIST_REQUESTS, RequestListing
 from copycat.handle import Copycat
 from copycat.testing.history import INVOKE, OK, History
 from copycat_trials.workload.work import (
@@ -131,11 +131,13 @@ class FunctionCacheWorkload(ResourceWorkload):
             return False
         locks = await client.get(path, DistributedLocks[str])
         deadline = self.environment.now + RELEASE_SECONDS_MAX
-        while (await locks.query(LIST_REQUESTS, 1))[0]:
-            if self.environment.now > deadline:
-                return True
+        while self.environment.now < deadline:
+            listing: RequestListing = await locks.query(LIST_REQUESTS, 1)
+            holder_count, *_ = listing
+            if not holder_count:
+                return False
             await asyncio.sleep(RETRY_SECONDS)
-        return False
+        return True
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
