@@ -19,7 +19,7 @@ from tests.canaries.rights import RIGHTS
 from tests.canaries.rising import RISING
 from tests.canaries.scans import SCANS
 from tests.canaries.sessions import SESSIONS
-from tests.canaries.sharing import SHARING
+from tests.canaries.sharing import FAST_PATHS, SHARING
 from tests.canaries.stalls import STALLS
 from tests.canaries.storage import STORAGE
 
@@ -44,6 +44,7 @@ CANARIES: tuple[Canary, ...] = (
     *COLLECTIONS,
     *LATER,
     *SHARING,
+    *FAST_PATHS,
     *INCREMENTAL,
 )
 
