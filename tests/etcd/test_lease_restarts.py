@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 TTL = 8
 RESTARTED_TTL = TTL + LEASE_RESTART_DELAY_MS / 1000
 OUTAGE_SECONDS = 2 * TTL
-EARLIER = Release.of(EtcdStore, level_max=Level.KEPT_LIFETIMES - 1)
+EARLIER = Release.of(EtcdStore, level_max=Level.RESTARTED_LEASES - 1)
 
 
 async def store_with_lease(cluster):

@@ -2,6 +2,7 @@
 
 from tests.fragments.rows import Tested
 
+CACHE = "tests/function_cache/test_guide.py"
 GUIDE = "tests/frameworks/test_celery_guide.py"
 CHORDS = (
     f"{GUIDE}::test_body_runs_once_if_the_only_worker_is_killed",
@@ -32,6 +33,14 @@ ROWS = [
         "use-celery#airflow-and-other-programs-without-the-import/1",
         "a program that never imports copycat.celery gets its result",
         (f"{GUIDE}::test_settings_for_airflow_reach_copycat_without_the_import",),
+    ),
+    Tested(
+        "cache-a-function/1",
+        "calls that miss together share one computation, and no result outlives its invalidation",
+        (
+            f"{CACHE}::test_calls_that_miss_together_share_one_computation_even_if_its_process_is_killed",
+            f"{CACHE}::test_result_from_before_an_invalidation_is_not_served_even_after_a_takeover",
+        ),
     ),
     Tested(
         "examples/with_celery.py",

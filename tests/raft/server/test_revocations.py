@@ -67,7 +67,7 @@ async def is_admitted(cluster, certificate):
         pytest.param(NEWEST_LEVEL, 1 << 158, list(WAYS_TO_NAME), id="random number"),
         # In these two cases, nothing distinguishes any other name from that of another certificate's owner.
         pytest.param(NEWEST_LEVEL, 0xA00, SIMILAR_WAYS, id="short number"),
-        pytest.param(Level.KEPT_LIFETIMES - 1, 1 << 158, EXACT_WAYS, id="level 33"),
+        pytest.param(Level.REVOKED_SERIALS - 1, 1 << 158, EXACT_WAYS, id="level 33"),
     ],
 )
 @virtual
@@ -115,7 +115,7 @@ async def test_revocation_under_another_name_survives_a_restart_from_a_snapshot(
 
 @virtual
 async def test_earlier_level_records_one_name_for_a_user_with_rights_and_lets_an_admin_revoke_itself():
-    async with ClusterOfUsers(1, level_max=Level.KEPT_LIFETIMES - 1) as cluster:
+    async with ClusterOfUsers(1, level_max=Level.REVOKED_SERIALS - 1) as cluster:
         admin = await cluster.user("admin")
         for user in ("orders", "boss"):
             await admin.access.grant(user, "", Right.ADMINISTER)

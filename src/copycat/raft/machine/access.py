@@ -592,7 +592,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         if others and self._has_level(Level.REVOCATIONS_KEPT):
             self.earlier_revoked_users_by_serial = {**self.earlier_revoked_users_by_serial, serial: others}
         self.revoked_user_by_serial = {**self.revoked_user_by_serial, serial: name}
-        covers_other_names = self._has_level(Level.KEPT_LIFETIMES)
+        covers_other_names = self._has_level(Level.REVOKED_SERIALS)
         if covers_other_names:
             self.serials_revoked_for_other_names = self.serials_revoked_for_other_names | {serial}
         self._evict_sessions(self.is_revoked)
