@@ -146,8 +146,9 @@ async def test_classes_and_timeout_are_kept(copycat_async):
         assert await copycat_async.exists("echo")
 
 def test_own_places_are_kept(copycat_blocking, tmp_path):
+    from conftest import EARLY
     with tempfile.TemporaryDirectory() as directory:
-        for target in [tmp_path / "data"], [f"copycat://{directory}"], []:
+        for target in [tmp_path / "data"], [f"copycat://{directory}"], [EARLY], []:
             with blocking.Supervisor(*target) as supervisor:
                 supervisor.opened(30).create("own", blocking.DistributedCounter)
     assert not copycat_blocking.exists("own")
@@ -189,6 +190,7 @@ class TestWiderFixtures:
 async def on_own_loop():
     async with copycat.Supervisor(REAL) as supervisor:
         yield supervisor
+        assert (await supervisor.opened(30)).state == "CONNECTED"  # after a test has paused it
 
 def test_nothing_is_left():
     assert not UNUSED.exists()
@@ -265,10 +267,13 @@ def test_plugins_use_the_copycat_of_the_test_and_then_their_own_again(tmp_path: 
 
 
 @pytest.mark.long
-def test_supervisors_use_the_copycat_of_the_test_unless_it_names_its_own_directory(tmp_path: Path) -> None:
+def test_supervisors_use_the_copycat_of_the_test_unless_it_names_its_own_directory(tmp_path, monkeypatch):
     port, other = free_ports(2)
     text = SUPERVISOR_TESTS.replace("PORT", str(port)).replace("OTHER", str(other))
     (project := tmp_path / "project").mkdir()
-    (project / "conftest.py").write_text(f"import tempfile\ntempfile.tempdir = {str(tmp_path)!r}", encoding="utf-8")
+    (other_root := tmp_path / "other").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    conftest = f"import tempfile\nEARLY = tempfile.mkdtemp()\ntempfile.tempdir = {str(other_root)!r}"
+    (project / "conftest.py").write_text(conftest, encoding="utf-8")
 
     assert "16 passed" in run_pytest(project, text, "-p", "pytest_asyncio.plugin", "-o", "asyncio_mode=auto")
