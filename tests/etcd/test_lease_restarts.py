@@ -46,9 +46,9 @@ def followers(cluster):
     return [name for name in cluster.nodes if name != cluster.leader()]
 
 
-async def stop_for_a_while(cluster, *names, power=False):
+async def stop_for_a_while(cluster, *names, power=False, seconds=OUTAGE_SECONDS):
     cluster.crash(*names, power=power)
-    await asyncio.sleep(OUTAGE_SECONDS)
+    await asyncio.sleep(seconds)
     cluster.start(*names)
 
 
@@ -96,6 +96,51 @@ def test_lease_lasts_its_whole_ttl_after_an_election_and_then_expires(members, f
         assert (await store.leases()).ids == ()
 
     simulate(scenario, members, resources=[EtcdStore])
+
+
+async def replace_leader(cluster):
+    """Restart the leader gracefully, as gunicorn does with the worker that serves a shared directory."""
+    leader = cluster.leader()
+    cluster.stop(leader)
+    await asyncio.sleep(0.5)
+    cluster.crash(leader)
+    cluster.start(leader)
+    await cluster.elected()
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_frequent_elections_do_not_keep_the_lease_of_a_dead_holder(members):
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        for _ in range(TTL):
+            await replace_leader(cluster)
+            await asyncio.sleep(1.5)
+        assert (await store.leases()).ids == ()
+
+    simulate(scenario, members, resources=[EtcdStore])
+
+
+@pytest.mark.parametrize("seconds", [2, TTL, OUTAGE_SECONDS])
+def test_each_outage_restarts_a_lease_that_was_not_renewed_since_the_previous_outage(seconds):
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await lose_followers(cluster)
+        await cluster.elected()
+        await stop_for_a_while(cluster, *followers(cluster), seconds=seconds)
+        assert TTL < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
+
+    simulate(scenario, resources=[EtcdStore])
+
+
+def test_restarted_lease_does_not_count_downtime():
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await lose_power(cluster)
+        await cluster.elected()
+        await lose_power(cluster)
+        assert TTL - 1 < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
+
+    simulate(scenario, 1, resources=[EtcdStore])
 
 
 @pytest.mark.parametrize("earlier_members", ["c", "abc"])
