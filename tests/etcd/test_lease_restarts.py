@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 import pytest
 
 from copycat.etcd import Etcd
-from copycat.etcd.machine import LEASE_RESTART_DELAY_MS
+from copycat.etcd.machine import LEASE_RESTART_DELAY_MS, EtcdMachine
 from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.etcd.store import EtcdStore
 from copycat.raft.protocol.levels import Level
@@ -128,6 +128,28 @@ def test_each_outage_restarts_a_lease_that_was_not_renewed_since_the_previous_ou
         await cluster.elected()
         await stop_for_a_while(cluster, *followers(cluster), seconds=seconds)
         assert TTL < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
+
+    simulate(scenario, resources=[EtcdStore])
+
+
+def test_members_that_restore_a_snapshot_agree_with_members_that_replay_the_log():
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await lose_power(cluster)
+        for _ in range(TTL):
+            await cluster.level()
+            await cluster.nodes["a"].host.start(cluster.nodes["a"].server.take_snapshot())
+            await stop_for_a_while(cluster, "a", seconds=0.2)
+            await cluster.level()
+            await replace_leader(cluster)
+            await cluster.level()
+            machines = [
+                host.machine for node in cluster.nodes.values() for host in node.server.driver.executor.hosts.values()
+            ]
+            states = [list(each.snapshot()) for each in machines if isinstance(each, EtcdMachine)]
+            assert states == [states[0]] * 3
+            await asyncio.sleep(1)
+        assert (await store.leases()).ids == ()
 
     simulate(scenario, resources=[EtcdStore])
 
