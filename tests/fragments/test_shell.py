@@ -149,4 +149,4 @@ def test_without_a_majority_the_stale_read_works_and_the_write_reports_no_answer
     written = hosts.run(f"{REFUSAL}echo continued", COPYCAT_TIMEOUT="2")
 
     assert (read.stdout, "may be missing" in read.stderr) == (f"{value}\n", True)
-    assert (written.returncode, written.stdout) == (1, "no answer: read the value before you try again\n")
+    assert (written.returncode, written.stdout) == (1, "no answer: the write may still take effect\n")

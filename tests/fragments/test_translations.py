@@ -360,7 +360,7 @@ async def test_update_creates_no_key_as_in_etcd(one, other, etcd):
 
 
 def versioned_update():
-    return code_for("ModRevision").replace("…", "version").replace("users.entry(key).version", "version")
+    return code_for("ModRevision").replace("…", "version").replace("entry.version", "version")
 
 
 @pytest.mark.parametrize("update", [lambda: on_ann(code_for("ignore_lease")), versioned_update], ids=["set", "version"])
