@@ -9,7 +9,8 @@ and the workers together spend on a task. `gevent` prints how long 20 greenlets 
 Their figures are medians of the rounds.
 
 `chords` takes six minutes. It prints the delay between the end of a header and the start of its body, alone and beside
-300 waiting chords, and the CPU time of those chords once they are five minutes old.
+300 waiting chords, and the CPU time of those chords once they are five minutes old. The waiting chords are sent at
+once, so a body can wait behind a burst of their polls. The delay is measured both during and between the bursts.
 
 Redis keeps its data only in memory. The program needs Celery, gevent, psutil and Redis.
 """
@@ -41,7 +42,9 @@ STEADY_CASES: Final = {"1": (1, 1), "8, one in use": (8, 1), "8, all in use": (8
 """The number of queues that the workers consume, and the number that receive tasks."""
 WAITING_CHORDS: Final = 300
 POLL_PERIOD_SECONDS: Final = 300
-"""The time between the polls of an old chord. Earlier polls come at the ages of 10, 30, 70, 150 and 310 seconds."""
+"""The time between the polls of an old chord. Earlier polls come at the ages of 10, 20, 40, 80, 160 and 320 seconds."""
+BETWEEN_POLLS_SECONDS: Final = 110
+"""An age at which the waiting chords have had their fourth poll, and the fifth is far."""
 WINDOW_SECONDS: Final = 50
 
 
@@ -189,14 +192,14 @@ def compare_gevent(checkouts: dict[str, Path | None], options: argparse.Namespac
 
 
 def measure_body_delays(systems: list[System], seconds: float) -> list[str]:
-    """Run one chord after another on the systems in turn. Return the median and the 90th percentile of each system."""
+    """Run one chord after another on the systems in turn. Return each system's median, 90th percentile and maximum."""
     deadline = time.monotonic() + seconds
     rounds: list[list[float]] = []
     while time.monotonic() < deadline or len(rounds) < 2:
         rounds.append([system.measure_body_delay() for system in systems])
         time.sleep(0.2)
     return [
-        f"{median(delays):.1f} ms ({quantiles(delays, n=10, method='inclusive')[-1]:.1f})"
+        f"{median(delays):.1f} ms ({quantiles(delays, n=10, method='inclusive')[-1]:.1f}, {max(delays):.1f})"
         for delays in zip(*rounds, strict=True)
     ]
 
@@ -222,11 +225,13 @@ def compare_chords(checkouts: dict[str, Path | None], options: argparse.Namespac
             system.start()
             system.start_workers(1, f"--concurrency={options.concurrency}")
         measure_body_delays(systems, 2)  # creates the handles, and warms up every process
-        show("Delay of a body: median (90th percentile)", measure_body_delays(systems, 10))
+        show("Delay of a body: median (90th percentile, maximum)", measure_body_delays(systems, 10))
         began = time.monotonic()
         for system in systems:
             system.send_chords(WAITING_CHORDS, "unserved")
         show(f"The same, in the first 40 s beside {WAITING_CHORDS} waiting chords", measure_body_delays(systems, 40))
+        time.sleep(max(0, began + BETWEEN_POLLS_SECONDS - time.monotonic()))
+        show("The same, between two bursts of their polls", measure_body_delays(systems, 20))
         # The polls come in bursts. The second window has one burst, whose cost is spread over the period.
         before = measure_window(systems, began + POLL_PERIOD_SECONDS - WINDOW_SECONDS)
         after = measure_window(systems, began + POLL_PERIOD_SECONDS)
