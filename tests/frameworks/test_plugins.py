@@ -24,7 +24,7 @@ FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")
 OF_FRAMEWORKS = {
     *("_callbacks", "_parent_pid", "_consume_from", "_reload_current_worker", "_ready", "_pending_operations"),
-    *("_cache", "_maybe_set_cache", "_maybe_reraise_parent_error"),
+    *("_cache", "_maybe_set_cache", "_maybe_reraise_parent_error", "_failed_join_report"),
 }
 """Private names of Celery, kombu and billiard, which offer no others."""
 LARGE = "x" * (1 << 20)

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from celery import Celery, Task
 from celery.app.task import Context
-from celery.canvas import Signature, maybe_signature, maybe_unroll_group
+from celery.canvas import Signature, chain, maybe_signature, maybe_unroll_group
 from celery.utils.functional import maybe_list
 
 _WRAPPER_FLAG: Final = "copycat_keeps_task_id"
@@ -36,7 +36,7 @@ def wrap_replace(backend_class: type) -> None:
             return original(self, sig)
         # Celery would link the callbacks to the last step. Before 5.7, that fails if the step is a chord.
         callbacks = request.callbacks
-        accumulate = self.app.tasks["celery.accumulate"].s(index=0)
+        accumulate = self.app.tasks["celery.accumulate"].s(index=0).set(**_route_of(self))
         own_callbacks = sig.options.pop("link", None) if sig.subtask_type == "chain" else None
         for callback in (*maybe_list(own_callbacks or []), *maybe_list(callbacks or [])):
             accumulate.link(callback)
@@ -48,6 +48,12 @@ def wrap_replace(backend_class: type) -> None:
 
     setattr(replace, _WRAPPER_FLAG, True)
     Task.replace = replace
+
+
+def _route_of(task: Task) -> dict[str, Any]:
+    """Return the options that send a message to the queue of the running task. The default queue may have no worker."""
+    options = task.signature_from_request().options
+    return {name: options[name] for name in ("queue", "exchange", "routing_key", "priority") if name in options}
 
 
 def _can_take_id(signature: Signature, task_id: str) -> bool:
@@ -65,6 +71,9 @@ def _append_step(signature: Signature, step: Signature) -> Signature:
     if signature.subtask_type == "chain" and signature.tasks:
         *earlier, last = signature.tasks
         signature.tasks = [*earlier, _append_step(maybe_signature(last, app=signature.app), step)]
+    elif signature.subtask_type == "chord" and signature.body.subtask_type == "group":
+        # If the header fails, Celery calls the error callbacks of a body that is a chain, but not those of a chord.
+        signature.body = chain([signature.body | step], app=signature.app)
     elif signature.subtask_type == "chord":
         signature.body = _append_step(signature.body, step)
     else:
