@@ -196,7 +196,7 @@ def _describe_level_wait(members: Mapping[str, StatusView]) -> str:
     if len(members) == 1:
         return text
     if member := leader["level_wait_reset_by"]:
-        return f"{text}, since {member} started with other code or after a crash"
+        return f"{text}, since {member} joined, or started with other code or after a crash"
     return f"{text}, since the members changed"
 
 

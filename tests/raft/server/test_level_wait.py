@@ -103,9 +103,20 @@ async def test_crash_or_rollback_resets_the_wait_on_all_members_and_status_says_
 
         assert (waits(cluster), version(cluster)) == ({(10, "b")}, 1)
         assert format_feature_level_lines({name: cluster.status(name).as_dict() for name in "abc"}) == [
-            "level 1 of test.till, and 2 is possible: it has waited 10 of 20 s (level-after), since b started with "
-            "other code or after a crash"
+            "level 1 of test.till, and 2 is possible: it has waited 10 of 20 s (level-after), since b joined, or "
+            "started with other code or after a crash"
         ]
+
+
+@pytest.mark.parametrize("name", "ab")
+@virtual
+async def test_status_names_the_member_whose_orderly_restart_has_changed_the_common_levels(name):
+    async with waiting(15) as cluster:
+        await cluster.stop(name)
+        await cluster.start(name, machine=NextTill, level_max=33)
+        await asyncio.sleep(5)
+
+        assert waits(cluster) == {(5, name)}
 
 
 @virtual

@@ -25,8 +25,8 @@ class LevelWait:
 
     Attributes:
         required_ms: This member's `level_after`.
-        reset_by: The member whose start has last reset the sum, by having other code or by following a crash. It is
-            empty if a change of the membership has.
+        reset_by: The member whose start has last reset the sum, by joining, by having other code or by following a
+            crash. It is empty if another change of the membership has.
     """
 
     def __init__(
@@ -43,6 +43,7 @@ class LevelWait:
         self._now_ms = now_ms
         self._common_digest, self._sum_ms, self.reset_by = stored or (0, 0, identity.member.id)
         self._member_ids = identity.ids
+        self._heard_from = set[str]()
         self._counted_until_ms: int | None = None  # None while the time does not count
 
     @property
@@ -86,12 +87,17 @@ class LevelWait:
         """Lower the sum to the sender's. Call this before the identity learns the sender's start from `hello`."""
         sender = hello.member_id
         earlier_ms = self.sum_ms
+        earlier_digest = self._common_digest
         self.update()
         peer_ms, reset_by = hello.level_wait or (0, sender)
         has_restarted = self._identity.starts.get(sender) != hello.lives.get(sender)
         if peer_ms < earlier_ms or (has_restarted and (peer_ms, reset_by) == (0, sender)):
             self._sum_ms = min(self._sum_ms, peer_ms)
             self.reset_by = reset_by
+        # After an orderly restart with other code, the sender still reports its stored sum, and who had reset that.
+        if has_restarted and sender in self._heard_from and self._common_digest != earlier_digest:
+            self.reset_by = sender
+        self._heard_from.add(sender)
 
     def report(self) -> tuple[int, str] | None:
         """Return the value for `Hello.level_wait`."""
