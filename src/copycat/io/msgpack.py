@@ -199,6 +199,8 @@ def array_length(data: bytes, start: int = 0) -> int:
 
 def tuple_length(data: bytes) -> int:
     """Return the length of an encoded tuple without decoding it, or -1 for other data."""
+    if len(data) > 3 and data[0] == 0xC7 and data[2] == TUPLE and 0x90 <= data[3] <= 0x9F:  # most calls' arguments
+        return data[3] - 0x90
     start, _, code = parse_extension_header(data)
     return array_length(data, start) if code == TUPLE else -1
 

@@ -52,7 +52,7 @@ class Count(Query[int], id=4):
     pass
 
 
-def release(*commands, since_2=(), **head):
+def release(*commands, until_2=(), since_2=(), **head):
     """Return a class that stores the text of each call of `commands`, with its author."""
 
     class Board(StateMachine, name="test.board", **head):
@@ -65,6 +65,8 @@ def release(*commands, since_2=(), **head):
             executor.register(Notes, lambda commit, query: self.notes)
             for each in commands:
                 executor.register(each, self.store)
+            for each in until_2:
+                executor.register(each, self.store, until=2)
             for each in since_2:
                 executor.register(each, self.store if issubclass(each, Command) else lambda *_: 0, since=2)
 
@@ -399,3 +401,32 @@ async def test_messages_of_a_bare_server_do_not_advise_pickle(caplog):
 
     assert "Account" in str(error)
     assert "pickle=True" not in f"{error}{caplog.text}"
+
+
+def note_with(default):
+    cls = make_dataclass("Note", [("text", str), ("author", object, default)], bases=(Command,))
+    cls.operation_id = 1
+    return cls
+
+
+@both_kinds
+@pytest.mark.parametrize("leader", ["a", "b"])
+@virtual
+async def test_members_and_replays_with_another_default_apply_the_value_of_the_call(is_bare, leader):
+    async with Deployment(is_bare, release(Note)) as deployment:
+        await deployment.deploy_without_c(release(note_with(" on a")))
+        await deployment.deploy("b", release(note_with(" on b")))
+        await deployment.lead(leader)
+        await deployment.submit(note_with(" on a")("sent"))
+        await deployment.deploy("c", release(note_with(" on c")))
+        await deployment.assert_all_have(["sent on a"])
+
+
+@both_kinds
+@virtual
+async def test_deployment_that_drops_an_earlier_version_refuses_no_field_that_all_members_have(is_bare):
+    both = release(until_2=[Note], since_2=[SignedNote], version=2, upgrades=1)
+    async with Deployment(is_bare, both) as deployment:
+        await deployment.deploy("a", release(SignedNote, version=2, upgrades=1))
+        await deployment.submit(SignedNote("signed", " by ann"))
+        await deployment.assert_all_have(["signed by ann"])

@@ -2,10 +2,10 @@
 
 Every member refuses a call whose command, or whose number of arguments, the log does not list. But a client always
 sends all fields, so a new field would stop every call of its command until the deployment ends. Members therefore also
-announce a digest of each default value. The leader removes trailing arguments that not all members accept, if they have
-an announced default. The members that have those fields then fill in the same values.
+announce a digest of each default value. The leader accepts trailing arguments that not all members have, if they have
+an announced default. It removes them from the call of a method. For a `Command` class, it marks them with `DEFAULTED`.
 
-Source: protocol §4.3.
+Source: protocol §7.2.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -92,13 +92,13 @@ def find_announcement(host: "MachineHost", *, has_method_defaults: bool = False)
         }
     field_counts = set[Capability]()
     defaults = set[int]()
-    classes = [(each.operation_id, since, *_fields_of(each)) for each, since in host.user_state.command_classes]
-    # The counts of an id apply to all versions. So one version announces them, and all its classes must have counts.
-    uncounted = {number for number, _, counts, _ in classes if not counts}
-    for number, since, counts, values in classes:
+    classes = [(each.operation_id, *_fields_of(each)) for each in host.user_state.command_classes]
+    # The counts of an id apply to all versions. So they are announced for version 0, and all its classes need counts.
+    uncounted = {number for number, counts, _ in classes if not counts}
+    for number, counts, values in classes:
         if number in uncounted:
             continue
-        field_counts |= {argument_count_capability(name, since, str(number), number, each) for each in counts}
+        field_counts |= {argument_count_capability(name, 0, str(number), number, each) for each in counts}
         defaults.update(_digests(host._codec, name, number, ((place, value, Any) for place, value in values.items())))
     for method in methods if has_method_defaults else ():
         if method.kind is not Query:
@@ -116,7 +116,7 @@ def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, de
     """Return the arguments of a call without those that not all members accept, if each of those has its default."""
     name = host.machine.type_name
     counts = host._context.argument_counts.get(name, {}).get(operation_id)
-    if not counts or 0 <= host._codec._tuple_length(data) <= max(counts):
+    if not counts or (count := host._codec._tuple_length(data)) in counts or 0 <= count <= max(counts):
         return data
     kept = max(counts)
     exact = host._codec._exact(())
@@ -136,8 +136,11 @@ def _fields_of(operation: type) -> tuple[range, dict[int, Any]]:
     """
     if not isinstance(operation.__init__, FunctionType):  # type: ignore[misc]  # it is not called
         return range(0), {}
-    # A decorator may pass other arguments than it receives.
-    parameters = signature(operation, follow_wrapped=False).parameters.values()
+    try:
+        # A decorator may pass other arguments than it receives.
+        parameters = signature(operation, follow_wrapped=False).parameters.values()
+    except NameError:  # from Python 3.14 on, for an annotation that only type checkers can resolve
+        return range(0), {}
     if any(each.kind is each.VAR_POSITIONAL for each in parameters):
         return range(0), {}
     positional = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
