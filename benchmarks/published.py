@@ -37,7 +37,6 @@ class PublishedRun:
 RUNS = (
     # The figures of the README and of docs/reference/performance.md come first.
     PublishedRun("peers", "--rounds 3 --seconds 2", 5.0),  # in shorter runs, ZooKeeper's JVM has little time to warm up
-    PublishedRun("commands", "--rounds 3 --seconds 1", 2.25),
     PublishedRun("machines", "--rounds 3", 6.5),
     PublishedRun("locks", "--rounds 3 --seconds 1", 0.75),
     PublishedRun("failover", "--rounds 1", 2.25),  # a round has 20 failovers for each row
@@ -46,7 +45,8 @@ RUNS = (
     PublishedRun("cache", "--rounds 3", 2.25),
     PublishedRun("calls", "--rounds 5", 3.0),
     PublishedRun("takeover", "--rounds 3", 1.0),
-    # This one is shown only in benchmarks/results/README.md.
+    # These are shown only in benchmarks/results/README.md.
+    PublishedRun("commands", "--rounds 3 --seconds 1", 2.25),
     PublishedRun("gateway", "--rounds 3 --seconds 1", 3.0),
 )
 

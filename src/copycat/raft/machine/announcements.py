@@ -10,8 +10,6 @@ Source: protocol §7.2.
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import MISSING, fields, is_dataclass
-from decimal import Decimal
 from hashlib import blake2b
 from inspect import signature
 from types import FunctionType, GenericAlias
@@ -30,8 +28,6 @@ ANNOUNCED_BYTES_MAX: Final = 40_000
 
 DEFAULTS_MAX: Final = 1000
 """The most defaults that a member announces. Each takes nine bytes."""
-
-_CONSTANT_CLASSES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, Decimal)
 
 
 class Announcement(NamedTuple):
@@ -150,24 +146,10 @@ def _fields_of(operation: type) -> tuple[range, dict[int, Any]]:
         field = getattr(operation, "__dataclass_fields__", {}).get(parameter.name)
         if not callable(factory := getattr(field, "default_factory", None)):
             defaults[place] = parameter.default
-        elif _is_constant(factory):
+        elif isinstance(factory, type | FunctionType):  # if its value varies, calls with the field only wait
             with suppress(Exception):  # it would fail for every caller who omits the field, too
                 defaults[place] = factory()
     return range(len(positional) - len(optional), len(positional) + 1), defaults
-
-
-def _is_constant(factory: object) -> bool:
-    """Return whether a default factory always returns the same value, as `list` does, but `date.today` does not."""
-    if isinstance(factory, FunctionType):
-        code = factory.__code__
-        known = {each.__name__: each for each in _CONSTANT_CLASSES} | factory.__globals__
-        used = map(known.get, code.co_names)
-        return not code.co_freevars and all(isinstance(each, type) and _is_constant(each) for each in used)
-    if not isinstance(factory, type):
-        return False
-    if is_dataclass(factory) and not hasattr(factory, "__post_init__"):
-        return all(each.default_factory is MISSING or _is_constant(each.default_factory) for each in fields(factory))
-    return factory in _CONSTANT_CLASSES
 
 
 def _defaults_of(method: Method) -> Iterator[tuple[int, Any, TypeHint]]:
