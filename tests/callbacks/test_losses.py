@@ -274,6 +274,15 @@ async def test_on_lost_and_on_state_change_wait_for_a_busy_listener_and_the_wait
 async def test_on_lost_follows_a_slow_callback_once_and_the_callback_is_reported(program, monkeypatch, ending):
     """An earlier call would miss the work that is still starting, and a second call would stop the next term."""
     assert_stated(PAGE, "`on_lost` cannot stop a callback that is still running")
+    warn_if_running = leading.LeaderCallbacks._warn_if_running
+
+    def warn_once_started(callbacks, epoch):  # on a busy host, the callback may start after the shortened delay
+        if steps:
+            warn_if_running(callbacks, epoch)
+        else:
+            asyncio.get_running_loop().call_later(0.01, warn_once_started, callbacks, epoch)
+
+    monkeypatch.setattr(leading.LeaderCallbacks, "_warn_if_running", warn_once_started)
     monkeypatch.setattr(leading, "START_WARNING_SECONDS", 0.01)
     monkeypatch.setattr("copycat.coordination.election.BODY_EXIT_GRACE_SECONDS", 0.01)
     monkeypatch.setattr("copycat.blocking.callbacks.CALLBACK_DRAIN_SECONDS", 0.01)

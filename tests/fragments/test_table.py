@@ -88,6 +88,7 @@ def test_fragment_keeps_its_invariant_beside_other_clients(key):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(145)  # about two faults for each fragment
 @pytest.mark.parametrize(("key", "fault"), CELLS)
 def test_fragment_keeps_its_invariant_under_fault(key, fault):
     inject_at_steps(key, FRAGMENTS[key].text, fault, STEPS_IN_CI)
@@ -100,6 +101,7 @@ def test_fragment_keeps_its_invariant_under_fault_at_many_steps(key, fault):
 
 
 @pytest.mark.long
+@pytest.mark.nightly_after(6)
 @pytest.mark.parametrize(("key", "text", "fault"), WRONG)
 def test_wrong_fragment_breaks_the_invariant(key, text, fault):
     with pytest.raises(AssertionError):

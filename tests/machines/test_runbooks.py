@@ -11,7 +11,9 @@ from copycat.testing.simulator.releases import Release
 from tests.deploy.drill import Runbook
 from tests.machines.generator import loaded
 
-HEADINGS = HALTING, UNSAFE = "A command halts members", "unsafe_state"
+HALTING, UNSAFE = "A command halts members", "unsafe_state"
+EDITED, EARLIER = "Undo an edited command", "Return to the earlier version"
+HEADINGS = HALTING, UNSAFE, EDITED, EARLIER
 
 FOLDERS = """
 from dataclasses import dataclass
@@ -112,4 +114,85 @@ def test_status_names_unsafe_state_until_the_class_is_corrected():
 
     with folders(decorator="") as first, folders() as corrected:
         simulate(scenario, resources=[first.Folders])
+    assert runbook.steps == []
+
+
+TILL = """
+from copycat.resource import StateMachine, command, query
+
+class Till(StateMachine{options}):
+    total: int = 0
+
+    @command
+    def pay(self, amount: int{parameter}) -> None:
+        self.total += {added}
+
+    @query
+    def sum(self) -> int:
+        return self.total
+"""
+
+
+def till(added="amount", parameter="", options=""):
+    return loaded(TILL.format(added=added, parameter=parameter, options=options))
+
+
+@pytest.mark.slow
+def test_kill_and_the_earlier_code_undo_an_edited_command():
+    runbook = Runbook(EDITED)
+
+    async def scenario(cluster):
+        handle = await (await cluster.client()).create("till", first.Till)
+        await handle.pay(1)
+        cluster.releases.latest = Release.of(edited.Till)
+        cluster.crash(*"abc")
+        cluster.start(*"abc")
+        await handle.pay(10)
+        assert await handle.sum() == 22
+
+        runbook.follow("Install the earlier code")
+        cluster.releases.latest = Release.of(first.Till)
+        runbook.follow("with SIGKILL")
+        cluster.crash(*"abc")
+        runbook.follow("Start them")
+        cluster.start(*"abc")
+        assert await handle.sum() == 11
+        await cluster.level()
+
+    with till() as first, till("2 * amount") as edited:
+        simulate(scenario, resources=[first.Till])
+    runbook.follow("After the snapshot")  # this paragraph is for another case, and leads to other runbooks
+    assert runbook.steps == []
+
+
+@pytest.mark.slow
+def test_members_return_to_the_earlier_version_with_every_acknowledged_write():
+    runbook = Runbook(EARLIER)
+
+    async def deploy(cluster, release):
+        for name in "abc":
+            cluster.stop(name)
+            await asyncio.sleep(2)
+            cluster.releases.upgrade(name, Release.of(release.Till))
+            await cluster.elected()
+            await asyncio.sleep(2)
+
+    async def scenario(cluster):
+        await (await (await cluster.client()).create("till", first.Till)).pay(1)
+        await deploy(cluster, second)
+        new_program = await cluster.client()
+        await (await new_program.get("till", second.Till)).pay(10, tip=0)
+
+        runbook.follow("Take the calling programs back")
+        await new_program.close()
+        handle = await (await cluster.client()).get("till", first.Till)
+        runbook.follow("One at a time, shut each member down gracefully")
+        await deploy(cluster, first)
+        runbook.pass_over("If the new code has computed wrong")
+        await handle.pay(100)
+        assert await handle.sum() == 111
+        await cluster.level()
+
+    with till() as first, till("amount + tip", ", tip: int = 0", ", version=2, upgrades=1") as second:
+        simulate(scenario, resources=[first.Till])
     assert runbook.steps == []
