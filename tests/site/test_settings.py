@@ -18,7 +18,7 @@ def test_default_that_follows_a_semicolon_is_kept() -> None:
 
 
 def test_setting_without_a_group_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(GROUPS, "Security")
+    monkeypatch.setitem(GROUPS, "Security", "")
 
     with pytest.raises(LookupError, match=r"add .*tls_optional.* to GROUPS"):
         render_page()
