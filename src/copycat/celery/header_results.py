@@ -67,7 +67,7 @@ def _can_take_id(signature: Signature, task_id: str) -> bool:
 
 
 def _append_step(signature: Signature, step: Signature) -> Signature:
-    """Append a step to the innermost end of a signature. `|` on the whole signature could drop its options."""
+    """Append a step after the last task of a nested signature. `|` on the whole signature could drop its options."""
     if signature.subtask_type == "chain" and signature.tasks:
         *earlier, last = signature.tasks
         signature.tasks = [*earlier, _append_step(maybe_signature(last, app=signature.app), step)]

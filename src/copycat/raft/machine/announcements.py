@@ -109,7 +109,7 @@ def default_digest(type_name: str, operation_id: int, position: int, encoded: by
 
 
 def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, defaults: Collection[int]) -> bytes:
-    """Return the arguments of a call without those that not all members accept, if each of those has its default."""
+    """Return a call's arguments without the trailing ones that some member lacks, if they all have their defaults."""
     name = host.machine.type_name
     counts = host._context.argument_counts.get(name, {}).get(operation_id)
     if not counts or (count := host._codec._tuple_length(data)) in counts or 0 <= count <= max(counts):
