@@ -133,7 +133,6 @@ async def test_closing_waits_one_second_for_on_lost_and_then_warns_and_lets_it_c
     assert steps == ["elected", "saved"]
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("iterations", range(6))
 @in_apis(ASYNCIO)
 async def test_closing_calls_on_lost_only_if_the_async_callback_has_begun(program, iterations):
