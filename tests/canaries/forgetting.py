@@ -25,7 +25,7 @@ FORGETTING = (
     ),
     Canary(
         name="A leader that stood still says alone that a session has ended",
-        module="copycat.raft.server.admission",
+        module="copycat.raft.server.requests.admission",
         before="self._after_leadership_confirmed(origin, partial(_send_session_ended, origin, session_id))",
         after="_send_session_ended(origin, session_id)",
         danger="a client gives up a session that a later leader has let in, and everything that it holds",

@@ -22,7 +22,7 @@ INCREMENTAL = (
     ),
     Canary(
         name="A quota refuses a batch by its estimate",
-        module="copycat.raft.server.usage",
+        module="copycat.raft.server.requests.usage",
         before="if self.counted + amount > limit and self._is_valid_for(ticket, now_ms):",
         after="if True:",
         danger="a team that only overwrites its entries is refused",

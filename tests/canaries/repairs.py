@@ -23,7 +23,7 @@ REPAIRS = (
     ),
     Canary(
         name="A state check ignores the lineages",
-        module="copycat.raft.server.state_checks",
+        module="copycat.raft.server.checks.state_checks",
         before="if self._may_compare_lineages(known, reports, verdict):",
         after="if False:",
         danger="members keep different plain objects after a deployment",
@@ -32,7 +32,7 @@ REPAIRS = (
     ),
     Canary(
         name="A leader that needs a repair after a transaction evicts no session",
-        module="copycat.raft.server.outcome_recorder",
+        module="copycat.raft.server.requests.outcome_recorder",
         before="sessions = [each.id for each in executor.sessions if self._uses_affected_resource(each.id)]",
         after="pass",
         danger="a worker waits forever for a job that it already holds",

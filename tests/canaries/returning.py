@@ -136,7 +136,7 @@ RETURNING = (
     ),
     Canary(
         name="A member that is asked alone says that it is up to date",
-        module="copycat.raft.server.reads",
+        module="copycat.raft.server.requests.reads",
         before="if self._is_current():",
         after="if True:",
         danger="people take what they see for the state of the cluster, and decide by it",

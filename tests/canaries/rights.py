@@ -44,7 +44,7 @@ RIGHTS = (
     ),
     Canary(
         name="What is on its way into the state does not count against a quota",
-        module="copycat.raft.server.usage",
+        module="copycat.raft.server.requests.usage",
         before="self._uncounted_amount += amount",
         after="",
         danger="a team that calls quickly gets more than its quota",

@@ -23,7 +23,7 @@ RISING = (
     ),
     Canary(
         name="Members without a vote are not asked whether levels may rise",
-        module="copycat.raft.server.identity",
+        module="copycat.raft.server.cluster.identity",
         before="others = [self.announced_levels.get(name) for name in self.ids if name != self.member.id]",
         after="others = [self.announced_levels.get(each.id) for each in self.voters if each.id != self.member.id]",
         danger="those that are yet to be upgraded halt",
@@ -40,7 +40,7 @@ RISING = (
     ),
     Canary(
         name="An orderly restart forgets the wait for a level",
-        module="copycat.raft.server.directory",
+        module="copycat.raft.server.storage.directory",
         before="self.stored_level_wait = metadata.level_wait or None",
         after="pass",
         danger="no version begins while a web server keeps replacing its workers",
@@ -49,7 +49,7 @@ RISING = (
     ),
     Canary(
         name="A crash resets the wait for a level only on the crashed member",
-        module="copycat.raft.server.level_wait",
+        module="copycat.raft.server.cluster.level_wait",
         before="self._sum_ms = min(self._sum_ms, peer_ms)",
         after="pass",
         danger="a release that keeps crashing loses its rollback",

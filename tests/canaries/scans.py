@@ -14,7 +14,7 @@ SCANS = (
     ),
     Canary(
         name="A scanning leader acknowledges a keep-alive before its commit",
-        module="copycat.raft.server.admission",
+        module="copycat.raft.server.requests.admission",
         before="while indices and indices[0] <= commit_index:",
         after="while indices:",
         danger="a client of a deposed leader keeps a lock that the next leader passes on",
@@ -23,7 +23,7 @@ SCANS = (
     ),
     Canary(
         name="A scanning leader forgets that it has proposed an expiry",
-        module="copycat.raft.server.admission",
+        module="copycat.raft.server.requests.admission",
         before="self._proposed_ends[session_id] = max(ack, self._proposed_ends.get(session_id, 0))",
         after="pass",
         danger="a client is told that its session lives, after the followers have passed its locks on",
@@ -32,7 +32,7 @@ SCANS = (
     ),
     Canary(
         name="A scanning leader forgets that a session is closing",
-        module="copycat.raft.server.admission",
+        module="copycat.raft.server.requests.admission",
         before="self._proposed_ends[session_id] = inf",
         after="pass",
         danger="a client is told that its session lives, after the followers have ended it",
@@ -41,7 +41,7 @@ SCANS = (
     ),
     Canary(
         name="A scanning leader acknowledges keep-alives early at any level",
-        module="copycat.raft.server.clients",
+        module="copycat.raft.server.requests.clients",
         before="if self.admission is None or not driver.executor.context.has_level(Level.EARLY_KEEP_ALIVES):",
         after="if self.admission is None:",
         danger="during an upgrade, the client of an overflowed session relies on its locks for the whole scan",

@@ -35,7 +35,7 @@ SHARING = (
     ),
     Canary(
         name="A holder goes on when its directory is no longer at its path",
-        module="copycat.raft.server.disk",
+        module="copycat.raft.server.storage.disk",
         before="self._on_directory_lost(error)",
         after="self.start()",
         danger="it grants and acknowledges what nobody else will ever see",

@@ -4,7 +4,7 @@ from tests.canaries.canary import Canary
 
 NO_RELAY = Canary(
     name="A leader sends no events for a stuck follower",
-    module="copycat.raft.server.event_relay",
+    module="copycat.raft.server.requests.event_relay",
     before="self.stuck_members = stuck",
     after="",
     danger="a program that embeds the follower wins a lock without learning of it, and all others wait behind it",
@@ -13,7 +13,7 @@ NO_RELAY = Canary(
 )
 NO_HAND_OVER = Canary(
     name="A leader without disk space stays the leader",
-    module="copycat.raft.server.room",
+    module="copycat.raft.server.storage.room",
     before="driver.post(LeadershipTransferRequested(successor))",
     after="",
     danger="one low disk stops the writes of all clients",

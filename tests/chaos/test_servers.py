@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from copycat.raft.server.disk import EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS
 from copycat_trials.chaos.servers import ChaosServers
 
 

@@ -107,7 +107,7 @@ def test_hour_long_plan_requires_a_minimum_number_of_backups() -> None:
     "line",
     [
         "CRITICAL copycat.raft.server.server: member a cannot go on: one snapshot is written at a time",
-        "ERROR copycat.raft.server.state_checks: the state of member b at index 9 is not the majority's: 'jobs'",
+        "ERROR copycat.raft.server.checks.state_checks: the state of member b at index 9 is not the majority's: 'jobs'",
         "ERROR copycat.raft.server.status: states differ at index 9, and more members must report",
     ],
 )

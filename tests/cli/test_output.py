@@ -15,7 +15,7 @@ import pytest
 
 from copycat.cli import output
 from copycat.cli.output import BackgroundWriter
-from copycat.raft.server.disk import EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS
 from tests import forked
 from tests.cli.support import COPYCAT, copycat, finish, one_member
 

@@ -8,7 +8,7 @@ import pytest
 from copycat import Storage
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.replica import CopycatReplica
 from tests.cli.support import copycat, one_member
 

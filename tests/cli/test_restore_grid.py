@@ -20,7 +20,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import CopycatError
 from copycat.io.serializer import Serializer
 from copycat.raft import RaftClient, RaftServer
-from copycat.raft.server.snapshots import SnapshotTaker
+from copycat.raft.server.storage.snapshots import SnapshotTaker
 from copycat.resource import command, query
 from copycat.testing.processes import free_ports
 

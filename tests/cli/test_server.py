@@ -20,7 +20,7 @@ from copycat.cli.command import EXIT_UNAVAILABLE, add_flags, resolve_settings
 from copycat.cli.server import OPTION_RANGES, SETTINGS, create_server, setting_from_option
 from copycat.io.storage.metadata import Metadata
 from copycat.io.storage.storage import Storage
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
 from copycat.util.options import Range
 from tests import forked

@@ -9,7 +9,7 @@ import pytest
 
 from copycat import Copycat
 from copycat.coordination import DistributedLock, DistributedQueue, HeldItem
-from copycat.coordination.drain import Drain
+from copycat.coordination.jobs.drain import Drain
 from copycat.testing import SimulatedCluster, simulate
 from copycat.util.tasks import HolderTracker
 

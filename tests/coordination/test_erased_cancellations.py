@@ -43,7 +43,7 @@ def test_cancelled_queue_worker_uses_up_no_attempt():
 
 
 def test_run_that_a_pause_interrupts_is_repeated(monkeypatch):
-    monkeypatch.setattr("copycat.coordination.stalls.StallDetector.has_caused_loss", lambda *_: True)
+    monkeypatch.setattr("copycat.coordination.jobs.stalls.StallDetector.has_caused_loss", lambda *_: True)
     runs = []
 
     def job(run):

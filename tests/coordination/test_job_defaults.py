@@ -21,7 +21,7 @@ import pytest
 import copycat
 from copycat import blocking
 from copycat.coordination import PeriodicRun
-from copycat.coordination.job_arguments import adapt_leader, adapt_periodic
+from copycat.coordination.jobs.arguments import adapt_leader, adapt_periodic
 from tests.coordination.test_job_threads import wait, work
 from tests.forked import Popen
 

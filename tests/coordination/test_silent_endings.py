@@ -11,7 +11,8 @@ from contextlib import suppress
 import pytest
 
 from copycat import blocking
-from copycat.coordination import DistributedLeaderElection, DistributedLocks, Retry, hold_all, job_threads
+from copycat.coordination import DistributedLeaderElection, DistributedLocks, Retry, hold_all
+from copycat.coordination.jobs import threads as job_threads
 from copycat.group import DistributedGroup
 from tests.blocking.test_finalizers import wait_until
 from tests.coordination.test_dropped_cancellations import lose_soon, run, start_worker

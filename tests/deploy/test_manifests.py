@@ -24,7 +24,7 @@ from copycat.cli.server import SETTINGS
 from copycat.io.transport.tls import Credentials
 from copycat.raft.inquiry import summary
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
 from tests.cli.support import COPYCAT, copycat, finish, wait_until

@@ -21,7 +21,7 @@ from copycat.raft.machine.failures import MissingCommandError
 from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
 from copycat.raft.protocol.operations import ACCEPTED
 from copycat.raft.protocol.wire import encode_operations
-from copycat.raft.server.verdicts import ForgedVerdictError
+from copycat.raft.server.requests.verdicts import ForgedVerdictError
 from copycat.resource import Command, EventStream, StateMachine, command, query
 from copycat.testing import StateMachineHarness, simulate
 from copycat.testing.simulator.releases import Release

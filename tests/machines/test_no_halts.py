@@ -23,7 +23,7 @@ from copycat.raft.machine.timers import normalize_times
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import ACCEPTED, BUILT, TypedOperations
 from copycat.raft.protocol.wire import decode_operations, encode_operations
-from copycat.raft.server.verdicts import add_verdicts
+from copycat.raft.server.requests.verdicts import add_verdicts
 from copycat.resource import StateMachine, command, query
 from copycat.testing import simulate
 from tests.machines.generator import loaded

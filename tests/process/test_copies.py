@@ -14,7 +14,7 @@ from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.message_wire import decode_message
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, free_ports
 from tests.process.support import QUICK, Numbers, ProcessCluster, client_of, started
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.raft.server.disk import EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS
 from tests.process.support import Numbers, ProcessCluster, client_of
 
 

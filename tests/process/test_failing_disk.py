@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import CommandTimeoutError
-from copycat.raft.server.disk import EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS
 from tests import forked
 from tests.cli.support import finish, first_line
 from tests.process.support import Numbers, ProcessCluster, client_at, client_of

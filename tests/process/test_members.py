@@ -11,7 +11,7 @@ import pytest
 
 from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
 from tests.process.support import ProcessCluster, running

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from copycat.collections import DistributedMap
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from tests.cli.support import copycat
 from tests.process.support import ProcessCluster, client_of, running
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from copycat.raft.server.disk import HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
 from tests.cli.support import copycat, finish, first_line, one_member, start
 from tests.process.support import ProcessCluster, running

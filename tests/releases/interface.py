@@ -231,7 +231,9 @@ def statuses() -> Iterator[tuple[str, Any]]:
     yield "exit status: wrong usage", say("status")[0]
     yield "exit status: failed", say("inspect", "nowhere")[0]
     yield "exit status: interrupted", import_module("copycat.cli.main").INTERRUPTED
-    for _, module in modules(["copycat.raft.server.disk", "copycat.raft.server.fatal"]):  # as it was called at first
+    for _, module in modules(
+        ["copycat.raft.server.storage.disk", "copycat.raft.server.fatal"]
+    ):  # as it was called at first
         yield "exit status: the disk failed", module.EXIT_STATUS
 
 

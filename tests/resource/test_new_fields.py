@@ -9,7 +9,7 @@ import pytest
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
-from copycat.raft.server.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, StateHasher
+from copycat.raft.server.checks.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, StateHasher
 from copycat.resource import StateMachine, command
 from copycat.testing import Replicas, connect
 from copycat.testing.local import ResourceReplica

@@ -22,7 +22,7 @@ from tools.host_simulator.machine import (
 from copycat.io.storage.disk import OsDisk
 from copycat.raft.inquiry import CLIENT_HELLO
 from copycat.raft.machine.snapshot import restore
-from copycat.raft.server import directory as beginning
+from copycat.raft.server.storage import directory as beginning
 from copycat.shared.files import read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, TakeoverPolicy
 from copycat.shared.keeping import DELAY_NEXT_KEEPER_LINE, KEEPER_SCRIPT

@@ -13,10 +13,10 @@ from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError
 from copycat.raft.protocol.levels import Level
-from copycat.raft.server import durability
-from copycat.raft.server.disk import DEFERRED_SYNC_SECONDS
 from copycat.raft.server.driver import Driver
-from copycat.raft.server.durability import SyncPolicy, find_markers
+from copycat.raft.server.storage import durability
+from copycat.raft.server.storage.disk import DEFERRED_SYNC_SECONDS
+from copycat.raft.server.storage.durability import SyncPolicy, find_markers
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 pytestmark = pytest.mark.simulation

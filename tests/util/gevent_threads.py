@@ -201,7 +201,7 @@ def application_thread_outlives_the_thread_that_starts_it() -> None:
 
 
 def disk_failure_ends_the_process_although_logging_blocks() -> None:
-    disk: Any = import_module("copycat.raft.server.disk")
+    disk: Any = import_module("copycat.raft.server.storage.disk")
     disk.FINAL_LOG_TIMEOUT_SECONDS = 0.01
     disk.EXIT_STATUS = 0
     disk._log.addFilter(lambda _record: spin_until(bool))

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from copycat.errors import CopycatError
 from copycat.raft.protocol.members import Member
-from copycat.raft.server.disk import EXIT_STATUS, HALTED_EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, LocalCluster, clean_environment, free_ports
 from copycat.util.address import Address
 from copycat.util.system.commands import HAS_LD_PRELOAD, limit_file_size

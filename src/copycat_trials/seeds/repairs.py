@@ -12,7 +12,7 @@ from random import Random
 from copycat.raft.core.follower import Follower
 from copycat.raft.machine.snapshot import Section
 from copycat.raft.protocol.members import Change
-from copycat.raft.server import state_checks
+from copycat.raft.server.checks import state_checks
 from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat.testing.simulator.invariants import Invariants

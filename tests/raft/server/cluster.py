@@ -16,9 +16,9 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import Status
+from copycat.raft.server.storage.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.testing.processes import free_ports
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import VirtualLoop

@@ -2,7 +2,7 @@
 
 import pytest
 
-from copycat.raft.server import disk as flusher
+from copycat.raft.server.storage import disk as flusher
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from copycat.io.storage.disk import DirectoryLock, Disk, File, LockHandle, OsDisk
-from copycat.raft.server.disk import NothingToReport
+from copycat.raft.server.storage.disk import NothingToReport
 from copycat.testing.simulator.disk import FaultyDisk
 
 T = TypeVar("T")

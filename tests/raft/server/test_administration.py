@@ -5,7 +5,7 @@ import pytest
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
 from copycat.raft.protocol.rights import AdminCommand, Caller, Right
-from copycat.raft.server.administration import find_obvious_mistake
+from copycat.raft.server.requests.administration import find_obvious_mistake
 
 ADMIN = Caller("user/admin", "1")
 

@@ -35,7 +35,7 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
 )
 from copycat.raft.server.machines import new_executor
-from copycat.raft.server.reads import BACKUP_CHUNK_BYTES_MAX, CONCURRENT_BACKUPS_MAX
+from copycat.raft.server.requests.reads import BACKUP_CHUNK_BYTES_MAX, CONCURRENT_BACKUPS_MAX
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.util.address import Address
 from tests.io.storage.helpers import snapshot_bytes, snapshot_header

@@ -43,7 +43,7 @@ from copycat.raft.server.connections import (
     MemberConnections,
     RelayedClient,
 )
-from copycat.raft.server.directory import new_process_start_record
+from copycat.raft.server.storage.directory import new_process_start_record
 from copycat.testing.simulator.loop import Host, VirtualLoop
 from copycat.testing.simulator.network import LinkRule, SimulatedNetwork
 from copycat.util.address import Address

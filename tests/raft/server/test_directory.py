@@ -9,8 +9,8 @@ import pytest
 
 import copycat
 from copycat.collections import DistributedMap
-from copycat.raft.server import directory as beginning
 from copycat.raft.server import server
+from copycat.raft.server.storage import directory as beginning
 
 
 @pytest.fixture

@@ -79,7 +79,7 @@ def test_each_stop_counts_once_and_is_logged(members, power, caplog):
         await stop_all(cluster, 1, power=power)
         assert await total_downtime(cluster) == pytest.approx(2 * HOUR + 1, abs=0.5)
 
-    with caplog.at_level(logging.INFO, "copycat.raft.server.downtime"):
+    with caplog.at_level(logging.INFO, "copycat.raft.server.cluster.downtime"):
         simulate(scenario, members=members)
     logged = [each.downtime_ms / 1000 for each in caplog.records if hasattr(each, "downtime_ms")]
     assert logged == pytest.approx([HOUR, HOUR, 1], abs=0.3)

@@ -29,16 +29,16 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
     unpack,
 )
-from copycat.raft.server import event_delivery
 from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
-from copycat.raft.server.event_delivery import (
+from copycat.raft.server.requests import event_delivery
+from copycat.raft.server.requests.event_delivery import (
     KEEP_ALIVE_DELAY_SECONDS,
     SESSION_TIMEOUT_MS_MIN_FOR_BATCHING,
     SESSIONS_PER_KEEP_ALIVE_MAX,
     EventDelivery,
     KeepAliveBatcher,
 )
-from copycat.raft.server.reads import ReadIndexQueue
+from copycat.raft.server.requests.reads import ReadIndexQueue
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call

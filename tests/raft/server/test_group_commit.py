@@ -6,7 +6,7 @@ import pytest
 from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.collections import DistributedMap
-from copycat.raft.server.group_commit import (
+from copycat.raft.server.storage.group_commit import (
     BACKOFF_TURNS,
     LONE_TURNS,
     SCORE_MAX,

@@ -25,8 +25,9 @@ from copycat.raft.machine.snapshot import SnapshotRecordKind
 from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import FragmentedPart
 from copycat.raft.protocol.wire import FRAGMENT_BYTES, decode_chunks, encode_chunks, encode_msgpack
-from copycat.raft.server import driver, snapshots
+from copycat.raft.server import driver
 from copycat.raft.server.machines import ScanPause
+from copycat.raft.server.storage import snapshots
 from copycat.resource import StateMachine, command, query
 
 

@@ -10,8 +10,8 @@ import threading
 import pytest
 
 from copycat.errors import ClosedError, ConfigurationError, InvariantError, StorageError, UnknownResourceTypeError
-from copycat.raft.server import disk
 from copycat.raft.server.server import RaftServer
+from copycat.raft.server.storage import disk
 from copycat.util.address import Address
 from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook

@@ -15,8 +15,8 @@ from copycat.io.transport import LocalTransport
 from copycat.raft.client.stale import read_stale
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.wire import encode_msgpack
-from copycat.raft.server import forks, long_steps
 from copycat.raft.server.health import CHECK_RESULT_UNKNOWN
+from copycat.raft.server.storage import forks, long_steps
 from copycat.resource import StateMachine, command, query
 from copycat.util.system.child import start_child
 from copycat.web.console import list_resources, read_resource

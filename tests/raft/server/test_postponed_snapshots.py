@@ -10,7 +10,7 @@ import pytest
 from copycat.coordination import DistributedQueue
 from copycat.raft.machine import timers
 from copycat.raft.machine.executor import CommittedBlock, LogExecutor, Outcome
-from copycat.raft.server import snapshots
+from copycat.raft.server.storage import snapshots
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 
 

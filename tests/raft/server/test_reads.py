@@ -52,7 +52,7 @@ from copycat.raft.server import incoming as incoming_frames
 from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.incoming import IncomingFrames
 from copycat.raft.server.options import ServerLimits
-from copycat.raft.server.reads import ReadIndexQueue, WaitingQuery
+from copycat.raft.server.requests.reads import ReadIndexQueue, WaitingQuery
 from tests.io.transport.support import wait_until
 from tests.raft.client.loops import virtual
 from tests.raft.server.clock import StoppableClock

@@ -13,7 +13,7 @@ from copycat.raft.core.progress import Progress
 from copycat.raft.protocol.members import Change
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server import connections, driver
-from copycat.raft.server.event_relay import (
+from copycat.raft.server.requests.event_relay import (
     PING_TIMEOUT_MS,
     SNAPSHOT_SHARE_DIVISOR,
     UNMEASURED_WINDOW_BYTES,

@@ -11,7 +11,7 @@ from copycat.errors import ConfigurationError
 from copycat.io.transport import LocalTransport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.members import Change
-from copycat.raft.server.disk import BACKGROUND_FLUSHES_AFTER_STALL
+from copycat.raft.server.storage.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from copycat.util.address import Address

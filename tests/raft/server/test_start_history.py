@@ -10,8 +10,8 @@ import pytest
 
 from copycat.io.storage import Storage
 from copycat.raft.protocol.entries import MemberStart, append_to_start_history
-from copycat.raft.server.directory import Directory
-from copycat.raft.server.identity import Identity
+from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.storage.directory import Directory
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.server.test_lost_data import numbers
 from tests.seeds import seeds
@@ -23,7 +23,7 @@ OWN_STARTS_MAX = 32
 
 @pytest.fixture(autouse=True)
 def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("copycat.raft.server.directory.OWN_STARTS_MAX", OWN_STARTS_MAX)
+    monkeypatch.setattr("copycat.raft.server.storage.directory.OWN_STARTS_MAX", OWN_STARTS_MAX)
 
 
 def identity_of(cluster: SimulatedCluster, name: str) -> Identity:

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from copycat.raft.server.state_comparison import choose_winners, compare_state_hashes
+from copycat.raft.server.checks.state_comparison import choose_winners, compare_state_hashes
 
 
 def winners(states, edited="", may_outvote=False):

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from copycat.collections import DistributedMap
-from copycat.raft.server import state_handover
+from copycat.raft.server.checks import state_handover
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release

@@ -12,8 +12,8 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import OverloadedError
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.raft.server.options import ServerLimits
-from copycat.raft.server.quotas import Quotas
-from copycat.raft.server.usage import PathUsage, UsageMeter
+from copycat.raft.server.requests.quotas import Quotas
+from copycat.raft.server.requests.usage import PathUsage, UsageMeter
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from copycat_trials.seeds.backups import start_backups

@@ -2,7 +2,7 @@
 
 import pytest
 
-from copycat.raft.server.state_checks import StateChecks
+from copycat.raft.server.checks.state_checks import StateChecks
 from copycat_trials.seeds.run import run_seed
 from tests.seeds import seeds
 

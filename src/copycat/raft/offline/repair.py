@@ -43,7 +43,10 @@ from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Hell
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
-from copycat.raft.server.directory import (
+from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.incoming import find_rollback_evidence
+from copycat.raft.server.machines import MakeMachines
+from copycat.raft.server.storage.directory import (
     identity_from_metadata,
     initial_term_and_vote,
     read_earlier_process_starts,
@@ -51,10 +54,7 @@ from copycat.raft.server.directory import (
     read_membership,
     read_peer_acks,
 )
-from copycat.raft.server.durability import find_markers, marked_resource_ids
-from copycat.raft.server.identity import Identity
-from copycat.raft.server.incoming import find_rollback_evidence
-from copycat.raft.server.machines import MakeMachines
+from copycat.raft.server.storage.durability import find_markers, marked_resource_ids
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,8 +20,8 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.members import Configuration, decode_configuration
 from copycat.raft.protocol.operations import ValueCodec
-from copycat.raft.server.directory import restore_from_file
 from copycat.raft.server.machines import MakeMachines, new_executor
+from copycat.raft.server.storage.directory import restore_from_file
 
 
 def latest_configuration(disk: Disk, found: Inspection) -> tuple[Configuration | None, int]:

@@ -10,7 +10,7 @@ from random import Random
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError
-from copycat.raft.server.disk import BACKGROUND_FLUSHES_AFTER_STALL
+from copycat.raft.server.storage.disk import BACKGROUND_FLUSHES_AFTER_STALL
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.disk import DISK_CALLS
 from copycat_trials.seeds.run import NETWORK_VOLUME_SECONDS

@@ -58,28 +58,35 @@ from copycat.raft.protocol.wire import (
     split_caller_prefix,
     unpack,
 )
-from copycat.raft.server.absent_members import AbsentMembers
-from copycat.raft.server.administration import Administration, refusal_message, refuse_unsupported_command
-from copycat.raft.server.admission import Admission, SessionLivenessPublisher, encode_results_frame
+from copycat.raft.server.checks.state_checks import StateChecks
+from copycat.raft.server.cluster.absent_members import AbsentMembers
+from copycat.raft.server.cluster.downtime import DowntimeTracker
+from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.cluster.membership import MembershipChanges, OwnMembership, decode_change_frame
 from copycat.raft.server.connections import UNREAD_BYTES_MAX, ClientConnection, Origin, Peers, RelayedClient
-from copycat.raft.server.downtime import DowntimeTracker
 from copycat.raft.server.driver import Driver
-from copycat.raft.server.event_delivery import EventDelivery, KeepAliveBatcher
-from copycat.raft.server.event_relay import EventRelay
-from copycat.raft.server.identity import Identity
-from copycat.raft.server.membership import MembershipChanges, OwnMembership, decode_change_frame
 from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.options import ServerLimits
-from copycat.raft.server.quotas import Quotas
-from copycat.raft.server.reads import Backups, ReadIndexQueue, StaleReads, WaitingBackup, WaitingQuery, WaitingResponse
-from copycat.raft.server.rules import (
+from copycat.raft.server.requests.administration import Administration, refusal_message, refuse_unsupported_command
+from copycat.raft.server.requests.admission import Admission, SessionLivenessPublisher, encode_results_frame
+from copycat.raft.server.requests.event_delivery import EventDelivery, KeepAliveBatcher
+from copycat.raft.server.requests.event_relay import EventRelay
+from copycat.raft.server.requests.quotas import Quotas
+from copycat.raft.server.requests.reads import (
+    Backups,
+    ReadIndexQueue,
+    StaleReads,
+    WaitingBackup,
+    WaitingQuery,
+    WaitingResponse,
+)
+from copycat.raft.server.requests.rules import (
     RULES_QUERY_ROUTE_ID,
     AccessRulesTracker,
     is_removed_member,
     is_replaced_certificate,
     may_be_replaced_certificate,
 )
-from copycat.raft.server.state_checks import StateChecks
 
 _log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from copycat.raft.protocol.wire import (
     encode_record_in_pieces,
     encode_results,
 )
-from copycat.raft.server.state_comparison import (
+from copycat.raft.server.checks.state_comparison import (
     SECTIONS_WITH_USERS_VALUES,
     without_sections,
 )

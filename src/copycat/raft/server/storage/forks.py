@@ -30,8 +30,8 @@ from copycat.raft.machine.tables import Steps
 from copycat.raft.machine.user_state import UserState
 from copycat.raft.protocol.entries import RECORD_PENDING, SnapshotRecord
 from copycat.raft.protocol.wire import decode_chunk, encode_chunks
-from copycat.raft.server.disk import DiskThread
 from copycat.raft.server.memory import has_room_for_copies
+from copycat.raft.server.storage.disk import DiskThread
 from copycat.util.system.child import end_child, find_fork_obstacle, receive_from_child, start_child
 
 _log = logging.getLogger(__name__)

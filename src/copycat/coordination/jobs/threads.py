@@ -14,8 +14,8 @@ from inspect import iscoroutine
 from typing import Any, Final, TypeVar, cast
 
 from copycat.coordination.claims import WORKER_CANCELLED_REASON, Grant
-from copycat.coordination.databases import close_all_connections
-from copycat.coordination.drain import current_drain
+from copycat.coordination.jobs.databases import close_all_connections
+from copycat.coordination.jobs.drain import current_drain
 from copycat.coordination.scope import acknowledge_cancellation
 from copycat.util.function_checks import check_may_run_on_thread, not_plain_error
 from copycat.util.tasks import OwnedTask, ignore_repeated_cancellation, is_exit_forced, worker_of_thread

@@ -48,11 +48,11 @@ from copycat.raft.protocol.levels import Level, unsupported_level_reason
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Member, decode_configuration
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.wire import decode_chunks
-from copycat.raft.server.disk import DiskWorker
-from copycat.raft.server.durability import SyncPolicy
-from copycat.raft.server.identity import Identity
+from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.memory import MemoryMonitor, default_memory_limit
-from copycat.raft.server.start_check import (
+from copycat.raft.server.storage.disk import DiskWorker
+from copycat.raft.server.storage.durability import SyncPolicy
+from copycat.raft.server.storage.start_check import (
     edit_check_of,
     explain_failed_restore,
     has_edited_class,

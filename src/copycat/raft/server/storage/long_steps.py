@@ -21,8 +21,8 @@ from typing import Final
 
 from copycat.raft.core.raft import Raft
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.server.disk import DiskWorker
-from copycat.raft.server.forks import is_large
+from copycat.raft.server.storage.disk import DiskWorker
+from copycat.raft.server.storage.forks import is_large
 from copycat.util.long_steps import LongStep
 
 SLOW_SHARE_OF_ELECTION_TIMEOUT: Final = 0.5  # the rest is for the heartbeat interval, and for other work of the loop

@@ -53,10 +53,10 @@ from copycat.raft.protocol.message_wire import encode_message
 from copycat.raft.protocol.messages import Install, SnapshotId
 from copycat.raft.protocol.wire import CHUNK_BYTES, encode_chunks
 from copycat.raft.server.connections import Peers
-from copycat.raft.server.directory import read_membership, restore_from_file, snapshot_id_of
-from copycat.raft.server.disk import DiskSpace, DiskWorker
-from copycat.raft.server.forks import ChildFailedError, Forks
-from copycat.raft.server.start_check import may_be_undone
+from copycat.raft.server.storage.directory import read_membership, restore_from_file, snapshot_id_of
+from copycat.raft.server.storage.disk import DiskSpace, DiskWorker
+from copycat.raft.server.storage.forks import ChildFailedError, Forks
+from copycat.raft.server.storage.start_check import may_be_undone
 from copycat.util.long_steps import LongStep
 
 _log = logging.getLogger(__name__)

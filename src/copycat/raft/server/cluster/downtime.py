@@ -20,9 +20,9 @@ from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import DowntimeReport
-from copycat.raft.server.admission import Admission
-from copycat.raft.server.directory import Directory
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.requests.admission import Admission
+from copycat.raft.server.storage.directory import Directory
 from copycat.util.clock import Clock, boot_clock_id
 
 _log = logging.getLogger(__name__)

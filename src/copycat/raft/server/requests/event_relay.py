@@ -20,10 +20,10 @@ from copycat.raft.core.leader import Leader
 from copycat.raft.core.progress import RELAY_PING, Progress
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.message_wire import encode_message
-from copycat.raft.server.admission import Admission
 from copycat.raft.server.connections import Peers, RelayedClient
-from copycat.raft.server.event_delivery import FRAME_BYTES_MAX, Cursor, EventDelivery
-from copycat.raft.server.reads import HasExecutor
+from copycat.raft.server.requests.admission import Admission
+from copycat.raft.server.requests.event_delivery import FRAME_BYTES_MAX, Cursor, EventDelivery
+from copycat.raft.server.requests.reads import HasExecutor
 
 RESEND_INTERVAL_MS = 5000
 """How often unacknowledged events are sent again. A client's request for lost events reaches only its own server."""

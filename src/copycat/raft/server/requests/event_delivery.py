@@ -33,7 +33,7 @@ from copycat.raft.protocol.wire import (
     keep_alive_entries,
 )
 from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
-from copycat.raft.server.reads import HasExecutor
+from copycat.raft.server.requests.reads import HasExecutor
 
 Client = TypeVar("Client")
 

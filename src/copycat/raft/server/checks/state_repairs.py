@@ -29,9 +29,9 @@ from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.status import RepairStep, StateCheckResult, StateVerdict
 from copycat.raft.protocol.wire import HEADER_REPAIR, Tag, encode_msgpack, unpack
 from copycat.raft.server.connections import Peers
-from copycat.raft.server.disk import DiskWorker
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.memory import MemoryMonitor
+from copycat.raft.server.storage.disk import DiskWorker
 
 _log = logging.getLogger(__name__)
 

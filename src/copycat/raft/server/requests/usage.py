@@ -29,7 +29,7 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.snapshot import SnapshotRecordKind
 from copycat.raft.machine.tables import EncodedPart, Steps
 from copycat.raft.protocol.entries import RECORD_PENDING, SnapshotRecord
-from copycat.raft.server.forks import ForkedCapture, Forks
+from copycat.raft.server.storage.forks import ForkedCapture, Forks
 
 COUNT_BYTES_PER_PASS: Final = 1 << 20
 """How many bytes of state a quota measurement processes before it yields to other work.

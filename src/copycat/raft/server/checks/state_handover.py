@@ -15,8 +15,8 @@ import logging
 from collections.abc import Callable
 
 from copycat.raft.core.membership_log import quorum_size
-from copycat.raft.server.admission import Admission
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.requests.admission import Admission
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)

@@ -42,9 +42,9 @@ from copycat.raft.protocol.rights import (
 )
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest, decode_access_request
 from copycat.raft.protocol.wire import HEADER_ACCESS, Tag, encode_msgpack, unpack
-from copycat.raft.server.admission import Admission
 from copycat.raft.server.connections import Origin
-from copycat.raft.server.reads import CallAfterLeadershipConfirmed, HasExecutor
+from copycat.raft.server.requests.admission import Admission
+from copycat.raft.server.requests.reads import CallAfterLeadershipConfirmed, HasExecutor
 
 
 def find_obvious_mistake(

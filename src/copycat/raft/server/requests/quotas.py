@@ -26,7 +26,7 @@ from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.rights import PATH_QUOTA_SCOPE, USER_QUOTA_SCOPE, Quota, quota_key
 from copycat.raft.protocol.rights import describe_quota_key as in_words
 from copycat.raft.protocol.status import QuotaUsageRow
-from copycat.raft.server.usage import PathUsage, QuotaVerdict, Scanner, UsageMeter
+from copycat.raft.server.requests.usage import PathUsage, QuotaVerdict, Scanner, UsageMeter
 from copycat.util.refusal_texts import QUOTA_TEXT
 
 REFUSAL_REPORT_DURATION_MS: Final = 10_000

@@ -50,16 +50,8 @@ from copycat.raft.protocol.wire import (
     encode_chunks,
     encode_msgpack,
 )
-from copycat.raft.server.admission import Admission
-from copycat.raft.server.code_edits import CodeEdits
-from copycat.raft.server.connections import Peers
-from copycat.raft.server.disk import DiskWorker
-from copycat.raft.server.driver import Driver
-from copycat.raft.server.forks import ForkedCapture
-from copycat.raft.server.identity import Identity
-from copycat.raft.server.memory import MemoryMonitor
-from copycat.raft.server.snapshots import make_snapshot_header
-from copycat.raft.server.state_comparison import (
+from copycat.raft.server.checks.code_edits import CodeEdits
+from copycat.raft.server.checks.state_comparison import (
     Comparison,
     choose_winners,
     comparable_hashes,
@@ -72,8 +64,16 @@ from copycat.raft.server.state_comparison import (
     users_sections,
     with_lineages,
 )
-from copycat.raft.server.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, HashChunk, StateHasher
-from copycat.raft.server.state_repairs import StateRepairs
+from copycat.raft.server.checks.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, HashChunk, StateHasher
+from copycat.raft.server.checks.state_repairs import StateRepairs
+from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.connections import Peers
+from copycat.raft.server.driver import Driver
+from copycat.raft.server.memory import MemoryMonitor
+from copycat.raft.server.requests.admission import Admission
+from copycat.raft.server.storage.disk import DiskWorker
+from copycat.raft.server.storage.forks import ForkedCapture
+from copycat.raft.server.storage.snapshots import make_snapshot_header
 
 _log = logging.getLogger(__name__)
 

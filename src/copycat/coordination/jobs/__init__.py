@@ -1,0 +1,1 @@
+"""Runs users' functions as jobs under a lock, a leadership or a queue item."""

@@ -1,0 +1,1 @@
+"""Detects and repairs differences between the members' states."""

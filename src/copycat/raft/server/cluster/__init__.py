@@ -1,0 +1,1 @@
+"""What a member knows about its cluster: identities, membership, feature levels and downtime."""

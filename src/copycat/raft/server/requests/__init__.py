@@ -1,0 +1,1 @@
+"""How a member serves the commands, queries and events of clients."""

@@ -1,0 +1,1 @@
+"""A member's data directory: its flushes, snapshots and free space."""
