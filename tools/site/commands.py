@@ -19,7 +19,8 @@ PAGE_HEADER: Final = """\
 # Command line
 
 This is what `copycat COMMAND --help` says, without `--members`, `--tls` and others that [many
-commands](settings.md#other-commands) have. A setting comes from the first of these that has it:
+commands](settings.md#other-commands) have, and without the schedules of `simulate`. A setting comes from the
+first of these that has it:
 
 1. the flag: `--free-space-min 64`
 2. the environment: `COPYCAT_FREE_SPACE_MIN=64`; the tables give each setting's variable
@@ -37,8 +38,8 @@ data = "/var/lib/copycat"
 A `--timeout` is in seconds, or names its unit: `90s`, `5m`. With `--json`, commands
 print JSON, with the fields listed below.
 
-Unless a command lists others, it exits with: 0 success; 1 not found, or failed (see the message); 2 usage error;
-3 the cluster refused, or did not respond; 130 interrupted.
+Every command exits with 2 after a usage error. Unless it lists other statuses, it exits with: 0 success; 1 not found,
+or failed; 3 the cluster refused, or did not respond; 130 interrupted. The message says why a command failed.
 
 Where a command takes a FILE to read or to write, `-` is stdin or stdout, and messages go to stderr. A pipe is read or
 written. A link stays, and the file it leads to is replaced.
@@ -55,7 +56,7 @@ GUIDES: Final = {
     "status": "runbooks",
     "console": "use-the-console",
     "member": "change-members",
-    **dict.fromkeys(("get", "put", "delete", "watch", "resources", "locks", "lock"), "use-the-shell"),
+    **dict.fromkeys(("get", "put", "remove", "watch", "resources", "locks", "lock"), "use-the-shell"),
     "quota": "share-a-cluster-among-teams",
     **dict.fromkeys(("backup", "restore", "repair"), "back-up-and-restore"),
     **dict.fromkeys(("export", "import"), "export-and-import"),
@@ -64,11 +65,18 @@ GUIDES: Final = {
 }
 """The how-to guide to link for each command."""
 
-USUAL_EXIT_STATUSES: Final = re.compile(
-    r"exit status: 0 success; 1 (not found, or )?failed \(see the message\); 2 usage error; "
-    r"3 the cluster refused, or did not respond\."
+OMITTED_PARAGRAPH: Final = re.compile(
+    r"exit status: 0 success; (1 (not found, or )?failed( \(see the message\))?; )?2 usage error"
+    r"(; 3 the cluster refused, or did not respond)?(; 130 interrupted)?\."
+    r"|With --schedule, one of these scenarios .*"
 )
-"""The paragraph of many commands' help that the page's header gives once."""
+"""The usual exit statuses, which the page's header gives, and the schedules, which only test Copycat itself."""
+
+OMITTED_PHRASE: Final = re.compile(r";\s+2\s+usage\s+error|\s+\(see\s+the\s+message\)")
+"""The parts of other exit statuses that the page's header gives for all commands."""
+
+LINKED_HELP_CHARACTERS_MIN: Final = 50
+"""Shorter help texts are repeated, because a link would save the reader nothing."""
 
 TWO_COLUMN_LINE: Final = re.compile(r" *([\w-]+) {2,}(.+)")
 CODE_PATTERN: Final = re.compile(r"`[^`]+`|(?<![\w`-])--[a-z][a-z-]*|\b[a-z]+(?:_[a-z]+)+\b|\b[A-Z]+_[A-Z_]+\b")
@@ -94,10 +102,13 @@ def mark_as_code(text: str) -> str:
     return CODE_PATTERN.sub(lambda found: f"`{found[0].strip('`')}`", text)
 
 
-def argument_rows(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
+def argument_rows(command: Subcommand, parser: ArgumentParser, first_uses: dict[str, str]) -> Iterator[str]:
     """Yield a Markdown table row for each argument of a command.
 
     `copycat server` gets no rows, because its arguments are all listed on the settings page.
+
+    Args:
+        first_uses: The first command that has each help text. Later commands link to that command.
     """
     variables = {f"--{setting.name}": f"<br>`{setting.variable(command.prefix)}`" for setting in command.settings}
     for each in parser._actions:
@@ -105,27 +116,31 @@ def argument_rows(command: Subcommand, parser: ArgumentParser) -> Iterator[str]:
         if flag not in COMMON_FLAGS and each.help and each.help != SUPPRESS and command.name != "server":
             value = "" if each.nargs == 0 or each.const else each.metavar or each.dest.upper()
             name = f"{flag} {value}".strip().replace("|", "\\|")
-            yield f"| `{name}`{variables.get(flag, '')} | {mark_as_code(each.help)} |"
+            first = first_uses.setdefault(each.help, command.name)
+            is_repeated = first != command.name and len(each.help) >= LINKED_HELP_CHARACTERS_MIN
+            meaning = f"as for [`{first}`](#copycat-{first})" if is_repeated else mark_as_code(each.help)
+            yield f"| `{name}`{variables.get(flag, '')} | {meaning} |"
 
 
-def render_section(command: Subcommand, parser: ArgumentParser) -> str:
+def render_section(command: Subcommand, parser: ArgumentParser, first_uses: dict[str, str]) -> str:
     """Return the Markdown section for one command."""
     examples, *explained = command.epilog.strip().split("\n\n")
     shown = "\n".join(line.removeprefix("example:").strip() for line in examples.splitlines())
     parts = [f"## copycat {command.name}", f"{help_to_markdown(command.summary)}.", f"```\n{shown}\n```"]
-    if rows := [*argument_rows(command, parser)]:
+    if rows := [*argument_rows(command, parser, first_uses)]:
         parts.append("\n".join(["| Argument | |", "|---|---|", *rows]))
-    parts += [help_to_markdown(each) for each in explained if not USUAL_EXIT_STATUSES.fullmatch(" ".join(each.split()))]
+    kept = [each for each in explained if not OMITTED_PARAGRAPH.fullmatch(" ".join(each.split()))]
+    parts += [help_to_markdown(OMITTED_PHRASE.sub("", each)) for each in kept]
     if guide := GUIDES.get(command.name):
-        title = (PAGE.parents[1] / "how-to" / f"{guide}.md").read_text(encoding="utf-8").partition("\n")[0]
-        parts.append(f"Guide: [{title.removeprefix('# ')}](../how-to/{guide}.md)")
+        parts.append(f"See [the guide](../how-to/{guide}.md).")
     return "\n\n".join(parts)
 
 
 def render_page() -> str:
     """Return the generated Markdown of the page."""
     _, parsers = make_parsers(map(load, NAMES))
-    sections = (render_section(load(name), parsers[name]) for name in NAMES if name not in HIDDEN_COMMANDS)
+    first_uses: dict[str, str] = {}
+    sections = (render_section(load(name), parsers[name], first_uses) for name in NAMES if name not in HIDDEN_COMMANDS)
     return "\n\n".join([PAGE_HEADER.rstrip(), *sections]) + "\n"
 
 
