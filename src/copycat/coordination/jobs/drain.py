@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
-from copycat.coordination.claims import SHUTDOWN_TIMEOUT_REASON, Grant
+from copycat.coordination.claims import Grant, LossCause
 from copycat.util.fences import enclosing_fences
 from copycat.util.tasks import (
     FunctionError,
@@ -246,7 +246,7 @@ class Drain:
         for grant in list(self._jobs.values()):
             if grant is not None:
                 _log.warning("%s: interrupting a job that did not finish during the shutdown", self._owner.name)
-                grant._owner._forfeit(grant, SHUTDOWN_TIMEOUT_REASON)
+                grant._owner._forfeit(grant, "its worker is shutting down", LossCause.SHUTDOWN_TIMEOUT)
         self._cancel_workers()
 
     def _cancel_workers(self) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from inspect import iscoroutine
 from typing import Any, Final, TypeVar, cast
 
-from copycat.coordination.claims import WORKER_CANCELLED_REASON, Grant
+from copycat.coordination.claims import Grant, LossCause
 from copycat.coordination.jobs.databases import close_all_connections
 from copycat.coordination.jobs.drain import current_drain
 from copycat.coordination.scope import acknowledge_cancellation
@@ -47,7 +47,7 @@ class JobThread:
     def is_overdue(self) -> bool:
         """Whether the job should have returned: its grant is lost, or the warning that it still runs is due."""
         is_logged = self._warning is not None and self._warning.when() <= self._call.get_loop().time()
-        return is_logged or self._grant._loss_reason is not None
+        return is_logged or self._grant._has_ended
 
     async def wait(self, on_cancelled: Callable[[], None] = lambda: None) -> asyncio.CancelledError | None:
         """Wait until the job has returned, even if this task is cancelled. Return the first cancellation, or None."""
@@ -71,7 +71,7 @@ class JobThread:
 
     def interrupt(self) -> None:
         """Let the job see its grant as lost. The cluster passes the grant on only when the job has returned."""
-        self._grant._owner._forfeit(self._grant, WORKER_CANCELLED_REASON)
+        self._grant._owner._forfeit(self._grant, "its worker was cancelled", LossCause.SHUTDOWN)
 
     def abandon_on_forced_exit(self) -> None:
         """Call `abandon` if a second Ctrl-C cancels all tasks before the job has returned."""
@@ -93,9 +93,7 @@ class JobThread:
             return
         self._is_abandoned = True
         self.interrupt()
-        if (release := self._grant._on_holder_exit) is not None:
-            self._grant._on_holder_exit = None
-            self._call.add_done_callback(lambda _: release())
+        self._grant._postpone_release(until=self._call)
         holders = self._grant._owner.session.holders
         holders.enter(self)  # so that closing leaves the session to time out
         self._call.add_done_callback(lambda _: holders.leave(self))
@@ -109,12 +107,12 @@ def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
         if grant._holder is not None:
             path = grant._owner.path
             advice = (
-                "which may finish, because shutdown_timeout is 0: set a timeout, after which the job sees `lost`"
-                if grant._loss_reason is None
-                else "which should return once `lost`"
+                "which should return once `lost`"
+                if grant._has_ended
+                else "which may finish, because shutdown_timeout is 0: set a timeout, after which the job sees `lost`"
             )
             _log.warning("%r: still waiting for the job's thread, %s", path, advice, extra={"path": path})
-            has_lease_ended = grant._lease_timer is not None and grant._loss_reason is not None
+            has_lease_ended = grant._has_lease and grant._has_ended
             if has_lease_ended and not grant._is_ended_by_shutdown and (drain := current_drain.get()):
                 drain.report_overdue_thread(grant)
 
