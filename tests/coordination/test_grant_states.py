@@ -172,7 +172,7 @@ async def test_lost_item_uses_up_an_attempt_only_if_the_cause_is_its_lease(repli
     await queue.put("item")
     with pytest.raises(LockLostError):
         async with queue.take() as job:
-            queue._forfeit(job, "its lease is over", cause)
+            queue._forfeit(job, "its lease has expired", cause)
     async with queue.take() as job:
         assert job.attempt == next_attempt
 

@@ -63,7 +63,7 @@ async def test_guarded_write_succeeds_only_while_lock_is_held(ours: Copycat, sto
         assert await stock.put("apples", 3, guard=held) is None
         assert await stock.put("apples", 4, guard=held) == 3
         assert await stock.with_guard(held).remove("apples") == 4
-    with pytest.raises(LockLostError, match=r"put on 'stock': not applied, because lock 'lock' \(token \d+\) is held"):
+    with pytest.raises(LockLostError, match=r"put on 'stock': not applied, because lock 'lock' \(token \d+\) is no"):
         stock.put("apples", 5, guard=held)
     assert await stock.size() == 0
 
@@ -225,7 +225,7 @@ async def test_guard_must_be_a_held_lock(stock: DistributedMap[str, int], ours: 
             stock.put("apples", 3, guard=wrong)
         with pytest.raises(ConfigurationError, match="such as `held`"):
             stock.with_guard(wrong)
-    with pytest.raises(ConfigurationError, match="by its token, an int"):
+    with pytest.raises(ConfigurationError, match="token of this lock must be an int"):
         lock.guard("5")  # type: ignore[arg-type]  # a mistake
 
 

@@ -284,7 +284,7 @@ async def test_try_lock_raises_instead_of_returning_none_without_a_response(time
     hurried = lock.with_timeout(2)
     hurried._submit_command = lambda *_, **__: asyncio.get_running_loop().create_future()
     started = now()
-    with pytest.raises(LockTimeoutError, match=rf"no answer within {told:g} s; it is withdrawn"):
+    with pytest.raises(LockTimeoutError, match=rf"no answer within {told:g} s; the request is withdrawn"):
         await hurried.try_lock(timeout=timeout)
     assert now() - started == told
 

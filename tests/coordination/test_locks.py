@@ -271,7 +271,7 @@ async def test_hold_all_rejects_duplicate_locks_and_invalid_arguments(cc: Copyca
     scope = hold_all(lock.hold())
     async with scope:
         pass
-    with pytest.raises(UsageError, match="a scope is entered once"):
+    with pytest.raises(UsageError, match="a scope can be entered only once"):
         async with scope:
             pass
 
@@ -298,7 +298,7 @@ async def test_holder_is_cancelled_when_its_lease_expires(leased: Any) -> None:
     async with hold(lease=60):
         pass
 
-    with pytest.raises(LockLostError, match="its lease is over"):
+    with pytest.raises(LockLostError, match="its lease has expired"):
         async with hold(lease=0.01):
             await asyncio.get_running_loop().create_future()
     async with hold_elsewhere(timeout=0):
@@ -340,7 +340,7 @@ async def test_leadership_is_lost_when_its_lease_expires(cc: Copycat, other: Cop
     with pytest.raises(ConfigurationError, match=r"a lease (is|must be)"):
         election.lead(lease=0)
 
-    with pytest.raises(LeadershipLostError, match="its lease is over"):
+    with pytest.raises(LeadershipLostError, match="its lease has expired"):
         async with election.lead(lease=0.001):
             await asyncio.Event().wait()
 
@@ -450,5 +450,5 @@ async def test_take_many_returns_as_soon_as_first_item_arrives(cc: Copycat) -> N
     await mail.put(1)
     assert await taking == [1]
     for wrong in (0, -1, True, 1001, "3"):
-        with pytest.raises(ConfigurationError, match="at_most is an int from 1 to 1000"):
+        with pytest.raises(ConfigurationError, match="at_most must be an int from 1 to 1000"):
             mail.take_many(wrong)  # type: ignore[arg-type]  # as programs without types may

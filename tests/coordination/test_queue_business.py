@@ -138,7 +138,7 @@ async def test_wrongly_typed_item_is_listed_but_raises_on_access(replicas: Repli
 @pytest.mark.parametrize("limit", [0, -1, 1001, 1.0, "1", True, None, float("nan")])
 @pytest.mark.parametrize("call", ["waiting", "taken"])
 async def test_item_listings_reject_invalid_limit(mail: list[Mail], call: str, limit: Any) -> None:
-    with pytest.raises(ConfigurationError, match="limit is an int from 1 to 1000"):
+    with pytest.raises(ConfigurationError, match="limit must be an int from 1 to 1000"):
         await getattr(mail[0], call)(limit)
 
 
@@ -256,7 +256,7 @@ async def test_join_raises_on_close_deletion_or_timeout(mail: list[Mail], end: s
 
 async def test_empty_and_full_queue_raise_specific_error_classes(mail: list[Mail]) -> None:
     ann, *_ = mail
-    for options, message in [({"block": False}, "nothing to take"), ({"timeout": 0.01}, "no item came")]:
+    for options, message in [({"block": False}, "nothing to take"), ({"timeout": 0.01}, "no item arrived")]:
         with pytest.raises(QueueEmptyError, match=message):
             await ann.get(**options)
     with pytest.raises(ConfigurationError, match=r"for seconds write get\(timeout="):

@@ -269,5 +269,5 @@ async def test_run_raises_when_any_of_its_queues_is_deleted(queues: list[Distrib
     with pytest.raises(UnknownResourceError):
         await working
     for wrong in (["mail"], [None]):
-        with pytest.raises(ConfigurationError, match="then= is a list of queues"):
+        with pytest.raises(ConfigurationError, match="then= must be a list of queues"):
             await queues[0].run(do, then=wrong)  # type: ignore[arg-type]  # as programs without types may

@@ -133,11 +133,11 @@ async def test_deleting_semaphore_raises_errors_for_holders_and_waiters(gpus: li
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"limit": 0}, "limit is an int from 1 to 1073741824, not 0"),
-        ({"limit": 1.5}, r"limit is an int from 1 to 1073741824, not 1\.5"),
-        ({"limit": LIMIT_MAX + 1}, "limit is an int from 1"),
-        ({"limit": 4, "permits": 0}, "permits is an int from 1"),
-        ({"limit": 4, "permits": True}, "permits is an int from 1"),
+        ({"limit": 0}, "limit must be an int from 1 to 1073741824, not 0"),
+        ({"limit": 1.5}, r"limit must be an int from 1 to 1073741824, not 1\.5"),
+        ({"limit": LIMIT_MAX + 1}, "limit must be an int from 1"),
+        ({"limit": 4, "permits": 0}, "permits must be an int from 1"),
+        ({"limit": 4, "permits": True}, "permits must be an int from 1"),
         ({"limit": 4, "permits": 5}, "5 permits can never be granted with a limit of 4"),
     ],
 )

@@ -107,9 +107,9 @@ def warn_of_long_wait(grant: Grant) -> asyncio.TimerHandle:
         if grant._holder is not None:
             path = grant._owner.path
             advice = (
-                "which should return once `lost`"
+                "which should return when its `term.lost` or `job.lost` is true"
                 if grant._has_ended
-                else "which may finish, because shutdown_timeout is 0: set a timeout, after which the job sees `lost`"
+                else "which may finish, because shutdown_timeout is 0: set a timeout, after which `lost` becomes true"
             )
             _log.warning("%r: still waiting for the job's thread, %s", path, advice, extra={"path": path})
             has_lease_ended = grant._has_lease and grant._has_ended
