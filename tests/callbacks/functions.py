@@ -102,16 +102,12 @@ async def remove_member(program, handle, number):
 
 async def set_item_aside(program, queue, number):
     await program.call(queue.put, number)
-    count = len(program.records)
     with suppress(ZeroDivisionError):
         if program.api == BLOCKING:
             with queue.take(attempts=1):
                 raise ZeroDivisionError
         async with queue.take(attempts=1):
             raise ZeroDivisionError
-    program.records[count:] = [
-        each for each in program.records[count:] if not each.name.startswith("copycat.coordination")
-    ]
 
 
 def calling(method, count=1):

@@ -28,6 +28,15 @@ pytestmark = pytest.mark.slow
 PAGE = "topics/callbacks.md"
 
 
+@pytest.fixture(autouse=True)
+def _patient_with_threads(request, monkeypatch):
+    """Lift the limits in real time, which a thread on a busy host may exceed. A test of a limit sets it again."""
+    if request.node.callspec.params["api"] == BLOCKING:
+        monkeypatch.setattr("copycat.coordination.election.BODY_EXIT_GRACE_SECONDS", 3600)
+        monkeypatch.setattr(leading, "START_WARNING_SECONDS", 3600)
+        monkeypatch.setattr(leading, "LOSS_WARNING_SECONDS", 3600)
+
+
 async def occupy_listeners(program, steps=None):
     """Start a slow listener of a topic, and return the function that lets it finish."""
     begun = []
@@ -196,8 +205,7 @@ async def test_on_lost_that_resigns_or_closes_during_a_close_starts_no_new_term(
 
 @pytest.mark.parametrize("closer", ["callback", "on_lost", "another listener"])
 @in_apis(BLOCKING)
-async def test_blocking_callback_that_closes_the_handle_does_not_wait_for_its_own_thread(program, monkeypatch, closer):
-    monkeypatch.setattr("copycat.coordination.election.BODY_EXIT_GRACE_SECONDS", 3600)
+async def test_blocking_callback_that_closes_the_handle_does_not_wait_for_its_own_thread(program, closer):
     election = await program.create(DistributedLeaderElection)
     topic = await program.create(DistributedTopic)
     steps = []

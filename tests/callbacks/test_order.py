@@ -95,6 +95,7 @@ async def test_change_during_a_blocking_on_gap_follows_it(program):
     flags.put("key", "old")
     flags.on_update(lambda change: steps.append(change.new), on_gap=reload)
     await program.on_loop(program.client.expire)
+    await program.until(lambda: steps)
     flags.put("key", "new")
     release()
     await program.settle()
