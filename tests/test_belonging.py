@@ -125,7 +125,7 @@ async def test_transaction_rejects_completing_item_from_another_queue(cc: Copyca
     with pytest.raises(ConfigurationError, match="expected an item that `take` returned, not 7"):
         await cc.transaction(lambda t: _done(t, bills, 7))
     async with mail.take() as job:
-        with pytest.raises(ConfigurationError, match=r"HeldItem 'mail'.* of another queue than 'bills'"):
+        with pytest.raises(ConfigurationError, match=r"HeldItem 'mail'.* belongs to another queue, not to 'bills'"):
             await cc.transaction(lambda t: _done(t, bills, job))
         await cc.transaction(lambda t: _done(t, mail, job))
     assert await mail.size() == 0

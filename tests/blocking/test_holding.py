@@ -281,7 +281,7 @@ def test_lead_raises_leadership_lost_error_only_if_another_thread_resigns(
 ) -> None:
     with elections[0].lead() as term:
         assert elections[0].resign(term.epoch)
-    with pytest.raises(LeadershipLostError, match="was given back"), elections[0].lead():
+    with pytest.raises(LeadershipLostError, match="was released"), elections[0].lead():
         beside(elections[0].resign).join()
 
 

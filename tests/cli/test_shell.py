@@ -236,7 +236,7 @@ async def test_guarded_write_applies_only_while_the_lock_is_held(cc: Copycat, ru
     for arguments in (("put", "users", "ann", "43"), ("remove", "users", "ann")):
         status, _, error = await run(*arguments, *guard)
         assert status == 1
-        assert f"not applied, because lock 'invoices' (token {held.token}) is held no longer" in error
+        assert f"not applied, because lock 'invoices' (token {held.token}) is no longer held" in error
     assert await (await cc.get("users", DistributedMap)).get("ann") == 41
     assert "which cannot be held" in (await run("put", "users", "ann", "1", "--guard", "users:1"))[2]
 
