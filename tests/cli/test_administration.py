@@ -276,7 +276,7 @@ async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(
     first, last = whole[0][:20], whole[-1][:20]
     assert await lines("--since", first, "--until", last) == await lines("--since", "2001-01-01") == whole
     for flags in (("--until", "1h"), ("--since", "2999-01-01T06:00+02:00"), ("--user", ""), ("--user", "ann")):
-        assert await lines(*flags) == ["nothing of that user or time is in the log"]
+        assert await lines(*flags) == ["the log has no entries for that user or time"]
     facts = json.loads((await lines("--user", "orders", "--json"))[0])
     assert (facts["acts"], len(facts["refusals"])) == ([], 1)
 
@@ -384,7 +384,7 @@ async def test_commands_escape_the_control_characters_of_arguments_and_of_the_lo
 @pytest.mark.slow
 async def test_user_revoke_takes_the_output_of_openssl_and_refuses_the_number_of_a_ca(run: Run, tmp_path: Path) -> None:
     status, said = await run("user", "revoke", "ca", f"serial={AUTHORITY.certificate.serial_number:X}")
-    assert (status, "is that of a CA, which cannot be revoked" in said) == (1, True)
+    assert (status, "belongs to a CA, which cannot be revoked" in said) == (1, True)
 
     serial = serial_of(tmp_path / "orders.pem")
     assert await run("user", "revoke", "orders", f"serial={serial}\n") == (
@@ -469,7 +469,7 @@ async def test_quota_command_sets_shows_and_removes_a_quota(run: Run, tmp_path: 
         (["set", "--entries", "1"], "name the owner of the quota"),
         (["set", "--user", "a", "--path", "b", "--entries", "1"], "name the owner of the quota"),
         (["set", "--path", "b"], "name at least one limit"),
-        (["remove", "--path", "b", "--entries", "1"], "remove takes no numbers"),
+        (["remove", "--path", "b", "--entries", "1"], "remove takes no limits"),
         (["--path", "b"], "to set a limit, write"),
     ],
 )

@@ -45,7 +45,7 @@ def test_backup_overwrites_an_existing_file_only_with_force(members: str, tmp_pa
 
     refused = copycat("backup", members, str(path))
     assert refused.returncode == 1
-    assert "is there already: choose another name, or give --force" in refused.stderr
+    assert "already exists: choose another name, or pass --force" in refused.stderr
     assert path.read_text() == "mine"
     forced = copycat("backup", "--members", members, str(path), "--force")
     assert forced.returncode == 0

@@ -101,7 +101,7 @@ def test_schedule_retries_a_folder_without_data_and_records_nothing_there(tmp_pa
     data.mkdir()
     process = start("backup", str(data), str(tmp_path / "backups"), "--every", "6h")
     try:
-        assert "It is tried again in 60 s" in process.stderr.readline()
+        assert "Retrying in 60 s" in process.stderr.readline()
         assert "cannot record" in process.stderr.readline()
         assert process.poll() is None
     finally:

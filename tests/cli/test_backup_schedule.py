@@ -116,7 +116,7 @@ def test_failed_backup_is_logged_and_retried_with_backoff(tmp_path: Path, caplog
     host.run((600, lambda: setattr(host, "is_reachable", True)), (600, nothing))
 
     assert [record.getMessage() for record in caplog.records] == [
-        f"no backup: no server answered. It is tried again in {seconds} s" for seconds in (60, 120, 240, 480)
+        f"no backup: no server answered. Retrying in {seconds} s" for seconds in (60, 120, 240, 480)
     ]
     assert [note.problem for note in host.notes] == [None, *["no server answered"] * 3, None]
     assert len(host.there) == 1
@@ -127,7 +127,7 @@ def test_missed_backup_is_logged_and_taken_immediately(tmp_path: Path, caplog: p
     host = Host(tmp_path)
     host.run((10, nothing))
 
-    assert "the last one is of 2025-12-18 06:00:00+00:00" in caplog.text
+    assert "the last one was taken at 2025-12-18 06:00:00+00:00" in caplog.text
     assert host.there[-1] == FIRST
 
 

@@ -76,7 +76,7 @@ def test_existing_certificate_is_overwritten_only_with_renew(
     before = {file: file.read_bytes() for file in directory.iterdir()}
 
     assert make("--members", "d,b") == 1
-    assert f"certificates{os.sep}b.pem is there already: leave it out, or give --renew" in capsys.readouterr().err
+    assert f"certificates{os.sep}b.pem already exists: leave it out, or give --renew" in capsys.readouterr().err
     assert make("--members", "a,d", "--renew") == 1
     assert f"certificates{os.sep}d.pem does not exist: leave out --renew" in capsys.readouterr().err
     assert {file: file.read_bytes() for file in directory.iterdir()} == before
@@ -140,7 +140,9 @@ def test_command_refuses_to_create_a_new_ca_by_accident(
     directory: Path, arguments: tuple[str, ...], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert make(*arguments) == 1
-    assert "there is no CA in certificates: run this where you made the others" in capsys.readouterr().err
+    assert (
+        "there is no CA in certificates: run this where you created the other certificates" in capsys.readouterr().err
+    )
     assert not directory.exists()
 
 
@@ -162,7 +164,7 @@ def test_invalid_member_or_user_name_is_a_usage_error(
 def test_invalid_or_unreadable_ca_is_reported(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert make(*MEMBERS) == 0
     for file, text, words in (
-        ("ca.key", "nothing", "certificates has no CA that can be used"),
+        ("ca.key", "nothing", "certificates has no usable CA"),
         ("ca.key", (directory / "a.pem").read_text(), "certificates: ca.key is not the key of ca.crt"),
         ("ca.crt", None, "ca.crt cannot be read: No such file"),
     ):

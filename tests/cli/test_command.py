@@ -82,7 +82,7 @@ def test_boolean_settings_are_parsed_from_flags_environment_and_file(config: Pat
     [
         ("give election_timeout= a number", "give --election-timeout a number"),
         ("start it with insecure=True; else", "start it with --insecure; else"),
-        ("say transport=TcpTransport(insecure=True)", "say --insecure"),
+        ("pass transport=TcpTransport(insecure=True)", "pass --insecure"),
         ("copycat.open(directory, insecure=True) in each", "copycat.open(directory, insecure=True) in each"),
         ("write resources=host:port", "write resources=host:port"),
         (r"C:\election_timeout is in use", r"C:\election_timeout is in use"),
@@ -119,7 +119,7 @@ def test_list_setting_accepts_repeated_flags_and_comma_separated_values(config: 
 @pytest.mark.parametrize(
     ("flags", "environment", "expected"),
     [
-        (["--election-timeout", "soon"], {}, "--election-timeout: 'soon' is not an integer above 0"),
+        (["--election-timeout", "soon"], {}, "--election-timeout: 'soon' is not a positive integer"),
         ([], {"COPYCAT_ELECTION_TIMEOUT": "0"}, "COPYCAT_ELECTION_TIMEOUT: '0' is not"),
         ([], {"COPYCAT_INSECURE": "perhaps"}, "COPYCAT_INSECURE: 'perhaps' is neither yes nor no"),
         (["--log-level", "loud"], {}, "--log-level: 'loud' is not one of info, debug"),
@@ -138,8 +138,11 @@ def test_invalid_value_is_reported_with_its_source(
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("[server]\nelection-timeout = 'x'\n", "[server] election-timeout: 'x' is not an integer above 0"),
-        ("[server]\nelection-timeuot = 1\n", "there is no setting election_timeuot; it takes election-timeout, "),
+        ("[server]\nelection-timeout = 'x'\n", "[server] election-timeout: 'x' is not a positive integer"),
+        (
+            "[server]\nelection-timeuot = 1\n",
+            "there is no setting election_timeuot; the settings are election-timeout, ",
+        ),
         ("server = 1\n", "server is a value, not a table"),
         ("[server\n", "is not TOML"),
         ('[server]\ndata = "C:\\data"\n', "write a path with backslashes in single quotes"),
@@ -273,9 +276,9 @@ def test_error_for_a_missing_required_setting_lists_its_possible_sources() -> No
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "x", ""])
 def test_positive_number_parsers_reject_non_positive_and_non_finite_values(text: str) -> None:
-    with pytest.raises(ValueError, match="above 0"):
+    with pytest.raises(ValueError, match="not a positive"):
         positive_number(text)
-    with pytest.raises(ValueError, match="above 0"):
+    with pytest.raises(ValueError, match="not a positive"):
         positive_integer(text)
 
 
@@ -328,8 +331,8 @@ def test_destructive_flag_set_in_the_environment_prints_a_warning(
 def test_duration_defaults_to_seconds_and_accepts_a_unit_suffix() -> None:
     assert [*map(positive_duration, ("0.5", "1e3", "90s", "5m"))] == [0.5, 1000, 90, 300]
     for text, words in (
-        ("0", "not a number above 0"),
-        ("0s", "not a number above 0"),
+        ("0", "not a positive number"),
+        ("0s", "not a positive number"),
         ("5 min", "write seconds, or 90s"),
     ):
         with pytest.raises(ValueError, match=words):

@@ -68,7 +68,7 @@ def test_export_and_import_round_trip_between_clusters(
 
     assert lines_of(second) == lines_of(first)
     assert main(["export", one, "--output", str(first)]) == 1
-    assert "is there already: choose another name, or give --force" in capfd.readouterr().err
+    assert "already exists: choose another name, or pass --force" in capfd.readouterr().err
     assert main(["export", one, "--output", str(first), "--force"]) == 0
     assert sorted(os.listdir(tmp_path)) == ["first.jsonl", "second.jsonl"]
 

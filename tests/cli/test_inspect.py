@@ -354,7 +354,7 @@ async def test_inspect_of_a_non_snapshot_file_points_to_its_data_directory(
 
 def test_inspect_rejects_an_empty_or_missing_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["inspect", str(tmp_path)]) == 1
-    assert "holds no data of a member" in capsys.readouterr().err
+    assert "is not a member's data directory" in capsys.readouterr().err
     assert main(["inspect", str(tmp_path / "none")]) == 1
     assert "neither a data directory nor a file" in capsys.readouterr().err
 

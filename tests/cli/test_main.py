@@ -115,7 +115,7 @@ def test_command_without_arguments_shows_an_example_and_the_missing_argument(
         (["server", "--id", "a", "--members", "a=h:1", "--data", "d", "--memory"], "either --data DIR, or --memory"),
         (
             ["server", "--id", "a", "--members", "a=h:1", "--heartbeat", "fast"],
-            "--heartbeat: 'fast' is not a whole number of ms from 1 on, or a time such as 2s",
+            "--heartbeat: 'fast' is not a whole number of ms from 1 up, or a time such as 2s",
         ),
         (
             ["server", "--id", "a", "--members", "a=h:1", "--memory", "--free-space-min", str(128 << 20)],
@@ -145,7 +145,7 @@ def test_command_without_arguments_shows_an_example_and_the_missing_argument(
         (["demo", "--seconds", "-1"], "--seconds: '-1' is not a duration"),
         (["demo", "--data", "."], "is not empty: name an empty directory"),
         (["simulate", "--seed", "first"], "--seed: 'first' is not an integer"),
-        (["bench", "--rounds", "0"], "--rounds: '0' is not an integer above 0"),
+        (["bench", "--rounds", "0"], "--rounds: '0' is not a positive integer"),
     ],
 )
 def test_usage_error_prints_usage_and_exits_with_status_2(

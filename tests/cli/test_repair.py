@@ -74,7 +74,7 @@ async def test_repair_of_an_intact_single_member_directory_loses_nothing(
     assert "nothing that was acknowledged is lost" in out
     assert "copycat restore" in out
     assert main(["repair", str(tmp_path / "a"), "--to", str(tmp_path / "saved")]) == 1
-    assert "is there already" in capsys.readouterr().err
+    assert "already exists" in capsys.readouterr().err
 
 
 async def test_repair_refuses_a_directory_that_is_in_use_or_missing(

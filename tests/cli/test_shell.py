@@ -438,5 +438,5 @@ def test_age_of_a_stale_read_is_formatted_in_readable_units() -> None:
     assert told(38_500) == "changes of the last 39 s may be missing"
     assert told(600_000) == "changes of the last 10 min may be missing"
     assert told(90_000_000) == "changes of the last 25 h may be missing"
-    assert "only its newest snapshot, of 2025-12-21 16:03:12 UTC; on its host" in told(None)
-    assert "nothing, for it has no snapshot" in told(None, index=0)
+    assert "only its newest snapshot, of 2025-12-21 16:03:12 UTC; for its latest data" in told(None)
+    assert "nothing, because it has no snapshot" in told(None, index=0)

@@ -54,7 +54,7 @@ def test_failed_seed_report_includes_the_commands_to_rerun_and_shrink(report: Re
     assert format_failure(bad, FAULT_PHASE_SECONDS).splitlines() == [
         "seed 1 failed; run it again: copycat simulate --seed 1",
         "  25: a token is gone",
-        "  make it small: copycat simulate --seed 1 --shrink",
+        "  shrink it: copycat simulate --seed 1 --shrink",
     ]
     assert "--seconds 5" in format_failure(bad, 5)
     assert "seed 1: failed" in format_report(bad)
@@ -293,7 +293,7 @@ def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixtu
         pytest.param(
             ["--seconds", "1", "--write", "absent/script.txt"], "script.txt cannot be written", marks=pytest.mark.long
         ),
-        (["--shrink", "--tries", "0"], "'0' is not an integer above 0"),
+        (["--shrink", "--tries", "0"], "'0' is not a positive integer"),
     ],
 )
 def test_invalid_arguments_or_script_are_a_usage_error(

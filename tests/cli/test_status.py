@@ -104,7 +104,7 @@ def test_differing_reports_of_the_same_problem_are_merged_into_one_line() -> Non
     ("field", "refuses_for", "said"),
     [
         ("space_problem", "low_space", "takes no writes: there is too little disk space"),
-        ("memory_problem", "low_memory", "takes only what removes something: it has reached its memory limit"),
+        ("memory_problem", "low_memory", "accepts only writes that remove data: it has reached its memory limit"),
     ],
 )
 def test_status_shows_when_the_leader_refuses_writes(field: str, refuses_for: str, said: str) -> None:
@@ -328,20 +328,20 @@ def test_readiness_check_covers_every_member_regardless_of_its_release() -> None
 
     assert why(ready, new) is None
     assert why(ready, {name: new[name] for name in ("id", "role", "term", "leader")}) is None  # told to everybody
-    assert why(ready, new | {"applied_index": 1229}) == "c lacks some of what is committed"
+    assert why(ready, new | {"applied_index": 1229}) == "c lacks some committed entries"
     assert why(ready | {"why_not_ready": "b has no vote yet"}) == "b has no vote yet"
     assert why(ready | {"role": "recovering"}) == "b is recovering, and follows no leader yet"
     assert why({"unreachable": "connection refused"}) == "b does not answer: connection refused"
     there = {"unreachable": "b:1: name not found", "reached_by": ["a"]}
-    assert why(there) == "b cannot be asked from here, so name its address, too: b:1: name not found"
+    assert why(there) == "b cannot be reached from here, so name its address, too: b:1: name not found"
     elected = summary({"a": leader | {"leader": None}, "b": ready})
     assert explain_not_ready(elected, 1230) == "a was elected, and a majority has not stored its first entry yet"
     missing = leader | {"unreachable": {"b": "connection refused"}}  # where it was a moment ago
     assert explain_not_ready(summary({"a": missing, "b": ready}), 1230) == (
-        "a, which leads, does not reach b yet: connection refused"
+        "the leader a cannot reach b yet: connection refused"
     )
     spare = {"name": "no_spare", "text": "no spare: not reached b"}
-    for more, said in (({"seems_over": False}, "a, which leads, says: no spare: not reached b"), ({}, None)):
+    for more, said in (({"seems_over": False}, "the leader a reports: no spare: not reached b"), ({}, None)):
         assert explain_not_ready(summary({"a": leader | {"problems": [spare | more]}, "b": ready}), 1230) == said
     assert explain_not_ready(summary({"b": answer("b", term=2, leader=None, why="2 of 3 are needed")}), 0) == (
         "there is no leader: 2 of 3 are needed"
@@ -367,7 +367,7 @@ def test_wait_until_ready_waits_for_a_restarted_member_to_catch_up() -> None:
 
     assert wait(60) == (5, None)
     assert wait(0) == (1, "b does not answer: connection refused")
-    assert wait(0.5)[1] == "b lacks some of what is committed"
+    assert wait(0.5)[1] == "b lacks some committed entries"
 
 
 def test_status_wait_uses_almost_no_cpu_time(capsys: pytest.CaptureFixture[str]) -> None:

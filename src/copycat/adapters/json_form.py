@@ -159,7 +159,7 @@ def _to_json(value: Any) -> JsonValue:
     if cls is _Extension:
         return _extension_to_json(value)
     if cls is not dict:
-        raise TypeError(f"no Serializer writes a {cls.__name__}")
+        raise TypeError(f"the Serializer does not support a {cls.__name__}")
     if _JSON_KEY_TYPES.issuperset(map(type, value)) and (len(value) != 1 or next(iter(value))[:1] != TAG_PREFIX):
         return {key: _to_json(each) for key, each in value.items()}
     return {"$dict": [[_to_json(key), _to_json(each)] for key, each in value.items()]}
@@ -179,7 +179,7 @@ def _extension_to_json(value: _Extension) -> JsonValue:
     if code in _TEXT_TAG_BY_EXTENSION_CODE:
         return {_TEXT_TAG_BY_EXTENSION_CODE[code]: data.decode()}
     if code not in EXTENSION_DECODERS:
-        raise TypeError(f"no Serializer writes the extension type {code}")
+        raise TypeError(f"the Serializer does not support the extension type {code}")
     duration = EXTENSION_DECODERS[code](data)
     return {"$timedelta": [duration.days, duration.seconds, duration.microseconds]}
 
@@ -446,7 +446,7 @@ def _invalid_key_error(json_value: JsonValue) -> DecodeError:
 
 def _tuple_key_from_json(members: JsonValue, depth: int) -> bytes:
     if depth > KEY_DEPTH_MAX:
-        raise DecodeError(f"a key of tuples nested deeper than {KEY_DEPTH_MAX}")
+        raise DecodeError(f"a key has tuples nested deeper than {KEY_DEPTH_MAX} levels")
     parts = [_key_from_json(member, depth) for member in _require_list(members)]
     return b"(" + b"".join(len(part).to_bytes(_LENGTH_PREFIX_BYTES, "big") + part for part in parts)
 

@@ -185,7 +185,7 @@ def access(options: Namespace) -> int:
         full_log = run_access_action(options, lambda access: access.log())
         matches = partial(_matches_log_filter, options)
         log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
-        nothing = "nothing was administered yet" if log == full_log else "nothing of that user or time is in the log"
+        nothing = "the access log is empty" if log == full_log else "the log has no entries for that user or time"
         return print_result(options, format_access_log(log) or nothing, _access_log_as_json(log))
     if options.action == "open-etcd":
         run_access_action(options, lambda access: access.open_etcd())
@@ -365,7 +365,7 @@ def _refuse_serial_of_authority(serial: str, tls: str) -> None:
     # A CA may have given its own short number to a user, too.
     if is_random_serial(serial) and any(normalize_serial(str(each["serialNumber"])) == serial for each in authorities):
         raise ConfigurationError(
-            f"certificate {serial} is that of a CA, which cannot be revoked: change the CA, as the guide "
+            f"certificate {serial} belongs to a CA, which cannot be revoked: change the CA, as the guide "
             '"Secure a cluster" describes'
         )
 
@@ -436,7 +436,7 @@ def quota(options: Namespace) -> int:
         raise SettingError("name the owner of the quota: --user NAME, or --path PATH")
     if is_limited != (options.action == "set"):
         raise SettingError(
-            "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no numbers"
+            "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no limits"
         )
     run_access_action(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(

@@ -71,7 +71,7 @@ class CertificateAuthority:
         except OSError as error:
             raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
         except (TypeError, ValueError) as error:  # TypeError means that the key is encrypted
-            raise ConfigurationError(f"{directory} has no CA that can be used: {error}") from error
+            raise ConfigurationError(f"{directory} has no usable CA: {error}") from error
         if key.public_key() != certificate.public_key():
             raise ConfigurationError(f"{directory}: {KEY_FILE} is not the key of {CERTIFICATE_FILE}")
         return cls(key, certificate)  # type: ignore[arg-type]  # a CA's key is a signing key
@@ -178,7 +178,7 @@ def _host_as_general_name(host: str) -> x509.GeneralName:
     try:
         return x509.DNSName(host.encode("idna").decode())  # the form that TLS clients compare
     except UnicodeError as error:
-        raise ConfigurationError(f"{host!r} cannot be the name of a host: {error}") from None
+        raise ConfigurationError(f"{host!r} is not a valid host name: {error}") from None
 
 
 def _common_name(text: str) -> x509.Name:

@@ -152,7 +152,7 @@ def _run_schedule(options: Namespace) -> int:
     try:
         directory.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise StorageError(f"{directory} cannot be the directory of the backups: {error.strerror}") from error
+        raise StorageError(f"{directory} cannot be used as the backup directory: {error.strerror}") from error
     log_to_stderr("warning", TextFormatter(SETTINGS))
 
     async def take_backup(path: Path) -> None:
@@ -266,7 +266,7 @@ class BackupSchedule:
             and last is not None
             and (now - last).total_seconds() > OVERDUE_AFTER_INTERVALS * self._interval_seconds
         ):
-            _log.warning("backups were missed: the last one is of %s. One is taken now", last)
+            _log.warning("backups were missed: the last one was taken at %s. Taking one now", last)
         name = now.strftime(FILE_NAME_FORMAT)
         problem = None
         try:
@@ -275,7 +275,7 @@ class BackupSchedule:
             delay = min(self._backoff.next_delay(), self._interval_seconds)
             self._consecutive_failures += 1
             self._retry_at = self._now() + delay
-            _log.error("no backup: %s. It is tried again in %.0f s", error, delay)
+            _log.error("no backup: %s. Retrying in %.0f s", error, delay)
             problem = str(error) if self._consecutive_failures >= FAILURES_BEFORE_NOTIFYING_CLUSTER else None
         else:
             self._consecutive_failures = 0

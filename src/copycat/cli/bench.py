@@ -147,7 +147,9 @@ class Bench:
         clients = [await spawn_client(replace(case.job, client=number)) for number in range(case.clients)]
         figures = await measure(clients, self._server_pids, leader)
         if await self._find_leader() != leader:
-            raise CopycatError(f"{case.name}: the leader changed meanwhile; run it again on a quieter machine")
+            raise CopycatError(
+                f"{case.name}: the leader changed during the measurement; run it again on a less busy machine"
+            )
         return figures
 
     async def _find_leader(self) -> str:

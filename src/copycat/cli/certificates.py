@@ -95,7 +95,9 @@ def requested_roles_by_name(options: Namespace) -> dict[str, Role]:
         raise SettingError("name the members or users that need a certificate: --members a,b,c --users orders")
     for name in wanted:
         if not _NAME_PATTERN.fullmatch(name):
-            raise SettingError(f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', a letter or digit first")
+            raise SettingError(
+                f"{name!r} is invalid: use 1 to 64 letters, digits or '._:-', starting with a letter or digit"
+            )
     if both := sorted(set(members).intersection(options.users)):
         raise SettingError(f"{both[0]} is a member and a user, and both would have the same file: rename one of them")
     return wanted
@@ -132,9 +134,8 @@ def issue_certificates(
     is_new = not (directory / KEY_FILE).exists()
     if is_new and (renew or Role.MEMBER not in wanted.values()):
         raise ConfigurationError(
-            f"there is no CA in {directory}: run this where you made the others, or name the directory of {KEY_FILE} "
-            "with --directory; "
-            "to make a new CA, name the members, too"
+            f"there is no CA in {directory}: run this where you created the other certificates, or name the directory "
+            f"of {KEY_FILE} with --directory; to make a new CA, name the members, too"
         )
     if is_new:
         wanted = {**wanted, ADMIN_USER: wanted.get(ADMIN_USER, Role.USER)}
@@ -142,7 +143,7 @@ def issue_certificates(
     files = {directory / f"{name}.pem": (role, name) for name, role in wanted.items()}
     for file in files:
         if file.exists() and not renew:
-            raise ConfigurationError(f"{file} is there already: leave it out, or give --renew to replace it")
+            raise ConfigurationError(f"{file} already exists: leave it out, or give --renew to replace it")
         if renew and not file.exists():
             raise ConfigurationError(f"{file} does not exist: leave out --renew to create it")
     earlier = {

@@ -249,7 +249,9 @@ def read_config_table(
     unknown = sorted(set(found) - known)
     if unknown:
         valid_names = ", ".join(setting.name for setting in settings)
-        raise SettingError(f"{file} [{command}]: there is no setting {', '.join(unknown)}; it takes {valid_names}")
+        raise SettingError(
+            f"{file} [{command}]: there is no setting {', '.join(unknown)}; the settings are {valid_names}"
+        )
     return found
 
 
@@ -316,7 +318,7 @@ def positive_number(text: str) -> float:
     except ValueError:
         number = 0.0
     if not 0 < number < float("inf"):
-        raise ValueError(f"{text!r} is not a number above 0")
+        raise ValueError(f"{text!r} is not a positive number")
     return number
 
 
@@ -341,7 +343,7 @@ def positive_duration(text: str) -> float:
 def positive_integer(text: str) -> int:
     """Parse an integer greater than 0."""
     if not (text.isascii() and text.isdigit() and int(text) > 0):
-        raise ValueError(f"{text!r} is not an integer above 0")
+        raise ValueError(f"{text!r} is not a positive integer")
     return int(text)
 
 
@@ -362,7 +364,7 @@ def make_number_parser(bounds: Range) -> Callable[[str], float]:
     error message names the expected unit, in case the user assumed a different unit.
     """
     units, base_unit, example = UNIT_CONVERSIONS.get(bounds.unit, ({}, "", ""))
-    span = f"from {ceil(bounds.minimum)} " + (f"to {int(bounds.maximum)}" if bounds.maximum < inf else "on")
+    span = f"from {ceil(bounds.minimum)} " + (f"to {int(bounds.maximum)}" if bounds.maximum < inf else "up")
     words = " ".join(filter(None, ["a whole number", bounds.unit and f"of {bounds.unit}", span]))
 
     def read(text: str) -> float:

@@ -433,7 +433,10 @@ def show_report(view: View, report: DemoReport) -> None:
         )
     else:
         total = report.total
-        view.show_verdict(f"Lost {total.lost}, duplicated {total.duplicated}. That must not be.", is_good=False)
+        view.show_verdict(
+            f"Lost {total.lost}, duplicated {total.duplicated}. This is a bug in Copycat: please report it.",
+            is_good=False,
+        )
 
 
 async def run_demo(directory: Path, view: View, *, seconds: float, sabotage: bool) -> DemoReport:

@@ -258,7 +258,7 @@ def release(options: Namespace) -> int:
         try:
             options.addresses, options.path, options.token = None, options.addresses, int(options.path)
         except ValueError:
-            raise SettingError(f"TOKEN is a number, not {options.path!r}") from None
+            raise SettingError(f"TOKEN must be a number, not {options.path!r}") from None
     return run_in_session(options, _release)
 
 
@@ -422,7 +422,9 @@ async def _revive_or_discard(shell: ShellClient, options: Namespace) -> int:
     change, verb = (handle.revive, "revived") if options.revive else (handle.discard, "discarded")
     count = await change(None if which == "all" else which)
     if not count and which != "all":
-        raise ConfigurationError(f"{path!r} has set aside no item with the id {which}: copycat queue lists the ids")
+        raise ConfigurationError(
+            f"{path!r} has no item with the id {which} that was set aside: copycat queue lists the ids"
+        )
     return print_result(options, f"{verb}: {count:,}", {"path": path, verb: count})
 
 

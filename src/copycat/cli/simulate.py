@@ -206,7 +206,7 @@ def format_failure(report: Report, seconds: float, schedule: str | None = None) 
         [
             f"seed {report.seed} failed; run it again: {command}",
             *(f"  {each}" for each in report.problems),
-            *([f"  make it small: {command} --shrink"] if schedule is None else []),
+            *([f"  shrink it: {command} --shrink"] if schedule is None else []),
         ]
     )
 

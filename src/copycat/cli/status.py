@@ -82,7 +82,7 @@ LEGACY_PROBLEM_FIELDS = ("failure", "snapshot_problem", "space_problem", "memory
 
 WRITE_REFUSAL_TEXTS = {
     "low_space": ", and takes no writes: there is too little disk space",
-    "low_memory": ", and takes only what removes something: it has reached its memory limit",
+    "low_memory": ", and accepts only writes that remove data: it has reached its memory limit",
 }
 
 
@@ -215,7 +215,7 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
     for name, answer in cluster["members"].items():
         if not is_status_of_reachable_member(answer):
             if "reached_by" in answer:
-                return f"{name} cannot be asked from here, so name its address, too: {answer['unreachable']}"
+                return f"{name} cannot be reached from here, so name its address, too: {answer['unreachable']}"
             return f"{name} does not answer: {answer['unreachable']}"
         if answer["role"] == "leader" and answer["leader"] is None:
             return f"{name} was elected, and a majority has not stored its first entry yet"
@@ -224,16 +224,16 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
         if answer.get("why_not_ready"):
             return str(answer["why_not_ready"])
         if answer.get("applied_index", commit_index) < commit_index:
-            return f"{name} lacks some of what is committed"
+            return f"{name} lacks some committed entries"
     leader = cluster["leader"]
     # The leader may connect to a member only after that member has responded to this command.
     leader_status = cluster["members"].get(leader, {})
     for name, reason in leader_status.get("unreachable", {}).items():
-        return f"{leader}, which leads, does not reach {name} yet: {reason}"
+        return f"the leader {leader} cannot reach {name} yet: {reason}"
     for problem in leader_status.get("problems", ()):
         is_missed = problem["name"] == "no_spare" and "not reached" in problem["text"]  # as opposed to removed
         if is_missed and not problem.get("seems_over", True):  # earlier releases lack this field
-            return f"{leader}, which leads, says: {problem['text']}"
+            return f"the leader {leader} reports: {problem['text']}"
     return None
 
 
