@@ -131,7 +131,9 @@ def test_later_process_gives_up_the_directory_when_flock_is_ineffective(
     second.lock()
     second.check_place()
     first.check_place()
-    with pytest.raises(DirectoryInUseError, match=r"though this process could lock it, too: .* keeps locks to itself"):
+    with pytest.raises(
+        DirectoryInUseError, match=r"though this process could lock it, too: .* does not share locks between hosts"
+    ):
         second.check_place()
     first.check_place()
     second.close()

@@ -125,11 +125,14 @@ def test_newer_record_format_raises_record_version_error() -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda record: record[: HEADER_BYTES - 1], "the header is cut short"),
+        (lambda record: record[: HEADER_BYTES - 1], "the header is truncated"),
         (lambda record: b"no" + record[2:], "no record begins here"),
-        (lambda record: record[:20] + b"\xff" + record[21:], "the header checksum differs"),
-        (lambda record: record[:-1], "the body is cut short"),
-        (lambda record: record[:HEADER_BYTES] + b"x" + record[HEADER_BYTES + 1 :], "the checksum of block 7 differs"),
+        (lambda record: record[:20] + b"\xff" + record[21:], "the header checksum does not match"),
+        (lambda record: record[:-1], "the body is truncated"),
+        (
+            lambda record: record[:HEADER_BYTES] + b"x" + record[HEADER_BYTES + 1 :],
+            "the checksum of block 7 does not match",
+        ),
         (lambda record: record[:-1] + b"\x01", "the padding of block 7 is not zero"),
     ],
 )

@@ -76,7 +76,7 @@ def test_cluster_id_must_be_empty_or_16_bytes(size: int) -> None:
 
 def test_truncated_or_modified_segment_header_raises_corruption_error() -> None:
     data = HEADER.encode()
-    with pytest.raises(CorruptionError, match="path: the segment header is cut short"):
+    with pytest.raises(CorruptionError, match="path: the segment header is truncated"):
         decode_segment_header(data[:-1], "path")
     for position in range(88):
         changed = bytearray(data)

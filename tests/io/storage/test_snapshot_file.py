@@ -207,7 +207,7 @@ def test_reordered_missing_or_repeated_chunks_raise_corruption_error(
     frames = [struct.pack("<II", len(chunk), zlib.crc32(chunk)) + chunk for chunk in (b"one", b"two", b"six")]
     data = snapshot_bytes(HEADER, [b"one", b"two", b"six"])
     head, mark = len(HEADER.encode()), data[-END_MARK_BYTES:]
-    with pytest.raises(CorruptionError, match=r"the end mark records|the digest of the whole snapshot differs"):
+    with pytest.raises(CorruptionError, match=r"the end mark records|the digest of the whole snapshot does not match"):
         read(data[:head] + b"".join(change(frames)) + mark)
 
 

@@ -349,7 +349,7 @@ async def test_a_peer_that_never_reads_is_dropped(world: World) -> None:
         connection.send(b"x" * 1_000_000)
         await asyncio.sleep(0)
     await wait_until(lambda: here.closed)
-    assert "does not read" in str(here.closed[0])
+    assert "is not reading" in str(here.closed[0])
     assert connection.buffered_bytes == 0
 
 
@@ -360,7 +360,7 @@ async def test_buffer_limit_is_enforced_within_a_single_loop_iteration(world: Wo
     connection.send_many([b"x" * 1_000_000] * 9)
     assert connection.is_closed
     await wait_until(lambda: here.closed)
-    assert "does not read" in str(here.closed[0])
+    assert "is not reading" in str(here.closed[0])
 
 
 @MANY_ADDRESSES

@@ -84,7 +84,7 @@ async def test_client_is_dropped_if_it_does_not_read_echo_replies() -> None:
     caller = Caller()
     caller.send(encode_ping(1) * 200)
     (error,) = caller.peer.closed
-    assert "does not read" in str(error)
+    assert "is not reading" in str(error)
 
 
 @pytest.mark.posix

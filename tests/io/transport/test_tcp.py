@@ -130,7 +130,7 @@ async def test_eof_in_the_middle_of_a_frame_is_reported_as_an_error(transport: T
     ("answer", "reason"),
     [
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "speaks HTTP, not Copycat"),
-        (b"\x15\x03\x01\x00\x02\x02\x28", "speaks TLS; this side was started without"),
+        (b"\x15\x03\x01\x00\x02\x02\x28", "speaks TLS; this side was started without TLS"),
         (b"CPYCAT\x00\x02", "speaks version 2 of the wire format; this side speaks 1"),
         (PREAMBLE + encode_frame(b"\x07what?"), "answered the hello with an unknown status"),
         (PREAMBLE + encode_frame(b""), "answered the hello with an unknown status"),
@@ -476,7 +476,7 @@ async def test_tls_peer_that_never_reads_is_dropped() -> None:
         connection.flush()
         await asyncio.sleep(0)
     await wait_until(lambda: here.closed)
-    assert "does not read" in str(here.closed[0])
+    assert "is not reading" in str(here.closed[0])
     await transport.close()
 
 

@@ -151,14 +151,14 @@ def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
         RecordVersionError: If the header is valid but has a newer format version.
     """
     if len(buffer) - offset < HEADER_BYTES:
-        raise RecordError(f"record at byte {offset}: the header is cut short")
+        raise RecordError(f"record at byte {offset}: the header is truncated")
     magic, version, kind, body_bytes, first, count, term, time, wall_ms, synced, chain_before, checksum = (
         _HEADER.unpack_from(buffer, offset)
     )
     if magic != MAGIC:
         raise RecordError(f"record at byte {offset}: no record begins here")
     if zlib.crc32(buffer[offset : offset + _HEADER_CHECKSUM_OFFSET]) != checksum:
-        raise RecordError(f"record at byte {offset}: the header checksum differs")
+        raise RecordError(f"record at byte {offset}: the header checksum does not match")
     if version != FORMAT_VERSION:
         raise RecordVersionError(f"record at byte {offset}: format version {version}, this release knows 1")
     if body_bytes > limit_bytes:
@@ -215,11 +215,11 @@ def _verify_body(buffer: Buffer, offset: int, header: Header, body: Buffer) -> N
     """Verify the checksum and padding of the record at `offset`, and store the checksum in `header.chain`."""
     end = offset + record_size_for_body(header.body_bytes)
     if len(buffer) < end:
-        raise RecordError(f"record at byte {offset}: the body is cut short")
+        raise RecordError(f"record at byte {offset}: the body is truncated")
     header.chain = zlib.crc32(body, header.chain_before)
     chain_offset = offset + HEADER_BYTES + header.body_bytes
     if read_chain_checksum(buffer, chain_offset) != header.chain:
-        raise RecordError(f"record at byte {offset}: the checksum of block {header.first_index} differs")
+        raise RecordError(f"record at byte {offset}: the checksum of block {header.first_index} does not match")
     if any(buffer[chain_offset + _CHECKSUM_FORMAT.size : end]):
         raise RecordError(f"record at byte {offset}: the padding of block {header.first_index} is not zero")
 

@@ -115,7 +115,7 @@ class SnapshotFile:
             while True:
                 frame = _read(file, self.path, offset, min(_CHUNK_HEADER.size, size - offset))
                 if len(frame) < _CHUNK_HEADER.size:
-                    raise CorruptionError(f"{self.path} at byte {offset}: the snapshot is cut short")
+                    raise CorruptionError(f"{self.path} at byte {offset}: the snapshot is truncated")
                 length, checksum = _CHUNK_HEADER.unpack(frame)
                 if length == 0:
                     break
@@ -123,7 +123,7 @@ class SnapshotFile:
                     raise CorruptionError(f"{self.path} at byte {offset}: invalid chunk size of {length} bytes")
                 chunk = _read(file, self.path, offset + _CHUNK_HEADER.size, length)
                 if len(chunk) < length or zlib.crc32(chunk) != checksum:
-                    raise CorruptionError(f"{self.path} at byte {offset}: the checksum of chunk {count} differs")
+                    raise CorruptionError(f"{self.path} at byte {offset}: the checksum of chunk {count} does not match")
                 digest.update(frame)
                 digest.update(chunk)
                 yield chunk
@@ -171,7 +171,7 @@ class SnapshotFile:
 
     def _verify_end_mark(self, mark: bytes, offset: int, size: int, count: int, digest: "hashlib.blake2b") -> None:
         if len(mark) < END_MARK_BYTES:
-            raise CorruptionError(f"{self.path} at byte {offset}: the end mark is cut short")
+            raise CorruptionError(f"{self.path} at byte {offset}: the end mark is truncated")
         digest.update(mark[: _END_MARK.size])
         _, stored_count, stored_size = _END_MARK.unpack_from(mark)
         if (stored_count, stored_size) != (count, size) or offset + END_MARK_BYTES != size:
@@ -180,7 +180,7 @@ class SnapshotFile:
                 f"there are {count} in {size}"
             )
         if digest.digest() != mark[_END_MARK.size :]:
-            raise CorruptionError(f"{self.path} at byte {offset}: the digest of the whole snapshot differs")
+            raise CorruptionError(f"{self.path} at byte {offset}: the digest of the whole snapshot does not match")
 
 
 class SnapshotReader:
@@ -281,7 +281,7 @@ def _read_header(file: File, path: str, size: int) -> bytes:
     """
     head = _read(file, path, 0, min(size, _HEADER.size))
     if len(head) < _HEADER.size:
-        raise CorruptionError(f"{path} at byte 0: the header is cut short")
+        raise CorruptionError(f"{path} at byte 0: the header is truncated")
     magic, version, payload_bytes = _HEADER.unpack(head)
     if magic != MAGIC:
         raise CorruptionError(f"{path} at byte 0: this is not a snapshot")
@@ -291,9 +291,9 @@ def _read_header(file: File, path: str, size: int) -> bytes:
     header = head + _read(file, path, len(head), rest_bytes)
     checked = len(head) + payload_bytes
     if len(header) < checked + _CHECKSUM.size:
-        raise CorruptionError(f"{path} at byte 0: the header is cut short")
+        raise CorruptionError(f"{path} at byte 0: the header is truncated")
     if zlib.crc32(header[:checked]) != _CHECKSUM.unpack_from(header, checked)[0]:
-        raise CorruptionError(f"{path} at byte 0: the checksum of the header differs")
+        raise CorruptionError(f"{path} at byte 0: the checksum of the header does not match")
     if version != FORMAT_VERSION:
         raise ForeignDirectoryError(
             f"{path}: format version {version}; this release knows {FORMAT_VERSION}: start the release that wrote it"

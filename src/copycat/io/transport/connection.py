@@ -697,7 +697,10 @@ class FramedConnection(asyncio.Protocol):
             self._transport.close()
 
     def _abort_slow_reader(self) -> None:
-        text = f"does not read: {self.buffered_bytes} bytes wait for it, the limit is {self._max_buffered_bytes}"
+        text = (
+            f"is not reading: {self.buffered_bytes} bytes are buffered for it, and the limit is "
+            f"{self._max_buffered_bytes}"
+        )
         self.abort(TransportError(f"{self.remote} {text}"))
 
     def _on_handshake_deadline(self) -> None:

@@ -329,7 +329,7 @@ def _describe_foreign_protocol(data: bytes) -> str:
     if data.startswith(_HTTP_PREFIXES):
         return "speaks HTTP, not Copycat"
     if data.startswith(_TLS_PREFIXES):
-        return "speaks TLS; this side was started without"
+        return "speaks TLS; this side was started without TLS"
     if data.startswith(b"SSH-"):
         return "speaks SSH, not Copycat"
     return f"does not speak Copycat: it began with {data!r}"
