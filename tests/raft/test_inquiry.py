@@ -225,7 +225,7 @@ async def test_admin_command_is_not_sent_if_no_server_has_its_feature_level(
 ) -> None:
     async with servers_that_rise(after, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
         began = now()
-        with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
+        with pytest.raises(NotYetSupportedError, match="not every member supports this yet, and nothing happened"):
             await administer(transport, addresses, AccessRequest(act, []), timeout)
         assert now() - began <= min(timeout or 1, 1)
 

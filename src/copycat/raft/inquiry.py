@@ -260,7 +260,7 @@ async def _require_feature_level(
     while short := await _servers_below_feature_level(transport, addresses, level, seconds):
         if None in short.values():
             raise NotYetSupportedError(
-                f"{what}: not every member knows this yet, and nothing happened: {UPGRADE_ADVICE}"
+                f"{what}: not every member supports this yet, and nothing happened: {UPGRADE_ADVICE}"
             )
         if loop.time() >= last_at:
             why = "; ".join(f"{address}: {reason}" for address, reason in short.items())
@@ -571,7 +571,7 @@ def _explain_lost_majority(answers: Mapping[str, StatusView]) -> str | None:
         return None
     return (
         f"data was rolled back or damaged at {', '.join(sorted(voters & without_vote))}, and the members that may "
-        'still vote are no majority. Waiting does not help: follow the runbook "Majority lost"'
+        'still vote are not a majority. Waiting does not help: follow the runbook "Majority lost"'
     )
 
 

@@ -322,7 +322,7 @@ async def test_non_positive_timeout_is_rejected_immediately(timeout: float) -> N
     async with Cluster() as cluster:
         client = await cluster.client()
         for call in (say, ask):
-            with pytest.raises(ConfigurationError, match="a positive number of seconds, or None for no limit; not"):
+            with pytest.raises(ConfigurationError, match="a positive number of seconds, or None for no limit, not"):
                 call(client, "a", timeout=timeout)
         await turn()
         assert cluster.model.executed == {}

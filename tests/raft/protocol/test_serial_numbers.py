@@ -47,5 +47,5 @@ def test_number_that_is_not_positive_is_refused_with_the_remedy(tmp_path, number
 
 @pytest.mark.parametrize("text", ["", "serial=", "orders.pem", "4f 2a", "4f2a\n5b3c", "20266 (0x4f2a", "0x"])
 def test_other_text_is_refused(text):
-    with pytest.raises(ConfigurationError, match="is in hexadecimal"):
+    with pytest.raises(ConfigurationError, match="must be hexadecimal"):
         parse_serial(text)

@@ -97,7 +97,7 @@ def invalid_change_reason(old: Membership, new: Membership) -> str | None:
         return "a member is listed twice"
     changed = set(old.voters) ^ set(new.voters)
     if len(changed) > 1:
-        return f"the votes of {', '.join(sorted(changed))} would change at once; one at a time may"
+        return f"the votes of {', '.join(sorted(changed))} would change at once; change one member at a time"
     return None
 
 

@@ -146,7 +146,7 @@ def parse_serial(text: str) -> str:
     found = _PRINTED_SERIAL_PATTERN.fullmatch(" ".join(text.split()))
     if found is None:
         raise ConfigurationError(
-            f"the number of a certificate is in hexadecimal, as 4f2a; not {text!r:.50}. "
+            f"the serial number of a certificate must be hexadecimal, such as 4f2a, not {text!r:.50}. "
             "`openssl x509 -noout -serial -in FILE` prints it"
         )
     if "-" in text or "negative" in text.lower() or not normalize_serial(found["digits"]):
