@@ -17,5 +17,5 @@ def test_failed_search_warns_once_and_raises_nothing(monkeypatch, caplog):
     assert determinism.find_suspects(Shop()) == ()
     assert not determinism.has_varying_default(Shop, Shop, "total")
     assert caplog.messages == [
-        "Shop cannot be searched completely, so mistakes in it may go unnoticed: RecursionError('too deep')"
+        "Shop cannot be checked completely, so mistakes in it may go unnoticed: RecursionError('too deep')"
     ]

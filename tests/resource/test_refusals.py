@@ -330,5 +330,5 @@ def test_harness_raises_declared_errors_as_their_own_class() -> None:
 
 @pytest.mark.parametrize("error", [ValueError("an object"), "OverdrawnError", KeyboardInterrupt, StopIteration])
 def test_errors_option_rejects_invalid_exception_classes(error: Any) -> None:
-    with pytest.raises(ConfigurationError, match="takes classes of exceptions"):
+    with pytest.raises(ConfigurationError, match="takes exception classes"):
         type("Wrong", (StateMachine,), {}, errors=[error])

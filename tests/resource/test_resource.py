@@ -133,7 +133,9 @@ async def test_consistency_precedence_is_call_then_handle_then_query_class(cc: C
 
 
 async def test_decode_error_for_wrong_result_type_names_the_operation(bank: BankAccount) -> None:
-    with pytest.raises(DecodeError, match="BankAccount 'bank': the result of Broken is no int: Expected") as caught:
+    with pytest.raises(
+        DecodeError, match="BankAccount 'bank': the result of Broken is not of type int: Expected"
+    ) as caught:
         await bank.submit(Broken())
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
@@ -146,7 +148,7 @@ async def test_decode_error_for_wrong_result_type_names_the_operation(bank: Bank
         (Unnumbered(), {}, ConfigurationError, "operation Unnumbered has no id: declare it with `id=`"),
         (Deposit(1), {"consistency": ConsistencyLevel.SERIALIZABLE}, ConfigurationError, "Deposit is a command"),
         (Deposit(object()), {}, SerializationError, "object"),  # type: ignore[arg-type]  # the mistake
-        (Balance(), {"consistency": 7}, ConfigurationError, "7 is no ConsistencyLevel"),
+        (Balance(), {"consistency": 7}, ConfigurationError, "7 is not a ConsistencyLevel"),
     ],
 )
 async def test_invalid_argument_raises_before_anything_is_sent(
@@ -184,9 +186,9 @@ def test_subclass_inherits_machine_class_of_its_base() -> None:
 @pytest.mark.parametrize(
     ("wrong", "error", "message"),
     [
-        (dict, ResourceTypeError, "<class 'dict'> is no Resource class"),
-        ("map", ResourceTypeError, "'map' is no Resource class"),
-        (None, ResourceTypeError, "None is no Resource class"),
+        (dict, ResourceTypeError, "<class 'dict'> is not a Resource class"),
+        ("map", ResourceTypeError, "'map' is not a Resource class"),
+        (None, ResourceTypeError, "None is not a Resource class"),
         (Bank, ResourceTypeError, r"it is a state machine; write class X\(Resource, machine=Bank\) and use that"),
         (
             Resource,
@@ -201,7 +203,7 @@ def test_resource_class_rejects_non_resource_with_clear_error(wrong: Any, error:
 
 
 async def test_resource_class_rejects_handle_instance(bank: BankAccount) -> None:
-    with pytest.raises(ResourceTypeError, match="it is a handle; give its class"):
+    with pytest.raises(ResourceTypeError, match="it is a handle; pass its class"):
         split_resource_type(bank)  # type: ignore[call-overload]  # the mistake
 
 

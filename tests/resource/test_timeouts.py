@@ -136,7 +136,7 @@ async def test_every_wait_rejects_invalid_timeouts(waiting: tuple[Any, Wait], ti
     handle, wait = waiting
 
     with pytest.raises(
-        ConfigurationError, match="a time to wait is in seconds, 0 for not at all, or None for no limit"
+        ConfigurationError, match="a timeout must be a number of seconds, 0 for no wait, or None for no limit"
     ):
         await wait(handle, timeout=timeout)
 
@@ -155,7 +155,7 @@ async def test_calls_and_handles_reject_invalid_timeouts(timeout: Any) -> None:
     ]
 
     for call in calls:
-        with pytest.raises(ConfigurationError, match="a timeout is a positive number of seconds"):
+        with pytest.raises(ConfigurationError, match="a timeout must be a positive number of seconds"):
             await call()
     assert await cc.paths() == ["the one"]
 

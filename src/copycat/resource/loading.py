@@ -72,7 +72,7 @@ def _state_machine_class(resource: Any) -> type[StateMachine]:
     if isinstance(kind, type) and issubclass(kind, Resource):
         return kind.machine_class()
     if not isinstance(kind, type) or not issubclass(kind, StateMachine):
-        raise ConfigurationError(f"resources are Resource or StateMachine classes, not {resource!r}")
+        raise ConfigurationError(f"resources must be Resource or StateMachine classes, not {resource!r}")
     if not kind.type_name:
         raise ConfigurationError(
             f"state machine {kind.__qualname__} has no name: declare class {kind.__name__}(StateMachine, "

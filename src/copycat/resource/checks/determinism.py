@@ -44,7 +44,7 @@ SORT_ADVICE: Final = "write sorted(...)"
 IGNORE_COMMENT: Final = "# copycat: ignore"
 
 _CLOCK_ADVICE: Final = "read the time from self.executor.time, or the date from self.commit.time"
-_RANDOM_ADVICE: Final = "pass the value as an argument, or number things with self.executor.index"
+_RANDOM_ADVICE: Final = "pass the value as an argument, or derive ids from self.executor.index"
 _ADVICE_BY_FUNCTION: Final = {
     r"time\.(time|monotonic)(_ns)?|date(time)?\.(now|utcnow|today)|django\.utils\.timezone\.now": _CLOCK_ADVICE,
     r"uuid\.uuid[1467]|secrets\.(token_|rand).*|(System)?Random\.\w+|(posix|nt)\.urandom": _RANDOM_ADVICE,
@@ -168,14 +168,14 @@ def logging_search_errors(machine: type) -> Iterator[None]:
     try:
         yield
     except CopycatError as error:  # a mistake in the class, which its registration or its first use reports
-        _log.debug("the search for mistakes in %s has ended early: %r", machine.__name__, error)
+        _log.debug("the check of %s has ended early: %r", machine.__name__, error)
     except Exception as error:
         _warn_of_failed_search(machine, repr(error))
 
 
 @lru_cache(maxsize=1024)
 def _warn_of_failed_search(machine: type, error: str) -> None:
-    _log.warning("%s cannot be searched completely, so mistakes in it may go unnoticed: %s", machine.__name__, error)
+    _log.warning("%s cannot be checked completely, so mistakes in it may go unnoticed: %s", machine.__name__, error)
 
 
 class _Source:
@@ -372,7 +372,7 @@ class _Search:
                     | ast.Call(ast.Name("list" | "tuple" | "iter" | "enumerate") | ast.Attribute(_, "join"), [over])
                     | ast.Call(ast.Attribute(over, "pop"), [])
                 ) if node not in harmless and _is_set(over, sets):
-                    what = f"goes over {ast.unparse(over)}, whose order differs between processes"
+                    what = f"iterates over {ast.unparse(over)}, whose order differs between processes"
                     yield from source.suspect(over, what, SORT_ADVICE)
 
     def _changes_in_query(self, function: object) -> Iterator[Suspect]:
