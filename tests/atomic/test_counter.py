@@ -78,7 +78,7 @@ async def test_non_integer_argument_is_rejected_before_sending(counter: Distribu
     before = len(client(counter).calls)
 
     for call in (counter.set, counter.add, counter.get_and_add):
-        with pytest.raises(ConfigurationError, match="takes an int of 64 bits, not"):
+        with pytest.raises(ConfigurationError, match="takes a 64-bit int, not"):
             call(wrong)
     assert len(client(counter).calls) == before
 
@@ -237,7 +237,7 @@ async def test_wait_for_raises_when_handle_is_closed_or_counter_is_deleted(count
 @pytest.mark.parametrize("timeout", [-1, True, "5", float("nan"), 1e12])
 async def test_wait_for_rejects_invalid_timeout(counter: DistributedCounter, timeout: Any) -> None:
     with pytest.raises(
-        ConfigurationError, match="a time to wait is in seconds, 0 for not at all, or None for no limit"
+        ConfigurationError, match="a timeout must be a number of seconds, 0 for no wait, or None for no limit"
     ):
         await counter.wait_for(bool, timeout=timeout)
 

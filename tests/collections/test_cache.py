@@ -188,7 +188,7 @@ async def test_add_increments_integer_entry_and_keeps_its_ttl(
     replicas.advance(1)
     assert await pages.add("a") == 1
     for number in (1 << 63, 1.5, None):
-        with pytest.raises(ConfigurationError, match="64 bits"):
+        with pytest.raises(ConfigurationError, match="64-bit int"):
             pages.add("a", number)  # type: ignore[arg-type]  # as programs without types may
     texts = await (await connect(replicas)).create("pages", DistributedCache)
     await texts.put("b", "text")
@@ -228,7 +228,7 @@ async def test_remove_and_clear_free_capacity_and_cancel_expiry(
 
 @pytest.mark.parametrize("limit", [0, -1, 1.5, float("nan"), True, "1 MiB", None, LIMIT_BYTES_MAX + 1])
 async def test_set_limit_rejects_invalid_limit(pages: DistributedCache[str, int], limit: Any) -> None:
-    with pytest.raises(ConfigurationError, match="limited to a positive number of bytes"):
+    with pytest.raises(ConfigurationError, match="must be a positive number of bytes"):
         pages.set_limit(limit)
 
 

@@ -234,7 +234,7 @@ async def test_refused_transaction_writes_nothing() -> None:
 async def test_keep_ttl_is_not_a_number_of_seconds(write: Write, cc: Copycat) -> None:
     handle = await cc.create("it", write.kind)
     await put(handle, 1)
-    with pytest.raises(ConfigurationError, match="keep_ttl is True or False, not 60"):
+    with pytest.raises(ConfigurationError, match="keep_ttl must be True or False, not 60"):
         await write.call(cc, handle, keep_ttl=60)
 
 

@@ -283,7 +283,7 @@ async def test_decode_error_names_path_key_and_expected_type(cc: Copycat) -> Non
     await (await cc.create("users", DistributedMap)).put("ann", "text")
     users = await cc.create("users", DistributedMap[str, User])
 
-    with pytest.raises(DecodeError, match=r"DistributedMap 'users': key 'ann' is no User: ") as caught:
+    with pytest.raises(DecodeError, match=r"DistributedMap 'users': key 'ann' is not of type User: ") as caught:
         await users.get("ann")
     assert caught.value.outcome is Outcome.NOT_APPLIED
     assert "applied" not in str(caught.value)
@@ -325,26 +325,26 @@ Wrong = Callable[[DistributedMap[Any, Any]], Awaitable[Any]]
         (lambda m: m.put("k", 1, ttl=-1), ConfigurationError, "not -1"),
         (lambda m: m.put("k", 1, ttl=float("nan")), ConfigurationError, "not nan"),
         (lambda m: m.put("k", 1, ttl=float("inf")), ConfigurationError, "not inf"),
-        (lambda m: m.put("k", 1, ttl="30"), ConfigurationError, "ttl is a number of seconds, not '30'"),
-        (lambda m: m.put("k", 1, ttl=True), ConfigurationError, "ttl is a number of seconds, not True"),
+        (lambda m: m.put("k", 1, ttl="30"), ConfigurationError, "ttl must be a number of seconds, not '30'"),
+        (lambda m: m.put("k", 1, ttl=True), ConfigurationError, "ttl must be a number of seconds, not True"),
         (lambda m: m.put("k", 1, mode=1), ConfigurationError, "mode must be PersistenceMode.PERSISTENT or EPHEMERAL"),
         (lambda m: m.replace("k", 1, 2, ttl=0), ConfigurationError, "ttl must be more than 0"),
         (
             lambda m: m.remove("k", version=None),
             ConfigurationError,
-            r"a version is the int that entry\(\) returns, not N",
+            r"version must be the int that entry\(\) returns, not N",
         ),
         (lambda m: m.remove("k", 1, version=1), ConfigurationError, "the expected value or its version, not both"),
-        (lambda m: m.replace("k", 1, version=None), ConfigurationError, "a version is the int"),
-        (lambda m: m.replace("k", 1, version=True), ConfigurationError, "a version is the int"),
+        (lambda m: m.replace("k", 1, version=None), ConfigurationError, "version must be the int"),
+        (lambda m: m.replace("k", 1, version=True), ConfigurationError, "version must be the int"),
         (lambda m: m.replace("k", 1, 2, version=1), ConfigurationError, "not both"),
         (lambda m: m.entry(None), SerializationError, "cannot be a key"),
-        (lambda m: m.keys(1), ConfigurationError, "a prefix is str, bytes or a tuple, of keys of that type, not 1"),
-        (lambda m: m.values(prefix=["a"]), ConfigurationError, "a prefix is str, bytes or a tuple"),
+        (lambda m: m.keys(1), ConfigurationError, "prefix must be a str, bytes or a tuple, like the keys, not 1"),
+        (lambda m: m.values(prefix=["a"]), ConfigurationError, "prefix must be a str, bytes or a tuple"),
         (lambda m: m.items("\ud800"), SerializationError, "lone surrogate"),
         (lambda m: m.keys("k" * 4097), TooLargeError, "4096"),
         (lambda m: m.on_add(print, key=1.5), SerializationError, "cannot be a key"),
-        (lambda m: m.get("k", consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
+        (lambda m: m.get("k", consistency="strong"), ConfigurationError, "'strong' is not a ConsistencyLevel"),
     ],
 )
 async def test_invalid_argument_raises_before_anything_is_sent(

@@ -276,8 +276,8 @@ async def test_undecodable_events_are_logged_and_skipped(replicas: Replicas, cap
     await anything.put("cid", {"age": 2})
 
     assert await log.news() == [("add", "ann", None, User(41)), ("add", "cid", None, User(2))]
-    assert "a key is no str" in caplog.text
-    assert "key 'bob' is no User" in caplog.text
+    assert "a key is not of type str" in caplog.text
+    assert "key 'bob' is not of type User" in caplog.text
 
 
 @pytest.mark.parametrize("arguments", [(4, None), (0, None), ("1", None), (1, "k"), (1, 7), (1,), ()])

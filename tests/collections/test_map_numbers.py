@@ -71,7 +71,7 @@ async def test_add_fails_on_non_integer_value_or_64_bit_overflow(
 
 @pytest.mark.parametrize("number", [1.0, "1", None, True, 1 << 63])
 async def test_add_rejects_non_integer_argument_before_sending(hits: DistributedMap[str, int], number: Any) -> None:
-    with pytest.raises(ConfigurationError, match="takes an int of 64 bits"):
+    with pytest.raises(ConfigurationError, match="takes a 64-bit int"):
         hits.add("ann", number)
 
 
@@ -109,7 +109,7 @@ async def test_get_many_returns_present_keys_and_rejects_invalid_key_lists(hits:
     assert await hits.get_many(key for key in ()) == {}
     with pytest.raises(ConfigurationError, match="several keys, such as a list of them, not 'ann'"):
         hits.get_many("ann")
-    with pytest.raises(ConfigurationError, match="some of these keys are equal"):
+    with pytest.raises(ConfigurationError, match="some of these keys would collide"):
         hits.get_many([1, True])
 
 

@@ -239,15 +239,17 @@ async def test_iteration_raises_decode_error_for_wrongly_typed_key_or_value(cc: 
     await anything.put("ann", 41)
     typed = await cc.create("users", DistributedMap[int, str])
 
-    with pytest.raises(DecodeError, match=r"DistributedMap 'users': a key is no int: 'ann' is not int") as caught:
+    with pytest.raises(
+        DecodeError, match=r"DistributedMap 'users': a key is not of type int: 'ann' is not int"
+    ) as caught:
         await listed(typed.keys("ann"))
     assert caught.value.outcome is Outcome.NOT_APPLIED
     await (await cc.create("flags", DistributedMap)).put(True, 41)
-    with pytest.raises(DecodeError, match=r"a key is no int: True is not int"):
+    with pytest.raises(DecodeError, match=r"a key is not of type int: True is not int"):
         await listed((await cc.create("flags", DistributedMap[int, int])).items())
-    with pytest.raises(DecodeError, match=r"a value is no str"):
+    with pytest.raises(DecodeError, match=r"a value is not of type str"):
         await listed(typed.values())
-    with pytest.raises(DecodeError, match=r"key 'ann' is no bytes"):
+    with pytest.raises(DecodeError, match=r"key 'ann' is not of type bytes"):
         await listed((await cc.create("users", DistributedMap[str, bytes])).items("ann"))
 
 

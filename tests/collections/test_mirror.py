@@ -260,7 +260,7 @@ async def test_mirror_omits_undecodable_entry_and_raises_on_lookup(
         await local.reached()
         assert dict(local) == {"a": 1, "c": 3}
         for key in ("before", "b"):
-            with pytest.raises(DecodeError, match=f"key '{key}' is of another type"):
+            with pytest.raises(DecodeError, match=f"key '{key}' has an unexpected type"):
                 local.get(key)
         await maps[1].put("b", 2)
         await maps[1].remove("before")

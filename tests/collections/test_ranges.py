@@ -55,7 +55,7 @@ async def test_listings_support_ordered_option_and_await(monkeypatch: pytest.Mon
     for listing in (stock.keys, stock.values, numbers.members):
         assert await listing(ordered=True) == await listed(listing(ordered=True)) == list(NUMBERS) != await listing()
         assert await anext(listing(ordered=True, reverse=True)) == NUMBERS[-1]
-        with pytest.raises(ConfigurationError, match="ordered is True or False"):
+        with pytest.raises(ConfigurationError, match="ordered must be True or False"):
             listing(ordered="yes")
     assert await stock.items(ordered=True) == list(zip(NUMBERS, NUMBERS, strict=True))
 
@@ -192,7 +192,7 @@ async def test_range_bound_must_be_a_valid_key_or_tuple_prefix() -> None:
 async def test_invalid_range_arguments_are_rejected(stock: DistributedMap[Any, Any]) -> None:
     with pytest.raises(SerializationError, match="cannot be a key"):
         stock.keys(start=1.5)
-    with pytest.raises(ConfigurationError, match="reverse is True or False, not 1"):
+    with pytest.raises(ConfigurationError, match="reverse must be True or False, not 1"):
         stock.keys(reverse=1)  # type: ignore[arg-type]  # as programs without types may
     with pytest.raises(ApplicationError) as caught:
         await stock.query(RANGE, b"", None, b"", b"", False, KEYS)

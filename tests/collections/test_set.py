@@ -274,7 +274,9 @@ async def test_members_are_decoded_as_the_handles_type_argument(replicas: Replic
     await colours.add(Colour.RED)
 
     assert await listed(colours) == [Colour.RED]
-    with pytest.raises(DecodeError, match=r"DistributedSet 'the one': a key is no str: <Colour.RED: 1> is not str"):
+    with pytest.raises(
+        DecodeError, match=r"DistributedSet 'the one': a key is not of type str: <Colour.RED: 1> is not str"
+    ):
         await listed(await cc.create(PATH, DistributedSet[str]))
 
 
@@ -329,7 +331,7 @@ async def test_listener_logs_and_skips_wrongly_typed_members(
     await turns()
 
     assert heard == ["ann", "bob"]
-    assert "a key is no str: 7 is not str" in caplog.text
+    assert "a key is not of type str: 7 is not str" in caplog.text
 
 
 # -- what is refused ---------------------------------------------------------------------------------------------------
@@ -344,13 +346,13 @@ async def test_listener_logs_and_skips_wrongly_typed_members(
         (lambda s: s.add(Colour.RED), SerializationError, "register Colour with an id"),
         (lambda s: s.add("x" * 4097), TooLargeError, "4096"),
         (lambda s: s.add("x", ttl=0), ConfigurationError, "ttl must be more than 0 and at most .* seconds, not 0"),
-        (lambda s: s.add("x", ttl="1"), ConfigurationError, "ttl is a number of seconds"),
+        (lambda s: s.add("x", ttl="1"), ConfigurationError, "ttl must be a number of seconds"),
         (lambda s: s.add("x", mode=0), ConfigurationError, "mode must be PersistenceMode.PERSISTENT or EPHEMERAL"),
         (lambda s: s.remove(None), SerializationError, "cannot be a key"),
         (lambda s: s.contains([]), SerializationError, "cannot be a key"),
-        (lambda s: s.members(1), ConfigurationError, "a prefix is str, bytes or a tuple"),
+        (lambda s: s.members(1), ConfigurationError, "prefix must be a str, bytes or a tuple"),
         (lambda s: s.members("\ud800"), SerializationError, "lone surrogate"),
-        (lambda s: s.size(consistency="strong"), ConfigurationError, "'strong' is no ConsistencyLevel"),
+        (lambda s: s.size(consistency="strong"), ConfigurationError, "'strong' is not a ConsistencyLevel"),
     ],
 )
 async def test_invalid_argument_raises_before_anything_is_sent(

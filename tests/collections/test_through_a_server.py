@@ -41,7 +41,7 @@ async def test_put_if_absent_reports_not_applied_if_existing_value_is_undecodabl
 
         async with lock.hold() as held:
             for guard in (None, held):
-                with pytest.raises(DecodeError, match="key 'ann' is no int") as caught:
+                with pytest.raises(DecodeError, match="key 'ann' is not of type int") as caught:
                     await users.put_if_absent("ann", 41, guard=guard)
                 assert caught.value.outcome is Outcome.NOT_APPLIED
                 assert "applied" not in str(caught.value)

@@ -297,7 +297,7 @@ async def test_watch_logs_and_skips_undecodable_change(
     assert (change.key, change.new) == ("a", 1)
     (change,) = await anext(changes)
     assert (change.key, change.old, change.new) == ("b", None, 2)
-    assert "cannot be decoded: DistributedMap 'the one': key 'b' is no int" in caplog.text
+    assert "cannot be decoded: DistributedMap 'the one': key 'b' is not of type int" in caplog.text
 
 
 async def test_watch_delivers_decodable_changes_of_partly_undecodable_transaction(
@@ -364,9 +364,9 @@ async def test_large_backlog_of_changes_is_fetched_in_several_pages(
 
 async def test_watch_rejects_invalid_arguments_and_closed_handle(maps: list[DistributedMap[Any, Any]]) -> None:
     for after in (-1, True, "1", 1.0):
-        with pytest.raises(ConfigurationError, match="after is the version of a change"):
+        with pytest.raises(ConfigurationError, match="after must be the version of a change"):
             maps[0].watch(after=after)  # type: ignore[arg-type]  # wrong on purpose
-    with pytest.raises(ConfigurationError, match="a prefix is str, bytes or a tuple"):
+    with pytest.raises(ConfigurationError, match="prefix must be a str, bytes or a tuple"):
         maps[0].watch(7)  # type: ignore[arg-type]  # wrong on purpose
     await maps[0].close()
     with pytest.raises(ClosedError):
@@ -482,7 +482,7 @@ async def test_watch_rejects_concurrent_iteration_by_two_tasks(maps: list[Distri
     async with maps[0].watch() as changes:
         seen = Seen(changes)
         await turns()
-        with pytest.raises(UsageError, match="another task waits for the next step of this watch"):
+        with pytest.raises(UsageError, match="another task is already iterating over this watch"):
             await anext(changes)
         await maps[1].put("a", 1)
         assert await seen.news() == [[("a", None, 1)]]
