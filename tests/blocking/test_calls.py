@@ -108,7 +108,7 @@ def test_create_rejects_async_resource_class_and_suggests_blocking_equivalent(cc
 
 def test_open_with_id_but_no_members_fails_without_leaking_a_thread() -> None:
     threads = NewThreads()
-    with pytest.raises(ConfigurationError, match="id= and members= go together"):
+    with pytest.raises(ConfigurationError, match="id= and members= must be passed together"):
         blocking.open("data", id="a")
     assert "copycat-blocking" not in threads.names()
 
@@ -163,7 +163,7 @@ def test_map_iterators_span_multiple_pages_and_can_be_abandoned_early(users: Dis
     assert list(users.items()) == [(f"{number:04}", number) for number in range(2500)]
     assert next(iter(users.keys("11"))) == "1100"
     assert list(users.values("nobody")) == []
-    with pytest.raises(ConfigurationError, match="a prefix is str, bytes or a tuple"):
+    with pytest.raises(ConfigurationError, match="prefix must be a str, bytes or a tuple"):
         users.keys(5)  # type: ignore[arg-type]  # wrong on purpose
 
 
@@ -174,7 +174,7 @@ def test_custom_blocking_resource_wraps_async_resource_class() -> None:
     with blocking.open(resources=[CounterMachine]) as cc:
         count = cc.create("count", Count)
         assert [count.add(number)[0] for number in (2, 3)] == [2, 5]
-    with pytest.raises(ResourceTypeError, match="is no Resource class"):
+    with pytest.raises(ResourceTypeError, match="is not a Resource class"):
         type("Wrong", (blocking.Resource,), {}, of=dict)
 
 
@@ -230,7 +230,7 @@ def test_failure_of_started_operation_is_logged_if_result_is_never_retrieved(
         users.start.put("ann", "two").join()  # type: ignore[arg-type]  # wrong on purpose
 
     (logged,) = (each.getMessage() for each in caplog.records if each.levelname == "ERROR")
-    assert logged.startswith("a call failed, and its result was not asked for: SerializationError")
+    assert logged.startswith("a call failed, and nobody retrieved its result: SerializationError")
 
 
 def test_timed_out_command_can_be_waited_for_through_its_timeout_error(cc: blocking.Copycat) -> None:

@@ -74,7 +74,7 @@ def test_lock_hold_acquires_on_entry_and_releases_on_exit(locks: list[Distribute
     second.unlock()
     with pytest.raises(NotHeldError):
         second.unlock()
-    with pytest.raises(UsageError, match="a scope is entered once"):
+    with pytest.raises(UsageError, match="a scope can be entered only once"):
         scope.__enter__()
 
 
@@ -331,9 +331,9 @@ def test_election_keep_restarts_failed_job_until_copycat_is_closed(
 def test_election_rejects_coroutine_function_as_job(cc: blocking.Copycat, call: Callable[..., Any]) -> None:
     async def job(term: Term) -> None: ...
 
-    with pytest.raises(TypeError, match=r"copycat\.blocking calls plain functions, not"):
+    with pytest.raises(TypeError, match=r"copycat\.blocking needs a plain function, not"):
         call(cc.create("job", DistributedLeaderElection), job)
-    with pytest.raises(TypeError, match=r"copycat\.blocking calls plain functions, not"):
+    with pytest.raises(TypeError, match=r"copycat\.blocking needs a plain function, not"):
         cc.create("job", DistributedLeaderElection).run(lambda term: job(term))
 
 
@@ -360,7 +360,7 @@ def test_queue_run_processes_items_concurrently_on_threads(cc: blocking.Copycat)
 
     assert sorted(job.item for job in jobs) == [*range(6)]
     assert cc.create("mail", DistributedQueue).size() == 0
-    with pytest.raises(TypeError, match="plain functions"):
+    with pytest.raises(TypeError, match="needs a plain function"):
         mail.run(asyncio.sleep)
 
 

@@ -104,5 +104,5 @@ def test_topic_iterator_yields_messages_and_unsubscribes_when_loop_exits(cc: blo
 def test_listener_must_be_a_synchronous_callable(cc: blocking.Copycat, wrong: Any) -> None:
     async def hear(message: str) -> None: ...
 
-    with pytest.raises(TypeError, match=r"copycat\.blocking calls plain functions, not"):
+    with pytest.raises(TypeError, match=r"copycat\.blocking needs a plain function, not"):
         cc.create("news", DistributedTopic[str]).on_message(wrong if not callable(wrong) else hear)

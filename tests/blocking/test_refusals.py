@@ -73,7 +73,7 @@ def test_calls_that_arrive_as_the_loop_stops_are_not_applied_and_not_logged(
     gc.collect()
 
     assert queued[0].exception().outcome is Outcome.NOT_APPLIED
-    assert "was not asked for" not in caplog.text
+    assert "nobody retrieved its result" not in caplog.text
 
 
 def test_close_aborts_pending_calls_on_all_threads() -> None:
@@ -139,7 +139,7 @@ def test_forked_child_must_open_its_own_copycat_instead_of_using_inherited_handl
 def test_handles_cannot_be_pickled_or_copied(cc: blocking.Copycat, copy: Callable[[object], object]) -> None:
     users = cc.create("users", DistributedMap[str, int])
     for each in (cc, users, users.put, users.start.put, users.start.size(), users.mirror(), cc.access):
-        with pytest.raises(SerializationError, match="stay in the process that opened it: pass on where the data is"):
+        with pytest.raises(SerializationError, match="cannot be pickled or copied: pass the directory or URL"):
             copy(each)
 
 
