@@ -114,9 +114,9 @@ def test_export_with_a_missing_line_is_refused(number: int) -> None:
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ('{"resource":"users","key":"cid"}', "an entry of a copycat.map has key and value, not key"),
-        ('{"resource":"users","member":"cid"}', "an entry of a copycat.map has key and value, not member"),
-        ('{"resource":"users"}', "has key and value, not nothing"),
+        ('{"resource":"users","key":"cid"}', "an entry of a copycat.map must have key and value, not key"),
+        ('{"resource":"users","member":"cid"}', "an entry of a copycat.map must have key and value, not member"),
+        ('{"resource":"users"}', "must have key and value, not nothing"),
         ('{"resource":"users","key":"cid","value":null}', "null is not a valid value"),
         ('{"resource":"users","key":null,"value":1}', "None is not a valid key"),
         ('{"resource":"users","key":1.5,"value":1}', "cannot be a key"),
@@ -150,13 +150,13 @@ def test_invalid_line_is_reported_with_its_number_and_reason(line: str, why: str
 @pytest.mark.parametrize(
     ("fields", "why"),
     [
-        ('"key":"a"', "an entry of a copycat.etcd has key and value, not key"),
+        ('"key":"a"', "an entry of a copycat.etcd must have key and value, not key"),
         ('"key":"","value":"1"', "an etcd key must not be empty"),
-        ('"key":"a","value":"1","ttl_ms":5', "has neither ttl_ms nor delay_ms"),
+        ('"key":"a","value":"1","ttl_ms":5', "takes neither ttl_ms nor delay_ms"),
         ('"key":"a","value":1', "1 is neither text nor marked"),
         ('"key":{"$bytes":"?"},"value":"1"', "neither text nor marked"),
         ('"key":{"$tuple":[1]},"value":"1"', "neither text nor marked"),
-        ('"key":"b","value":"1"', "\"b\" in 'service' is on line 3 already"),
+        ('"key":"b","value":"1"', "\"b\" in 'service' is already on line 3"),
     ],
 )
 def test_invalid_etcd_store_line_is_reported_with_its_number_and_reason(fields: str, why: str) -> None:
@@ -178,10 +178,10 @@ def test_invalid_etcd_store_line_is_reported_with_its_number_and_reason(fields: 
         (
             3,
             '{"resource":"users","key":"ann","value":1}',
-            r'line 4: "ann" in \'users\' is on line 3 already: remove one',
+            r'line 4: "ann" in \'users\' is already on line 3: remove one',
         ),
-        (6, '{"resource":"tags","member":"red","ttl_ms":5}', r'line 11: "red" in \'tags\' is on line 6 already'),
-        (8, '{"resource":"limit","value":11}', "line 11: the value of 'limit' is on line 8 already"),
+        (6, '{"resource":"tags","member":"red","ttl_ms":5}', r'line 11: "red" in \'tags\' is already on line 6'),
+        (8, '{"resource":"limit","value":11}', "line 11: the value of 'limit' is already on line 8"),
     ],
 )
 def test_export_with_a_duplicate_key_is_refused(line: int, again: str, why: str) -> None:
@@ -253,14 +253,14 @@ def export_with(type_name: str, fields: str, header: str = "") -> bytes:
 def test_value_is_imported_only_if_a_client_can_read_it(type_name: str, field: str, brackets: tuple[str, str]) -> None:
     (entry,) = read(export_with(type_name, field + nested(64, *brackets))).items()
     assert Serializer().decode_value(entry.value)
-    with pytest.raises(DecodeError, match=r"line 3: a value nested deeper than 64, .*deep_values"):
+    with pytest.raises(DecodeError, match=r"line 3: a value is nested deeper than 64 levels, .*deep_values"):
         read(export_with(type_name, field + nested(65, *brackets)))
 
 
 @pytest.mark.parametrize("header", [',"deep_values":true', ',"release":"0.17.0"', ',"release":"0.9.1"'])
 def test_export_of_programs_with_a_larger_max_depth_is_imported(header: str) -> None:
     assert read(export_with("value", f'"value":{nested(256)}', header)).entry_count == 1
-    with pytest.raises(DecodeError, match=r"nested deeper than 256, which clients cannot read$"):
+    with pytest.raises(DecodeError, match=r"nested deeper than 256 levels, which clients cannot read$"):
         read(export_with("value", f'"value":{nested(257)}', header))
 
 
@@ -268,7 +268,7 @@ def test_key_is_imported_only_if_a_client_can_read_it() -> None:
     tuples = ('{"$tuple":[', "]}")
     (entry,) = read(export_with("set", f'"member":{nested(16, *tuples)}')).items()
     assert decode_key(entry.key)
-    with pytest.raises(DecodeError, match="line 3: a key of tuples nested deeper than 16"):
+    with pytest.raises(DecodeError, match="line 3: a key has tuples nested deeper than 16"):
         read(export_with("set", f'"member":{nested(17, *tuples)}'))
 
 
