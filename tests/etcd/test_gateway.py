@@ -91,7 +91,7 @@ def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: py
         assert statuses == [400, 200]
 
     on_a_gateway(scenario, history=3)
-    with pytest.raises(ConfigurationError, match="history is a number of revisions from 0 to 1,000,000, not -1"):
+    with pytest.raises(ConfigurationError, match="history must be a number of revisions from 0 to 1,000,000, not -1"):
         Etcd(copycat.open(), history=-1)
 
 

@@ -247,7 +247,7 @@ async def test_reading_compacted_changes_raises_error_with_compact_revision(
 
 async def test_keep_rejects_invalid_counts_and_requires_a_newer_feature_level(store: EtcdStore) -> None:
     for wrong in (-1, 1.5, True, machine.HISTORY_REVISIONS_MAX + 1):
-        with pytest.raises(ConfigurationError, match=r"1 to 1,000,000 revisions can be kept, or 0"):
+        with pytest.raises(ConfigurationError, match=r"1 to 1,000,000 revisions, or 0"):
             store.set_history_length(wrong)  # type: ignore[arg-type]  # the point
     before = Replicas(EtcdStore, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.etcd": 1})
     (old,) = await handles(before, EtcdStore, 1)

@@ -71,7 +71,7 @@ class EtcdService:
     ) -> None:
         if history is not None and (history.__class__ is not int or not 0 <= history <= HISTORY_REVISIONS_MAX):
             raise ConfigurationError(
-                f"history is a number of revisions from 0 to {HISTORY_REVISIONS_MAX:,}, not {history!r}"
+                f"history must be a number of revisions from 0 to {HISTORY_REVISIONS_MAX:,}, not {history!r}"
             )
         report_unusable_hook(check, "etcd's check=", ("scope", "rights"))
         self._urls = tuple(urls)
@@ -161,7 +161,10 @@ class EtcdService:
         header or, with DNS rebinding, has the page's own name in the `Host` header.
         """
         if get_header(scope, "origin") is not None:
-            raise CallError(GrpcStatusCode.PERMISSION_DENIED, "web pages may not use this: the request has an Origin")
+            raise CallError(
+                GrpcStatusCode.PERMISSION_DENIED,
+                "requests from web pages are refused, and this request has an Origin header",
+            )
         host = request_host(scope) if check_host else None
         if not (host in (None, "localhost", *self._allowed_hosts) or _is_ip_address(host)):
             raise CallError(
@@ -266,7 +269,7 @@ RPC_BY_GRPC_METHOD: Final = {
 _GRPC_METHOD_BY_RPC: Final = {call: method for method, call in RPC_BY_GRPC_METHOD.items()}
 
 UNSUPPORTED_RPC_HINTS: Final = {
-    "auth": "callers are known by their certificates, not by passwords: use copycat grant and copycat revoke",
+    "auth": "clients are identified by their certificates, not by passwords: use copycat grant and copycat revoke",
     "cluster": "use copycat member",
     "maintenance/transfer-leadership": "use copycat member",
     "maintenance/hash": "members compare their states automatically, and copycat status shows the result",

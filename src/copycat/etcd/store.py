@@ -177,8 +177,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         """
         if revisions.__class__ is not int or not 0 <= revisions <= HISTORY_REVISIONS_MAX:
             raise ConfigurationError(
-                f"the changes of 1 to {HISTORY_REVISIONS_MAX:,} revisions can be kept, or 0 for the default, not "
-                f"{revisions!r}"
+                f"the history must be 1 to {HISTORY_REVISIONS_MAX:,} revisions, or 0 for the default, not {revisions!r}"
             )
         return self.command(machine.KEEP, revisions, timeout=timeout, what="keep")
 

@@ -169,7 +169,7 @@ class Console:
         body = await read_json(scope, receive, ACTION_REQUEST_BYTES_MAX)
         name = body.get("action") if isinstance(body, dict) else None
         if not isinstance(name, str) or name not in ACTIONS:
-            raise HttpError(400, f"there is no such action; there are {', '.join(ACTIONS)}")
+            raise HttpError(400, f"there is no such action; the actions are {', '.join(ACTIONS)}")
         argument_type, perform = ACTIONS[name]
         of = body.get("of")
         if type(of) is not argument_type:

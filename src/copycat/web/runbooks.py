@@ -116,7 +116,7 @@ def _render_inline(text: str) -> str:
 
 def _find_runbook(name: str) -> tuple[str, str]:
     if (found := _load_runbooks().get(name)) is None:
-        raise HttpError(404, f"there is no such runbook; there are {', '.join(_load_runbooks())}")
+        raise HttpError(404, f"there is no such runbook; the runbooks are {', '.join(_load_runbooks())}")
     return found
 
 
