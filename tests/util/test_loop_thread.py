@@ -38,7 +38,7 @@ async def test_loop_thread_runs_coroutines_until_closed(thread: LoopThread) -> N
     assert await thread.run(answer()) == 42
     await thread.close()
     assert not is_running()
-    with pytest.raises(ClosedError, match="does not run"):
+    with pytest.raises(ClosedError, match="is not running"):
         await thread.run(answer())
 
 

@@ -128,7 +128,7 @@ class Options:
         """
         value = getattr(self, name)
         if value is not None and not isinstance(value, expected_type):
-            raise ConfigurationError(f"{name}= is {description}, not {value!r}", option=name)
+            raise ConfigurationError(f"{name}= must be {description}, not {value!r}", option=name)
 
     def parse_option(self, name: str, reader: Callable[[Any], object]) -> None:
         """Replace the value of the option `name` with `reader(value)`.
