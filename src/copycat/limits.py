@@ -68,7 +68,9 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         super().__init__(uri, wrap_exceptions, **options)
         self._location = FrameworkLocation(uri or "", open, setting="storage_uri", patience=socket_timeout)
         if not isinstance(durable, bool):
-            raise ConfigurationError(f"storage_options: durable is True or False, not {durable!r}", option="durable")
+            raise ConfigurationError(
+                f"storage_options: durable must be True or False, not {durable!r}", option="durable"
+            )
         self._is_durable = durable
 
     @property

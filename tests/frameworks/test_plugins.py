@@ -85,7 +85,7 @@ def test_location_reopens_in_forked_child(place: Location) -> None:
         (None, {}, "WHERE: .* takes a directory or a copycat:// URL, not None"),
         pytest.param("/proc/nowhere", {}, "WHERE: ", marks=pytest.mark.posix),
         ("~/data", {"colour": 1}, "WHERE: .*colour"),
-        ("copycat://127.0.0.1:1", {"members": "a=127.0.0.1:1"}, "WHERE: members= is for a replica"),
+        ("copycat://127.0.0.1:1", {"members": "a=127.0.0.1:1"}, "WHERE: members= applies only to a replica"),
     ],
 )
 def test_open_error_names_the_responsible_setting(where: str, options: dict[str, int], message: str) -> None:

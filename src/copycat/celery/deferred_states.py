@@ -31,7 +31,9 @@ def store_later(task_id: str, error: Exception, store: Callable[[], object]) -> 
     """Let the thread call `store`, which waits until it has stored `error` as the result of a task."""
     has_timed_out = isinstance(error, TimeLimitExceeded)
     if len(_timed_out_task_ids if has_timed_out else _store_by_task_id) >= DEFERRED_STATES_MAX:
-        _log.error("cannot store that task %s has ended with %r: too many states wait for the cluster", task_id, error)
+        _log.error(
+            "cannot store that task %s has ended with %r: too many task states are waiting to be stored", task_id, error
+        )
         return
     with _lock:
         needs_thread = not _store_by_task_id

@@ -182,7 +182,10 @@ class Scheduler(beat.Scheduler):
                 continue
             if previous is not None:
                 _log.warning(
-                    "the time zone of %r has changed from %s to %s, so it is timed from now", entry.name, previous, zone
+                    "the time zone of %r has changed from %s to %s, so its next run is calculated from now",
+                    entry.name,
+                    previous,
+                    zone,
                 )
                 self._last_sent_times.put(key, entry.default_now().astimezone(UTC), guard=self._lock_grant)
             # Store the zone last, so that the next beat still sees the change if this beat is interrupted.
