@@ -118,7 +118,7 @@ async def test_path_of_maximum_length_is_accepted(cc: Copycat) -> None:
 async def test_non_resource_class_raises_resource_type_error(cc: Copycat) -> None:
     wrong: Any
     for wrong in (dict, "map", 5):
-        with pytest.raises(ResourceTypeError, match="is no Resource class"):
+        with pytest.raises(ResourceTypeError, match="is not a Resource class"):
             await cc.create("a", wrong)
     wrong = Bank
     with pytest.raises(ResourceTypeError, match="it is a state machine"):
@@ -128,7 +128,7 @@ async def test_non_resource_class_raises_resource_type_error(cc: Copycat) -> Non
 async def test_invalid_consistency_level_raises_configuration_error(cc: Copycat) -> None:
     wrong: Any = "strong"
 
-    with pytest.raises(ConfigurationError, match="'strong' is no ConsistencyLevel"):
+    with pytest.raises(ConfigurationError, match="'strong' is not a ConsistencyLevel"):
         await cc.create("a", Counter, consistency=wrong)
 
 
@@ -136,7 +136,9 @@ async def test_get_rejects_resource_with_newer_encoding_version(cc: Copycat) -> 
     client = local_client(cc)
     await client.command(CATALOG, 0, CREATE, ("a", "test.counter", 1, 2))
 
-    with pytest.raises(ResourceTypeError, match="created with encoding version 2; this process knows 1: upgrade it"):
+    with pytest.raises(
+        ResourceTypeError, match="created with encoding version 2; this process supports version 1: upgrade it"
+    ):
         await cc.get("a", Counter)
 
 
@@ -228,7 +230,7 @@ async def test_paths_in_namespace_are_paginated(replicas: Replicas, monkeypatch:
 
 @pytest.mark.parametrize("namespace", ["/", "/orders", "orders/"])
 async def test_invalid_namespace_is_rejected(replicas: Replicas, namespace: str) -> None:
-    with pytest.raises(ConfigurationError, match="a namespace begins paths, as 'orders' or 'orders/eu' do"):
+    with pytest.raises(ConfigurationError, match="a namespace must be a path prefix, such as 'orders' or 'orders/eu'"):
         await connect(replicas, namespace=namespace)
 
 

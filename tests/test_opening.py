@@ -72,7 +72,7 @@ def test_localhost_target_warns_unless_that_directory_exists(
     (tmp_path / "localhost").mkdir(exist_ok=True)
     copycat.open("localhost")
 
-    assert caplog.text.count('"localhost" is taken for a directory') == 1
+    assert caplog.text.count('"localhost" is treated as a directory') == 1
 
 
 def test_only_flag_in_url_disables_server_discovery() -> None:
@@ -266,47 +266,67 @@ MEMBERS = "a=h:1,b=h:2"
             "'copycat://h:1' is a URL, .* without copycat://: write 'h:1'",
         ),
         ("copycat://h:1,h:1", {}, "two members have the id 'h:1': every id must be listed once"),
-        ("copycat://h:1", {"id": "a", "members": MEMBERS}, "id, members= is for a replica; a URL opens a client of"),
-        ("copycat://h:1", {"listen": "h:1"}, "listen= is for a replica; a URL opens a client of servers elsewhere"),
-        ("copycat://h:1", {"join": True}, "join= is for a replica"),
-        ("copycat://h:1", {"resources": [DistributedMap]}, "resources= is for a replica.*copycat server --resources"),
+        (
+            "copycat://h:1",
+            {"id": "a", "members": MEMBERS},
+            "id, members= applies only to a replica, but a URL opens a client of",
+        ),
+        (
+            "copycat://h:1",
+            {"listen": "h:1"},
+            "listen= applies only to a replica, but a URL opens a client of remote servers",
+        ),
+        ("copycat://h:1", {"join": True}, "join= applies only to a replica"),
+        (
+            "copycat://h:1",
+            {"resources": [DistributedMap]},
+            "resources= applies only to a replica.*copycat server --resources",
+        ),
         (
             "copycat://h:1/orders",
             {"namespace": "bills"},
             "'copycat://h:1/orders' names a namespace, and so does namespace=",
         ),
         *[
-            (target, {"namespace": namespace}, f"a namespace begins paths, as 'orders' .* do; not {namespace!r}")
+            (
+                target,
+                {"namespace": namespace},
+                f"a namespace must be a path prefix, such as 'orders' .*, not {namespace!r}",
+            )
             for target in ("copycat://h:1", "data/")
             for namespace in (5, b"orders", "/orders")
         ],
         (
             "data/",
             {"resources": DistributedMap},
-            "resources= is a list of classes, as .Bank., not <class '.*DistributedMap",
+            "resources= must be a list of classes, such as .Bank., not <class '.*DistributedMap",
         ),
-        ("data/", {"id": "a", "members": 5}, "members= is text, as 'a=h1:5001,b=h2:5001', or a list, not 5"),
+        ("data/", {"id": "a", "members": 5}, "members= must be text, as 'a=h1:5001,b=h2:5001', or a list, not 5"),
         (
             "data/",
             {"id": "a", "members": MEMBERS, "listen": 5001},
-            "listen= is an address, as '0.0.0.0:5001', not 5001",
+            "listen= must be an address, as '0.0.0.0:5001', not 5001",
         ),
-        ("copycat://h:1", {"serializer": dict}, "serializer= is a Serializer, not <class 'dict'>"),
-        ("data/", {"memory_limit": "much"}, "memory_limit= is a number of bytes, or a size such as .512MiB., not"),
-        ("data/", {"level_max": "10"}, "level_max= is a level, as 10, not '10'"),
+        ("copycat://h:1", {"serializer": dict}, "serializer= must be a Serializer, not <class 'dict'>"),
+        ("data/", {"memory_limit": "much"}, "memory_limit= must be a number of bytes, or a size such as .512MiB., not"),
+        ("data/", {"level_max": "10"}, "level_max= must be a level, as 10, not '10'"),
         ("data/", {"level_max": 0, "shared": True}, "level_max is 0; it must be 1 or more"),
-        ("copycat://h:1", {"level_max": 10}, "level_max= is for a replica"),
+        ("copycat://h:1", {"level_max": 10}, "level_max= applies only to a replica"),
         ("copycat://h:1", {"session_timeout": 0}, "session_timeout must be a positive number of seconds, not 0"),
-        ("data/", {"id": "a"}, "id= and members= go together: which of the members is this one"),
-        ("data/", {"members": MEMBERS}, "id= and members= go together"),
-        ("data/", {"listen": "h:1"}, "listen= is for one of several members: give id= and members= as well"),
-        ("data/", {"join": True}, "join= is for one of several members: give id= and members= as well"),
-        ("data/", {"transport": TcpTransport()}, "transport= is for connections to others: give id= and members=, or"),
-        ("data/", {"tls": "a.pem"}, "tls= is for connections to others: give id= and members=, or"),
+        ("data/", {"id": "a"}, "id= and members= must be passed together: id= names this process"),
+        ("data/", {"members": MEMBERS}, "id= and members= must be passed together"),
+        ("data/", {"listen": "h:1"}, "listen= applies only to a member of a cluster: pass id= and members= as well"),
+        ("data/", {"join": True}, "join= applies only to a member of a cluster: pass id= and members= as well"),
+        (
+            "data/",
+            {"transport": TcpTransport()},
+            "transport= applies only to network connections: pass id= and members=, or",
+        ),
+        ("data/", {"tls": "a.pem"}, "tls= applies only to network connections: pass id= and members=, or"),
         ("data/", {"id": "a", "members": MEMBERS, "tls": "a.pem"}, r"a\.pem cannot be read for TLS: No such file"),
         ("data/", {"id": "a", "members": MEMBERS, "tls_optional": True}, "tls_optional requires tls=: give it as well"),
-        ("copycat://h:1", {"tls_optional": True}, "tls_optional= is for a replica"),
-        ("copycat://h:1?tls=a.pem", {"tls": "b.pem"}, "tls= is given, and the URL names another: leave one out"),
+        ("copycat://h:1", {"tls_optional": True}, "tls_optional= applies only to a replica"),
+        ("copycat://h:1?tls=a.pem", {"tls": "b.pem"}, "tls= differs from the file that the URL names: pass only one"),
         (
             "copycat://h:1?tls=",
             {},
@@ -314,15 +334,19 @@ MEMBERS = "a=h:1,b=h:2"
         ),
         ("copycat://h:1?timeout=5", {}, "'timeout=5' is not a URL option"),
         ("copycat://h:1", {"tls": "a.pem", "transport": TcpTransport()}, "transport= and tls= cannot be combined"),
-        ("copycat://h:1", {"transport": "tcp"}, "transport= is an object such as TcpTransport.., not 'tcp'"),
-        ("data/", {"id": "a", "members": MEMBERS, "transport": TcpTransport}, "transport= is an object .* not <class"),
-        ("data/", {"id": "a", "members": MEMBERS, "tls": True}, "tls= is the path of a PEM file .* not True"),
+        ("copycat://h:1", {"transport": "tcp"}, "transport= must be an object such as TcpTransport.., not 'tcp'"),
+        (
+            "data/",
+            {"id": "a", "members": MEMBERS, "transport": TcpTransport},
+            "transport= must be an object .* not <class",
+        ),
+        ("data/", {"id": "a", "members": MEMBERS, "tls": True}, "tls= must be the path of a PEM file .* not True"),
         ("data/", {"id": "c", "members": MEMBERS}, "member 'c' is not in the member list a=h:1, b=h:2"),
         ("data/", {"id": "a", "members": "a=h:1,a=h:2"}, "two members have the id 'a': every id must be listed once"),
         ("data/", {"id": "a", "members": "a=h:1,b=h:1"}, "two members have the address 'h:1'"),
         ("data/", {"id": "a", "members": ""}, "the member list is empty"),
-        ("data/", {"id": "a b", "members": "a b=h:1"}, "member id 'a b' is not usable: give 1 to 64 letters, digits"),
-        ("data/", {"resources": [dict]}, "resources are Resource or StateMachine classes, not <class 'dict'>"),
+        ("data/", {"id": "a b", "members": "a b=h:1"}, "member id 'a b' is invalid: use 1 to 64 letters, digits"),
+        ("data/", {"resources": [dict]}, "resources must be Resource or StateMachine classes, not <class 'dict'>"),
     ],
 )
 def test_conflicting_arguments_are_rejected_before_opening(
@@ -338,9 +362,9 @@ def test_conflicting_arguments_are_rejected_before_opening(
 
 @pytest.mark.parametrize("tls", [True, False, b"a.pem", ("tls.crt", "tls.key"), ["tls.crt"], {"ca": "ca.crt"}])
 def test_error_for_tls_of_the_wrong_type_says_what_to_pass(tls: Any) -> None:
-    with pytest.raises(ConfigurationError, match="tls= is the path of a PEM file or a directory"):
+    with pytest.raises(ConfigurationError, match="tls= must be the path of a PEM file or a directory"):
         copycat.open("copycat://h:1", tls=tls)
-    with pytest.raises(ConfigurationError, match="tls= is the path of a PEM file or a directory"):
+    with pytest.raises(ConfigurationError, match="tls= must be the path of a PEM file or a directory"):
         TcpTransport(tls=tls)
 
 

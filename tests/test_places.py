@@ -183,7 +183,7 @@ def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
     assert parse_directory(found) == found  # also where it is read again
 
     (tmp_path / usual).mkdir(parents=True)
-    with pytest.raises(ConfigurationError, match="there is a directory for each: write ") as refused:
+    with pytest.raises(ConfigurationError, match="several directories match it: write ") as refused:
         parse_directory(text)
     one, other = (eval(each) for each in str(refused.value).partition(": write ")[2].split(" or "))
     assert {Path(parse_directory(one)), Path(parse_directory(other))} == {tmp_path / name, tmp_path / usual}

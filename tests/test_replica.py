@@ -219,12 +219,12 @@ async def test_client_reads_data_written_through_replica() -> None:
         (
             lambda m: m.put("k", 1, timeout=0),
             ConfigurationError,
-            "a timeout is a positive number of seconds, or None for no limit; not 0",
+            "a timeout must be a positive number of seconds, or None for no limit, not 0",
         ),
         (
             lambda m: m.put("k", 1, timeout="5"),
             ConfigurationError,
-            "a timeout is a positive number of seconds, or None for no limit; not '5'",
+            "a timeout must be a positive number of seconds, or None for no limit, not '5'",
         ),
         (
             lambda m: bool(m.contains_key("k")),
@@ -304,7 +304,7 @@ async def test_call_from_another_thread_is_rejected_without_side_effects() -> No
         assert words.startswith("used from thread 'asyncio_")
         assert words.endswith(
             "but it belongs to the event loop of thread 'MainThread'; call it inside a coroutine, and run that with "
-            "asyncio.run_coroutine_threadsafe(coroutine(), loop); for threads there is copycat.blocking"
+            "asyncio.run_coroutine_threadsafe(coroutine(), loop), or use copycat.blocking in threads"
         )
 
     async def coroutine() -> None:
@@ -361,7 +361,7 @@ async def test_backup_works_only_on_open_replica_and_never_overwrites(replica: C
         acknowledged = (await replica.server_status()).commit_index
         backup = await cc.backup(tmp_path / "backup")
         assert backup.index >= acknowledged
-        with pytest.raises(ConfigurationError, match="is there already"):
+        with pytest.raises(ConfigurationError, match="already exists"):
             await cc.backup(tmp_path / "backup")
     assert (tmp_path / "backup").stat().st_size == backup.size
     assert not (tmp_path / "early").exists()

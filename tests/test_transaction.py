@@ -181,7 +181,7 @@ async def test_oversized_conflict_response_is_retried_unless_transaction_submits
         await cc.transaction(edit)
         assert (runs, await texts.get(3)) == (2, "[4000, 4000, 4000]")
         runs = 0
-        with pytest.raises(IndeterminateError, match="it may have been applied or not"):
+        with pytest.raises(IndeterminateError, match="it may or may not have been applied"):
             await cc.transaction(edit_and_pay)
 
 
@@ -261,7 +261,7 @@ async def test_session_expiry_is_indeterminate_only_for_transactions_that_write(
         outcomes.append(repr(looking.exception() or looking.result()))
         assert await stock.get("apples") == (4 if what == "writes" else 3)
 
-    doubt = repr(IndeterminateError("sent, but the session ended unanswered"))
+    doubt = repr(IndeterminateError("sent, but the session ended before a response arrived"))
     assert set(outcomes) == {"reads": {"3"}, "raises": {"KeyError(3)"}, "writes": {"3", doubt}}[what]
 
 
@@ -293,7 +293,7 @@ async def test_persistent_conflicts_raise_conflict_error_at_timeout(
         await others.put("apples", next(seconds))
         loop.time = lambda: started + next(seconds)  # type: ignore[method-assign]  # the test's own clock
 
-    with pytest.raises(ConflictError, match=r"not applied: \d+ times others had changed what it read") as caught:
+    with pytest.raises(ConflictError, match=r"not applied: it conflicted with other writes \d+ times") as caught:
         await cc.transaction(sell, timeout=5)
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
@@ -439,7 +439,7 @@ async def test_custom_state_machine_command_commits_atomically_with_transaction(
     with pytest.raises(ApplicationError, match="too little") as caught:
         await cc.transaction(buy(6))
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    with pytest.raises(ConfigurationError, match="has a command in this transaction already"):
+    with pytest.raises(ConfigurationError, match="already has a command in this transaction"):
         await cc.transaction(buy(1, 1))
     assert await stock.get("apples") == 4
 
@@ -564,12 +564,12 @@ async def test_invalid_transaction_usage_raises_descriptive_errors(
         with pytest.raises(ConfigurationError, match="uses maps, sets, values, counters and queues"):
             await cc.transaction(lambda t, wrong=wrong: asyncio.sleep(0, t.use(wrong)))
     wrong = lambda t: 5  # noqa: E731  # a mistake
-    with pytest.raises(TypeError, match="takes an `async def`"):
+    with pytest.raises(TypeError, match="expected an `async def`"):
         await cc.transaction(wrong)
     with pytest.raises(ConfigurationError, match="such as `held`"):
         await cc.transaction(lambda t: asyncio.sleep(0), guard=wrong)
     for wrong in (0, -1, "5", float("nan")):
-        with pytest.raises(ConfigurationError, match="a timeout is a positive number of seconds"):
+        with pytest.raises(ConfigurationError, match="a timeout must be a positive number of seconds"):
             await cc.transaction(lambda t: asyncio.sleep(0), timeout=wrong)
     await stock.delete()
     with pytest.raises(UnknownResourceError, match="not applied"):

@@ -210,7 +210,7 @@ class Access:
         access.
         """
         if mode not in list(Mode):
-            raise ConfigurationError(f"the mode is one of {', '.join(Mode)}, not {mode!r}")
+            raise ConfigurationError(f"the mode must be one of {', '.join(Mode)}, not {mode!r}")
         await self._administer(AdminCommand.MODE, str(mode))
 
     async def set_quota(
@@ -243,7 +243,7 @@ class Access:
         elif path is None and user is not None:
             kind, name = USER_QUOTA_SCOPE, user
         else:
-            raise ConfigurationError("a quota is that of a user, or that of a path: name one of them")
+            raise ConfigurationError("a quota applies either to a user or to a path: pass exactly one of them")
         numbers = (entries, size_bytes, sessions, commands)
         for number in numbers:
             if number is not None and (type(number) is not int or number < 1):
@@ -297,7 +297,7 @@ class Access:
         for each in arguments:
             if isinstance(each, str) and (size := len(each.encode(errors="replace"))) > _ARGUMENT_BYTES_MAX:
                 raise ConfigurationError(
-                    f"{each[:50]!r}... has {size:,} bytes: a user's name has at most 200 bytes, and a path at most 512"
+                    f"{each[:50]!r}... has {size:,} bytes: the limit is 200 bytes for a user name, and 512 for a path"
                 )
         return await self._client.administer(act, *arguments, timeout=self._timeout)
 

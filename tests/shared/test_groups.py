@@ -159,5 +159,5 @@ def test_invalid_group_is_rejected(group: Any) -> None:
 
 @pytest.mark.parametrize("target", ["data", "copycat://127.0.0.1:1"])
 def test_group_option_is_rejected_without_a_shared_directory(target: str) -> None:
-    with pytest.raises(ConfigurationError, match="group= is for a"):
+    with pytest.raises(ConfigurationError, match="group= applies only to a"):
         copycat.open(target, group=GROUP)
