@@ -125,7 +125,7 @@ def test_hold_all_acquires_and_releases_multiple_locks_together(cc: blocking.Cop
     with pytest.raises(ZeroDivisionError), hold_all(lock.hold(), accounts.hold("ann")):
         raise ZeroDivisionError
     assert [accounts.is_locked("ann"), lock.is_locked()] == [False, False]
-    with pytest.raises(ConfigurationError, match="hold_all takes scopes"):
+    with pytest.raises(ConfigurationError, match="hold_all must be a scope"):
         hold_all(lock)  # type: ignore[arg-type]  # as programs without types may
 
 

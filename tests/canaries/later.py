@@ -25,7 +25,7 @@ LATER: tuple[Canary, ...] = (
         before="self._in_use -= claim.terms[0]",
         after="self._in_use -= 1",
         danger="after some time nobody is granted any",
-        judges=("30", "cannot be read in the end"),
+        judges=("30", "final state cannot be read"),
     ),
     Canary(
         name="An item comes back to the queue as soon as its lease has begun",
@@ -98,7 +98,7 @@ LATER: tuple[Canary, ...] = (
         before="self._schedule_end_of_delay(id_, item.ready_at - self._executor.time, self._item_metadata.key_of(id_))",
         after="pass",
         danger="work is lost that failed once",
-        judges=("25", "21", "cannot be read in the end"),
+        judges=("25", "21", "final state cannot be read"),
     ),
     Canary(
         name="Of the items that are put together the last one is kept",
@@ -106,7 +106,7 @@ LATER: tuple[Canary, ...] = (
         before="id_ = self._last_item_id = max(self._executor.index, self._last_item_id + 1)",
         after="id_ = self._last_item_id = self._executor.index",
         danger="work is lost that was acknowledged",
-        judges=("6", "21", "25", "cannot be read in the end"),
+        judges=("6", "21", "25", "final state cannot be read"),
     ),
     Canary(
         name="An id keeps no second item out",

@@ -112,7 +112,7 @@ def test_program_suspended_past_the_session_timeout_does_not_resume(terminal: Te
     terminal.read_until("Stopped")
     go.touch()
     terminal.type("sleep 2; fg\n")
-    assert "going on" not in terminal.read_until("; another ")
+    assert "going on" not in terminal.read_until("nother process may hold")
 
 
 def test_background_program_stops_on_terminal_read_until_fg(terminal: Terminal) -> None:

@@ -165,7 +165,7 @@ async def test_unanswered_try_lock_raises_after_handle_timeout(
 @pytest.mark.parametrize("timeout", [-1, float("nan"), "5", True, 10**12])
 async def test_invalid_timeout_is_rejected_before_sending(locks: list[DistributedLock], timeout: Any) -> None:
     for call in (locks[0].lock, locks[0].try_lock):
-        with pytest.raises(ConfigurationError, match="a time to wait is in seconds"):
+        with pytest.raises(ConfigurationError, match="a timeout must be a number of seconds"):
             call(timeout=timeout)
     with pytest.raises(ConfigurationError):
         async with locks[0].hold(timeout=timeout):

@@ -266,7 +266,7 @@ async def test_hold_all_rejects_duplicate_locks_and_invalid_arguments(cc: Copyca
         with pytest.raises(ConfigurationError, match="hold_all"):
             hold_all(*wrong)  # type: ignore[arg-type]  # as programs without types may
     for timeout in (-1, "5"):
-        with pytest.raises(ConfigurationError, match="a time to wait is"):
+        with pytest.raises(ConfigurationError, match="a timeout must be a number"):
             hold_all(lock.hold(), timeout=timeout)  # type: ignore[arg-type]  # likewise
     scope = hold_all(lock.hold())
     async with scope:

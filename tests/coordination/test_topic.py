@@ -121,7 +121,7 @@ async def test_messages_are_decoded_as_the_handles_type_argument(
     assert heard == [News("one")]
     assert await other.publish("not news") == 1
     await turns()
-    assert "a message is no News" in caplog.text
+    assert "a message is not of type News" in caplog.text
     await news.publish(News("two"))
     await turns()
     assert heard == [News("one"), News("two")]

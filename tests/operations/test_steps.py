@@ -147,7 +147,7 @@ async def test_open_passes_on_the_options_of_members():
     async with copycat.open(**options) as cc:
         assert {name: getattr(cc.server._options, name) for name in options} == options
     for name, value in options.items():
-        with pytest.raises(ConfigurationError, match=f"{name}= is for a replica"):
+        with pytest.raises(ConfigurationError, match=f"{name}= applies only to a replica"):
             copycat.open("copycat://127.0.0.1:1", **{name: value})
 
 

@@ -110,8 +110,8 @@ def test_result_of_the_wrong_type_raises_decode_error() -> None:
     [
         ("apply", Balance(), r"is a query: pass it to the harness's query\(\)"),
         ("query", Deposit(5), r"is a command: pass it to the harness's apply\(\)"),
-        ("apply", "deposit", "an operation is a"),
-        ("apply", True, "an operation is a"),
+        ("apply", "deposit", "an operation must be a"),
+        ("apply", True, "an operation must be a"),
     ],
 )
 def test_harness_rejects_an_operation_of_the_wrong_kind(method: str, operation: Any, message: str) -> None:
@@ -164,7 +164,7 @@ def test_using_a_closed_session_raises_configuration_error(room: StateMachineHar
     room.close(ann)
 
     for use in (room.close, room.expire, lambda session: room.apply(Enter("ann"), session=session)):
-        with pytest.raises(ConfigurationError, match="has ended"):
+        with pytest.raises(ConfigurationError, match=r"has (already )?ended"):
             use(ann)
 
 
@@ -285,10 +285,10 @@ class Whim(StateMachine):
 
 WHIMS = {
     "answers_the_time": "command 1 returned",
-    "keeps_a_random_number": "another state: seen",
+    "keeps_a_random_number": "different state: seen",
     "publishes_an_address": "different events in the replay",
-    "sets_a_timer_at_random": "other timers",
-    "counts_in_its_class": "another state: seen",
+    "sets_a_timer_at_random": "different timers",
+    "counts_in_its_class": "different state: seen",
 }
 
 

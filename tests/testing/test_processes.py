@@ -41,7 +41,7 @@ def test_port_is_reused_only_after_all_other_ports_and_never_while_in_use(
 
 
 def test_port_allocator_raises_when_ports_or_process_slots_run_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ClusterError, match=f"there are no {PORTS_PER_PROCESS + 1} free ports"):
+    with pytest.raises(ClusterError, match=f"there are fewer than {PORTS_PER_PROCESS + 1} free ports"):
         free_ports(PORTS_PER_PROCESS + 1)
 
     monkeypatch.setattr(processes, "PORTS", range(PORTS.start, PORTS.start + PORTS_PER_PROCESS))

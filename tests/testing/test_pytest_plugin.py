@@ -168,7 +168,7 @@ async def test_it(copycat_cluster):
     result = run(pytester, text, *WAYS[way])
 
     result.assert_outcomes(passed=1, failed=1)
-    (line,) = (each for each in result.outlines if "the same again" in each)
+    (line,) = (each for each in result.outlines if "to reproduce it" in each)
     assert line.startswith("seed 2, after ")
     assert float(line.split()[3]) > 7.5
     again = line.partition("pytest ")[2].strip("'")
@@ -221,7 +221,7 @@ async def test_it(copycat_cluster):
         ("(seeds=[])", "such as range(10), not []"),
         ("(seeds=['1'])", "such as range(10), not ['1']"),
         ("(seeds='12')", "such as range(10), not '12'"),
-        ("(members=9)", "a simulated cluster has 1 to 7 members, not 9"),
+        ("(members=9)", "a simulated cluster must have 1 to 7 members, not 9"),
     ],
 )
 def test_invalid_marker_arguments_are_reported(marker: str, message: str, pytester: pytest.Pytester) -> None:
@@ -240,7 +240,7 @@ def test_marker_without_the_fixture_or_fixture_in_a_sync_test_is_reported(pytest
     assert "test_it is marked with copycat and does not take copycat_cluster" in told(
         pytester, "@pytest.mark.copycat(members=5)\nasync def test_it(): pass"
     )
-    assert "test_it takes copycat_cluster, so it has to be an async def" in told(
+    assert "test_it takes copycat_cluster, so it must be an async def" in told(
         pytester, "def test_it(copycat_cluster): pass"
     )
 

@@ -104,7 +104,7 @@ def test_harness_starts_at_the_latest_version_and_cannot_upgrade_further() -> No
     bank = StateMachineHarness(Bank)
 
     assert bank.machine.told == [2, 3]
-    with pytest.raises(ConfigurationError, match="Bank is of version 3, and has versions up to 3"):
+    with pytest.raises(ConfigurationError, match="Bank is at version 3, and has versions up to 3"):
         bank.upgrade()
     with pytest.raises(ConfigurationError, match="it cannot become version 4"):
         StateMachineHarness(Bank, version=4)
@@ -163,5 +163,5 @@ def test_invalid_operations_of_any_version_are_rejected_at_startup(
 
 @pytest.mark.parametrize("options", [{"version": 2, "upgrades": 2}, {"upgrades": 1}, {"version": 2, "upgrades": 0}])
 def test_upgrades_option_must_name_an_earlier_version(options: dict[str, int]) -> None:
-    with pytest.raises(ConfigurationError, match="upgrades= an earlier version than"):
+    with pytest.raises(ConfigurationError, match="upgrades= must be a version below"):
         machine(lambda executor: None, **options)

@@ -378,18 +378,18 @@ def _parse_header(line: bytes) -> "JsonObject":
 def _parse_event(facts: "JsonObject") -> Event:
     process = facts.get("process")
     if process != NEMESIS and not _is_non_negative_int(process):
-        raise ValueError(f'process must be a number from 0 on, or "{NEMESIS}", not {process!r}')
+        raise ValueError(f'process must be a non-negative integer, or "{NEMESIS}", not {process!r}')
     kind = facts.get("type")
     if kind not in EVENT_TYPES:
         raise ValueError(f"type must be one of {', '.join(EVENT_TYPES)}, not {kind!r}")
-    _validate_field("time", facts.get("time"), "a whole number from 0 on", _is_non_negative_int)
-    _validate_field("f", facts.get("f"), "text, and not empty", lambda value: isinstance(value, str) and value)
+    _validate_field("time", facts.get("time"), "a non-negative integer", _is_non_negative_int)
+    _validate_field("f", facts.get("f"), "a non-empty string", lambda value: isinstance(value, str) and value)
     _validate_field("resource", facts.get("resource", ""), "text", lambda value: isinstance(value, str))
     _validate_field("error", facts.get("error"), "text", lambda value: value is None or isinstance(value, str))
     _validate_field(
         "index",
         facts.get("index"),
-        "a whole number from 0 on",
+        "a non-negative integer",
         lambda value: value is None or _is_non_negative_int(value),
     )
     return Event(

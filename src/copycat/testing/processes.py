@@ -228,5 +228,5 @@ class _ReservedPortRange:
                     continue
             found.append(port)
         if len(found) < count:
-            raise ClusterError(f"there are no {count} free ports among {PORTS_PER_PROCESS} on {LOOPBACK}")
+            raise ClusterError(f"there are fewer than {count} free ports among {PORTS_PER_PROCESS} on {LOOPBACK}")
         return found

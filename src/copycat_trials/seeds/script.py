@@ -85,11 +85,11 @@ class Script:
         """
         settings = self.settings
         if not 1 <= settings.members <= MEMBERS_MAX:
-            raise ScriptError(f"a cluster has 1 to {MEMBERS_MAX} members, not {settings.members}")
+            raise ScriptError(f"a cluster must have 1 to {MEMBERS_MAX} members, not {settings.members}")
         if settings.clients < 1:
             raise ScriptError("a script needs at least 1 client")
         if not settings.work or not set(settings.work) <= WORKLOADS.keys():
-            raise ScriptError(f"clients do {', '.join(WORKLOADS)}, not {' '.join(settings.work) or 'nothing'}")
+            raise ScriptError(f"the workloads are {', '.join(WORKLOADS)}, not {' '.join(settings.work) or 'nothing'}")
         if not 0 < self.seconds < math.inf:
             raise ScriptError(f"seconds must be positive and finite, not {self.seconds:g}")
         try:
@@ -186,7 +186,7 @@ def parse(text: str) -> Script:
 
 def _is_format_line(words: list[str]) -> bool:
     if words and words != [FORMAT]:
-        raise ValueError(f"{FORMAT} comes first, not {' '.join(words)!r}")
+        raise ValueError(f"the first line must be {FORMAT}, not {' '.join(words)!r}")
     return bool(words)
 
 
@@ -208,9 +208,9 @@ def _parse_setting(words: list[str], found: dict[str, Any]) -> None:
     else:
         raise ValueError(f"there is no setting {name}; there are seed, seconds, {', '.join(SETTING_FIELDS_BY_NAME)}")
     if key in found:
-        raise ValueError(f"{name} was set before")
+        raise ValueError(f"{name} is set twice")
     if len(values) != 1 and get_origin(kind) is not tuple:
-        raise ValueError(f"{name} has one value, not {len(values)}")
+        raise ValueError(f"{name} takes one value, not {len(values)}")
     try:
         found[key] = msgspec.convert(values if get_origin(kind) is tuple else values[0], kind, strict=False)
     except msgspec.ValidationError as error:

@@ -306,7 +306,7 @@ async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
     async with ClusterOfUsers(1, level_max=Level.SESSION_LEVEL_UPGRADES) as cluster:
         admin = await cluster.user("admin")
 
-        with pytest.raises(NotYetSupportedError, match="open etcd: not every member knows this yet"):
+        with pytest.raises(NotYetSupportedError, match="open etcd: not every member supports this yet"):
             await admin.access.open_etcd()
 
 
@@ -461,7 +461,7 @@ async def test_embedded_or_shared_directory_client_acts_as_the_member(tmp_path: 
 @pytest.mark.slow
 async def test_set_mode_rejects_unknown_mode(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
-    with pytest.raises(ConfigurationError, match="the mode is one of off, watch, on, not 'perhaps'"):
+    with pytest.raises(ConfigurationError, match="the mode must be one of off, watch, on, not 'perhaps'"):
         await admin.access.set_mode("perhaps")
 
 

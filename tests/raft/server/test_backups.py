@@ -182,7 +182,7 @@ async def test_existing_backup_file_is_overwritten_only_with_force(tmp_path: Pat
     async with make_cluster(1) as cluster:
         path = tmp_path / "backup"
         path.write_bytes(b"mine")
-        with pytest.raises(ConfigurationError, match="is there already"):
+        with pytest.raises(ConfigurationError, match="already exists"):
             await fetch(cluster, path)
         assert path.read_bytes() == b"mine"
         await fetch(cluster, path, force=True)

@@ -337,5 +337,5 @@ async def test_directory_counts_downtime_unless_told_not_to(tmp_path, shared, co
 
 
 def test_client_refuses_the_setting():
-    with pytest.raises(ConfigurationError, match="count_downtime= is for a replica"):
+    with pytest.raises(ConfigurationError, match="count_downtime= applies only to a replica"):
         copycat.open("copycat://127.0.0.1:1", count_downtime=False)

@@ -226,8 +226,8 @@ async def test_user_sees_only_quotas_that_apply_to_own_calls(cluster: ClusterOfU
 @pytest.mark.parametrize(
     ("asked", "why"),
     [
-        ({}, "name one of them"),
-        ({"user": "ann", "path": "shop"}, "name one of them"),
+        ({}, "pass exactly one of them"),
+        ({"user": "ann", "path": "shop"}, "pass exactly one of them"),
         ({"user": "ann", "commands": 0}, "positive integers, not 0"),
         ({"user": "ann", "commands": -1}, "positive integers, not -1"),
         ({"user": "ann", "commands": float("nan")}, "positive integers, not nan"),
@@ -261,7 +261,7 @@ async def test_quotas_are_refused_until_all_members_support_them() -> None:
         admin = await cluster.user("admin")
 
         for call in (admin.access.set_quota(path="carts", entries=2), admin.access.quotas()):
-            with pytest.raises(NotYetSupportedError, match="not every member knows this yet, and nothing happened"):
+            with pytest.raises(NotYetSupportedError, match="not every member supports this yet, and nothing happened"):
                 await call
 
 

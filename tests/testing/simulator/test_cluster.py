@@ -117,7 +117,7 @@ def test_connection_refusing_partition_cannot_be_one_way() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster.partition(["a"], ["b"], one_way=True, refusing=True)
 
-    with pytest.raises(ConfigurationError, match="both ways"):
+    with pytest.raises(ConfigurationError, match="cannot be one-way"):
         simulate(scenario)
 
 

@@ -153,7 +153,7 @@ def test_simulator_disallows_membership_changes_and_losses_that_break_quorum() -
         assert not may_lose("a")
         assert not may_change(Change.REMOVE, "a")
         assert may_change(Change.REMOVE, "c")
-        with pytest.raises(ConfigurationError, match="there is a host c already"):
+        with pytest.raises(ConfigurationError, match="the host c already exists"):
             cluster.join("c")
         cluster.join("d", vote=False)
         assert not may_change(Change.REMOVE, "c")  # one at a time
