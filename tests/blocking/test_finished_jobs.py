@@ -12,7 +12,7 @@ PROGRAM = """
 import asyncio, logging, os, signal, sys, threading, time
 from copycat import blocking
 from copycat.blocking import function_threads
-from copycat.coordination import job_threads
+from copycat.coordination.jobs import threads as job_threads
 
 directory, stop, seconds = sys.argv[1:]
 started = threading.Barrier(4)

@@ -51,7 +51,7 @@ LEADERSHIP = (
     ),
     Canary(
         name="A lease lasts for as long as its leader leads",
-        module="copycat.raft.server.requests.clients",
+        module="copycat.raft.server.clients",
         before="return now < leader_lease_deadline(raft, raft.role)",
         after="return leader_lease_deadline(raft, raft.role) > 0",
         danger="a leader that was replaced, and does not know it yet, answers with what was true before",

@@ -70,7 +70,7 @@ LIFE = (
     ),
     Canary(
         name="Who was removed is not told",
-        module="copycat.raft.server.cluster.identity",
+        module="copycat.raft.server.identity",
         before="return self.is_formed and hello.cluster_id == self.cluster_id and hello.member_id in self.removed",
         after="return False",
         danger="a server that was cut off while it was removed waits for a leader for ever",

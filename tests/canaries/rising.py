@@ -23,7 +23,7 @@ RISING = (
     ),
     Canary(
         name="Members without a vote are not asked whether levels may rise",
-        module="copycat.raft.server.cluster.identity",
+        module="copycat.raft.server.identity",
         before="others = [self.announced_levels.get(name) for name in self.ids if name != self.member.id]",
         after="others = [self.announced_levels.get(each.id) for each in self.voters if each.id != self.member.id]",
         danger="those that are yet to be upgraded halt",

@@ -13,7 +13,7 @@ NO_RELAY = Canary(
 )
 NO_HAND_OVER = Canary(
     name="A leader without disk space stays the leader",
-    module="copycat.raft.server.storage.room",
+    module="copycat.raft.server.cluster.room",
     before="driver.post(LeadershipTransferRequested(successor))",
     after="",
     danger="one low disk stops the writes of all clients",

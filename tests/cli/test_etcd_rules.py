@@ -15,8 +15,8 @@ from copycat.cli.etcd import MemberEtcdGateway
 from copycat.etcd.messages import PutRequest
 from copycat.etcd.store import EtcdStore
 from copycat.raft.core.config import NEVER
+from copycat.raft.server.cluster.rules import RULES_QUERY_RETRY_SECONDS, AccessRulesTracker
 from copycat.raft.server.incoming import Authorizer
-from copycat.raft.server.requests.rules import RULES_QUERY_RETRY_SECONDS, AccessRulesTracker
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
 from tests.cli.test_etcd import options

@@ -93,7 +93,7 @@ sys.exit(7)
     [
         ("logging.critical('the end')", 0, "the end"),
         (
-            "from copycat.raft.server import disk; disk.FINAL_LOG_TIMEOUT_SECONDS = 60; "
+            "from copycat.raft.server.storage import disk; disk.FINAL_LOG_TIMEOUT_SECONDS = 60; "
             "disk.exit_on_disk_failure(OSError(5, 'the end'))",
             EXIT_STATUS,
             "the disk failed, so this process ends now: [Errno 5] the end",

@@ -29,7 +29,7 @@ TASKS = 20
 SMALL_DISK = """\
 import contextlib, pathlib
 from copycat.io.storage.disk import OsDisk
-from copycat.raft.server import snapshots
+from copycat.raft.server.storage import snapshots
 
 def free_space(self, path):
     free = int(pathlib.Path({size_file!r}).read_text())

@@ -64,6 +64,7 @@ FORMER = {
     "copycat.raft.protocol.chunks": "copycat.raft.protocol.wire",
     "copycat.raft.protocol.configuration": "copycat.raft.protocol.members",
     "copycat.raft.protocol.hashes": "copycat.raft.protocol.status",
+    "copycat.raft.server.disk": "copycat.raft.server.storage.disk",
     "copycat.raft.server.problems": "copycat.raft.server.status",
 }
 """The module that replaces each removed module."""
@@ -231,9 +232,7 @@ def statuses() -> Iterator[tuple[str, Any]]:
     yield "exit status: wrong usage", say("status")[0]
     yield "exit status: failed", say("inspect", "nowhere")[0]
     yield "exit status: interrupted", import_module("copycat.cli.main").INTERRUPTED
-    for _, module in modules(
-        ["copycat.raft.server.storage.disk", "copycat.raft.server.fatal"]
-    ):  # as it was called at first
+    for _, module in modules(["copycat.raft.server.disk", "copycat.raft.server.fatal"]):  # as it was called at first
         yield "exit status: the disk failed", module.EXIT_STATUS
 
 

@@ -1,6 +1,45 @@
-"""Maps modules to the smaller modules that defined their names up to release 0.8."""
+"""Maps modules to their names up to release 0.17, and those to the smaller modules of release 0.8 and before."""
 
 from typing import Final
+
+MOVED: Final = {
+    "raft.server.checks.code_edits": "raft.server.code_edits",
+    "raft.server.checks.state_checks": "raft.server.state_checks",
+    "raft.server.checks.state_comparison": "raft.server.state_comparison",
+    "raft.server.checks.state_handover": "raft.server.state_handover",
+    "raft.server.checks.state_hasher": "raft.server.state_hasher",
+    "raft.server.checks.state_repairs": "raft.server.state_repairs",
+    "raft.server.cluster.absent_members": "raft.server.absent_members",
+    "raft.server.cluster.downtime": "raft.server.downtime",
+    "raft.server.cluster.level_wait": "raft.server.level_wait",
+    "raft.server.cluster.membership": "raft.server.membership",
+    "raft.server.cluster.room": "raft.server.room",
+    "raft.server.cluster.rules": "raft.server.rules",
+    "raft.server.cluster.strays": "raft.server.strays",
+    "raft.server.requests.administration": "raft.server.administration",
+    "raft.server.requests.admission": "raft.server.admission",
+    "raft.server.requests.event_delivery": "raft.server.event_delivery",
+    "raft.server.requests.event_relay": "raft.server.event_relay",
+    "raft.server.requests.outcome_recorder": "raft.server.outcome_recorder",
+    "raft.server.requests.quotas": "raft.server.quotas",
+    "raft.server.requests.reads": "raft.server.reads",
+    "raft.server.requests.usage": "raft.server.usage",
+    "raft.server.requests.verdicts": "raft.server.verdicts",
+    "raft.server.storage.directory": "raft.server.directory",
+    "raft.server.storage.disk": "raft.server.disk",
+    "raft.server.storage.durability": "raft.server.durability",
+    "raft.server.storage.forks": "raft.server.forks",
+    "raft.server.storage.group_commit": "raft.server.group_commit",
+    "raft.server.storage.long_steps": "raft.server.long_steps",
+    "raft.server.storage.snapshots": "raft.server.snapshots",
+    "raft.server.storage.start_check": "raft.server.start_check",
+    "coordination.jobs.arguments": "coordination.job_arguments",
+    "coordination.jobs.databases": "coordination.databases",
+    "coordination.jobs.drain": "coordination.drain",
+    "coordination.jobs.stalls": "coordination.stalls",
+    "coordination.jobs.threads": "coordination.job_threads",
+}
+"""The name in release 0.17 of each module that is now in a subpackage. The other tables use that name."""
 
 MERGED: Final[dict[str, tuple[str, ...]]] = {
     "raft.server.disk": ("raft.server.disk", "raft.server.place_watch", "raft.server.flusher"),

@@ -65,7 +65,7 @@ class Twin:
 
     def hashes(self) -> Any:
         """Return the hashes that state checks compare. They cover pending events, too."""
-        hasher = self._module("raft.server.state_checks").StateHasher(self._executor)
+        hasher = self._module("raft.server.checks.state_checks").StateHasher(self._executor)
         for piece in hasher.pieces():
             hasher.add(piece)
         return hasher.hashes()

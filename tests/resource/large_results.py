@@ -160,7 +160,7 @@ class Member:
 
     def hashes(self) -> Any:
         """Return what a state check compares."""
-        hasher = self.release.module("raft.server.state_checks").StateHasher(self.executor)
+        hasher = self.release.module("raft.server.checks.state_checks").StateHasher(self.executor)
         for piece in hasher.pieces():
             hasher.add(piece)
         return hasher.hashes()

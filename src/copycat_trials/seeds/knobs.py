@@ -51,17 +51,17 @@ KNOBS: Final = {
     "part-bytes": Knob("PART_BYTES", ("resource.state", "resource.entries"), 64),
     "backup-chunk-bytes": Knob("CHUNK_BYTES", ("raft.client.backup",), 500),
     # State checks and quota counts.
-    "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.state_hasher",), 1000),
-    "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.state_hasher",)),
-    "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.usage",)),
-    "count-valid-bytes": Knob("BYTES_PER_VALIDITY_MS", ("raft.server.usage",)),
-    "count-valid-resources": Knob("RESOURCES_PER_VALIDITY_MS", ("raft.server.usage",)),
+    "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.checks.state_hasher",), 1000),
+    "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.checks.state_hasher",)),
+    "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.requests.usage",)),
+    "count-valid-bytes": Knob("BYTES_PER_VALIDITY_MS", ("raft.server.requests.usage",)),
+    "count-valid-resources": Knob("RESOURCES_PER_VALIDITY_MS", ("raft.server.requests.usage",)),
     # Expiry.
     "timers-per-block": Knob("TIMERS_PER_BLOCK_MAX", ("raft.machine.timers",)),
     "timers-per-resource": Knob("FAIR_SHARE_TIMERS", ("raft.machine.timers",)),
     "cancelled-timers": Knob("STALE_HEAP_ENTRIES_ALLOWED", ("raft.machine.timers",)),
     "log-time-ms": Knob("TICK_INTERVAL_MS_MIN", ("raft.server.leader_tasks",), 100),
-    "expired-sessions": Knob("EXPIRIES_PER_HEARTBEAT_MAX", ("raft.server.admission",)),
+    "expired-sessions": Knob("EXPIRIES_PER_HEARTBEAT_MAX", ("raft.server.requests.admission",)),
     "ephemeral-removed": Knob("REMOVE_AT_ONCE_MAX", ("resource.entries",)),
     "ephemeral-removed-per-ms": Knob("REMOVALS_PER_MS", ("resource.entries",)),
     "ephemeral-restored": Knob("RESTORE_BATCH_SIZE", ("resource.entries",)),
@@ -76,7 +76,9 @@ KNOBS: Final = {
     "sorted-keys": Knob("SORT_BATCH_KEYS", ("collections.watched_machine",)),
     "page-changes": Knob("PAGE_CHANGES_MAX", ("resource.state",)),
     "result-part-bytes": Knob("RESULTS_PART_BYTES", ("raft.protocol.entries", "raft.machine.executor"), 16),
-    "event-frame-bytes": Knob("FRAME_BYTES_MAX", ("raft.server.event_delivery", "raft.server.event_relay"), 64),
+    "event-frame-bytes": Knob(
+        "FRAME_BYTES_MAX", ("raft.server.requests.event_delivery", "raft.server.requests.event_relay"), 64
+    ),
 }
 
 KNOB_LOWERING_PROBABILITIES: Final = (0.0, 0.4, 0.8, 1.0)

@@ -13,7 +13,7 @@ from copycat.io.transport import TcpTransport
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.protocol.members import Hello, encode_hello, parse_members
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import check_certificate
 from copycat.raft.server.server import RaftServer
 from copycat.testing.processes import free_ports

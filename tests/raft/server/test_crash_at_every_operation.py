@@ -16,7 +16,7 @@ from copycat.io.storage import Block
 from copycat.io.storage.log import Log
 from copycat.io.storage.storage import MEBIBYTE, Storage
 from copycat.raft.protocol.members import Hello, Member
-from copycat.raft.server.cluster.identity import Identity, cluster_id_of
+from copycat.raft.server.identity import Identity, cluster_id_of
 from copycat.raft.server.storage.directory import Directory
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from tests.io.storage.helpers import all_blocks, append

@@ -24,7 +24,7 @@ from copycat.raft.protocol.members import (
     encode_hello,
     parse_members,
 )
-from copycat.raft.server.cluster.identity import Identity, MemberAddresses, cluster_id_of
+from copycat.raft.server.identity import Identity, MemberAddresses, cluster_id_of
 from copycat.raft.server.leader_tasks import propose_address_changes
 from copycat.raft.server.storage.directory import read_membership
 from copycat.util.address import Address

@@ -14,7 +14,7 @@ from copycat.raft.machine.single import SingleMachine
 from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Hello, parse_members
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
 from copycat.raft.server.storage.directory import Directory
 from copycat.util.clock import SystemClock

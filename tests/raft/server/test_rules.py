@@ -29,8 +29,8 @@ from copycat.raft.protocol.members import Change, ChangeRequest, Member
 from copycat.raft.protocol.messages import Append
 from copycat.raft.protocol.rights import AdminCommand, Caller
 from copycat.raft.protocol.wire import Tag
+from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.driver import Driver
-from copycat.raft.server.requests.clients import ClientRequests
 from copycat.raft.server.requests.reads import WaitingQuery
 from copycat.raft.server.server import RaftServer
 from copycat.web.application import ServerMonitor
@@ -174,7 +174,7 @@ async def scrape(server: RaftServer, user: str, serial: str = "01") -> int:
 async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
     has_grant: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("copycat.raft.server.requests.rules.SEARCH_CHUNK_BYTES", 1)
+    monkeypatch.setattr("copycat.raft.server.cluster.rules.SEARCH_CHUNK_BYTES", 1)
     monkeypatch.setattr("copycat.raft.server.incoming.RULES_RESPONSE_TIMEOUT_SECONDS", 60)
     async with ClusterOfUsers(faulty=True) as cluster:
         admin = await cluster.user("admin")

@@ -10,7 +10,7 @@ import pytest
 
 from copycat.io.storage import Storage
 from copycat.raft.protocol.entries import MemberStart, append_to_start_history
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.storage.directory import Directory
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.server.test_lost_data import numbers

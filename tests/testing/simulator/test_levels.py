@@ -15,7 +15,7 @@ from copycat.io.storage.metadata import Levels, read_metadata_copies
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items, unpack_types
 from copycat.raft.protocol.levels import NEWEST_LEVEL
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.resource import Resource
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.releases import Release

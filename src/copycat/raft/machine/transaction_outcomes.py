@@ -5,7 +5,7 @@ built-in resources differ, too: one member hands a job to a worker, and another 
 
 Each replica therefore keeps a checksum of the indices at which such *mixed* transactions were aborted. The leader logs
 its own checksum in an OUTCOMES item. A replica that has another checksum *deviates*. All of this is in snapshots, so
-neither a restart nor a replay with edited code hides a deviation. `raft/server/outcome_recorder` acts on it.
+neither a restart nor a replay with edited code hides a deviation. `raft/server/requests/outcome_recorder` acts on it.
 
 Source: protocol §5.16.
 """

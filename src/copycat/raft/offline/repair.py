@@ -43,7 +43,7 @@ from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Hell
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence
 from copycat.raft.server.machines import MakeMachines
 from copycat.raft.server.storage.directory import (

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.entries import Capability, schema_digest_capability
-from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
 from copycat.util.class_edits import CODE_SUFFIX
 
 

@@ -66,9 +66,9 @@ from copycat.raft.server.checks.state_comparison import (
 )
 from copycat.raft.server.checks.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, HashChunk, StateHasher
 from copycat.raft.server.checks.state_repairs import StateRepairs
-from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.requests.admission import Admission
 from copycat.raft.server.storage.disk import DiskWorker

@@ -1,1 +1,1 @@
-"""What a member knows about its cluster: identities, membership, feature levels and downtime."""
+"""A member's place in its cluster: its membership, access rules, feature levels and downtime."""

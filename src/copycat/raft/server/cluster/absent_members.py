@@ -23,7 +23,7 @@ from copycat.raft.protocol.levels import Level, cap_levels
 from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.status import describe_absence
 from copycat.raft.protocol.wire import decode_results, encode_msgpack, encode_results
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 
 _REFUSAL_KINDS: Final = (UNKNOWN_OPERATION_ERROR_NAME, UnknownResourceTypeError.__name__)
 _REFUSAL_KIND_PREFIX: Final = b"Unknown"

@@ -17,7 +17,7 @@ from zlib import crc32
 from copycat.io.storage.metadata import StoredLevelWait
 from copycat.raft.protocol.levels import Level, cap_levels
 from copycat.raft.protocol.members import Hello
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 
 
 class LevelWait:

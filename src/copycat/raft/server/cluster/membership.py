@@ -40,9 +40,9 @@ from copycat.raft.protocol.members import (
 )
 from copycat.raft.protocol.rights import MEMBER_PREFIX
 from copycat.raft.protocol.wire import HEADER_CHANGE_MEMBERS, Tag, encode_msgpack, unpack
-from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.connections import Origin, Peers
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.requests.reads import CallAfterLeadershipConfirmed
 from copycat.raft.server.storage.directory import Directory
 from copycat.util.waiting import Backoff

@@ -31,7 +31,7 @@ from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
 from copycat.raft.protocol.members import Hello
 from copycat.raft.protocol.rights import escape_unprintable
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 
 _log = logging.getLogger(__name__)
 

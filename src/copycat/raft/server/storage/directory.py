@@ -48,7 +48,7 @@ from copycat.raft.protocol.levels import Level, unsupported_level_reason
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Member, decode_configuration
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.wire import decode_chunks
-from copycat.raft.server.cluster.identity import Identity
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.memory import MemoryMonitor, default_memory_limit
 from copycat.raft.server.storage.disk import DiskWorker
 from copycat.raft.server.storage.durability import SyncPolicy

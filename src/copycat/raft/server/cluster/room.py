@@ -21,8 +21,8 @@ from copycat.raft.core.events import LeadershipTransferRequested
 from copycat.raft.core.leader import Leader, responsive_members
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.core.raft import Raft
-from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
 from copycat.raft.server.memory import MemoryMonitor
 
 _log = logging.getLogger(__name__)

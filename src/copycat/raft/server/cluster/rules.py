@@ -28,9 +28,9 @@ from copycat.raft.protocol.members import decode_configuration
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import MEMBER_PREFIX, AdminCommand, Caller
 from copycat.raft.protocol.wire import HEADER_ANSWER, HEADER_QUERY, Tag, encode_operations, unpack
-from copycat.raft.server.cluster.identity import Identity
 from copycat.raft.server.cluster.membership import ids_of_removed_members
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.identity import Identity
 
 RULES_QUERY_ROUTE_ID: Final = 0
 """The route id that marks a follower's own query to the leader for the latest change of the access rules.
