@@ -4,6 +4,7 @@ This module avoids importing client-only code, because the background server of 
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from copycat import atomic, collections, coordination
@@ -11,11 +12,10 @@ from copycat.backups import describe_backup_problem
 from copycat.etcd.store import EtcdStore
 from copycat.meter import Meter
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.machine.executor import Machines
+from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.state_machine import StateMachine
-from copycat.raft.server.driver import Driver
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.machines import MakeMachines
 from copycat.raft.server.server import RaftServer
@@ -57,15 +57,15 @@ def make_server(
         ConfigurationError: If the members, resources or options are invalid.
     """
     server = RaftServer(member, members, machines=machine_factory(resources), **options)
-    server.health.checks["no_backup"] = _check_backups
+    server.health.add_state_check("no_backup", partial(_check_backups, server.health))
     server._read_metrics = Meter(server).read
     return server
 
 
-def _check_backups(health: HealthChecks, driver: Driver) -> str | None:
+def _check_backups(health: HealthChecks, executor: LogExecutor) -> str | None:
     """Return a description of a failing or overdue backup, or None.
 
     Every member runs this health check, not only the leader. Otherwise, a leader change would clear the old leader's
     warning, as if a backup had succeeded.
     """
-    return describe_backup_problem(driver.executor.machines, health.now_ms())
+    return describe_backup_problem(executor.machines, health.now_ms())

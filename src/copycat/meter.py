@@ -19,13 +19,12 @@ from copycat.coordination.queue_machine import QueueMachine
 from copycat.coordination.wait_queue import GET_HOLDER_TOKEN
 from copycat.periodic.record import RECORD_PATH_SUFFIX
 from copycat.periodic.status import decode_status
-from copycat.raft.core.leader import Leader
+from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.levels import BUILTIN_TYPE_PREFIX
 from copycat.raft.protocol.rights import MEMBER_PREFIX, Caller
 from copycat.raft.protocol.wire import Reason, decode_results, encode_operations
-from copycat.raft.server.driver import Driver
 from copycat.raft.server.server import RaftServer
-from copycat.raft.server.status import KINDS, RESOLVED_INCIDENT_SUFFIX, Status
+from copycat.raft.server.status import KINDS, RESOLVED_INCIDENT_SUFFIX, Measurements, Status
 from copycat.util.release import RELEASE
 from copycat.util.statistics import Histogram
 
@@ -108,9 +107,10 @@ class Meter:
         """
         server = self.server
         status = self.server.status()
-        driver = server.driver
+        executor = server._executor
+        measured = server._read_measurements()
         build = (RELEASE, status.id, status.cluster_id)
-        self._refresh_resource_counts(driver)
+        self._refresh_resource_counts(executor)
         return [
             *_health_metrics(server, status),
             _unlabelled_metric(
@@ -119,20 +119,20 @@ class Meter:
                 "Client entries written to the log",
                 server.health.write_history.entries_written,
             ),
-            *_consensus_metrics(status, driver),
-            *_storage_metrics(status, driver),
+            *_consensus_metrics(status, measured),
+            *_storage_metrics(status, measured),
             *_memory_metrics(server),
-            *_client_metrics(status, driver),
+            *_client_metrics(status, measured),
             _labelled_metric("resources", GAUGE, "Resources by type", "type", self._resource_counts),
-            *self._queue_lengths(driver, LABELLED_QUEUES_MAX if include_paths else 0),
-            *self._job_metrics(driver, LABELLED_JOBS_MAX if include_paths else 0),
+            *self._queue_lengths(executor, LABELLED_QUEUES_MAX if include_paths else 0),
+            *self._job_metrics(executor, LABELLED_JOBS_MAX if include_paths else 0),
             Metric(
                 "build_info", GAUGE, "Always 1; labels identify this build", ("version", "id", "cluster"), {build: 1}
             ),
         ]
 
-    def _queue_lengths(self, driver: Driver | None, named: int) -> Iterator[Metric]:
-        hosts = driver.executor.machines.hosts if driver is not None else {}
+    def _queue_lengths(self, executor: LogExecutor | None, named: int) -> Iterator[Metric]:
+        hosts = executor.machines.hosts if executor is not None else {}
         waiting = Counter({"": 0})
         dead_lettered = Counter({"": 0})
         for number, (path, target) in enumerate(self._queue_paths_and_ids):
@@ -146,14 +146,14 @@ class Meter:
             "queue_items_set_aside", GAUGE, "Dead-lettered items, which failed too often", "path", dead_lettered
         )
 
-    def _job_metrics(self, driver: Driver | None, named: int) -> Iterator[Metric]:
+    def _job_metrics(self, executor: LogExecutor | None, named: int) -> Iterator[Metric]:
         overdue = {"": 0.0}
         failing = {"": False}
         now = self.server._clock.wall_ms() / 1000
         caller = Caller(MEMBER_PREFIX + self.server.member.id)
         for path, election, record in self._job_paths_and_ids:
             queries = encode_operations([[record, 0, atomic_value.GET], [election, 0, GET_HOLDER_TOKEN]])
-            answer = None if driver is None else driver.executor.query(None, queries, 2, caller)
+            answer = None if executor is None else executor.query(None, queries, 2, caller)
             if answer is not None and (job := decode_status(*decode_results(answer))) is not None:
                 label = path if len(overdue) <= named else ""
                 overdue[label] = max(overdue.get(label, 0.0), job.overdue_seconds(now))
@@ -165,12 +165,12 @@ class Meter:
             "job_failing", GAUGE, "1 from a failed attempt of a periodic job until a run succeeds", "path", failing
         )
 
-    def _refresh_resource_counts(self, driver: Driver | None) -> None:
+    def _refresh_resource_counts(self, executor: LogExecutor | None) -> None:
         """Recount the resources by type, and list the queues and jobs, if the set of resources has changed.
 
         Resource ids only increase, so any change alters either the number of resources or the highest id.
         """
-        hosts = driver.executor.machines.hosts if driver is not None else {}
+        hosts = executor.machines.hosts if executor is not None else {}
         seen = (id(hosts), len(hosts), max(hosts, default=0))
         if seen != self._resource_counts_cache_key:
             names = Counter(host.machine.type_name for target, host in hosts.items() if target)
@@ -216,14 +216,12 @@ def _health_metrics(server: RaftServer, status: Status) -> Iterator[Metric | Dur
     yield _histogram_metric("loop_lag_seconds", "Event loop lag, sampled about once a second", health.loop_lag)
 
 
-def _consensus_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
+def _consensus_metrics(status: Status, measured: Measurements) -> Iterator[Metric | DurationHistogram]:
     others = [name for name in status.members if name != status.id]
     reachable = {name: name not in status.unreachable for name in others}
-    role = driver.raft.role if driver is not None else None
     lacking = dict.fromkeys(others, 0)
-    if isinstance(role, Leader):
-        lacking |= {name: status.last_index - progress.match_index for name, progress in role.members.items()}
-    commits = driver.commit_times.durations if driver is not None else Histogram()
+    lacking |= {name: status.last_index - index for name, index in measured.match_indices.items()}
+    commits = measured.commit_durations
     yield _labelled_metric(
         "role", GAUGE, "1 for the role of this member", "role", {name: name == status.role for name in ROLES}
     )
@@ -240,31 +238,25 @@ def _consensus_metrics(status: Status, driver: Driver | None) -> Iterator[Metric
     )
 
 
-def _storage_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
-    needed = 0
-    taken_ms = 0
-    flushes = Histogram()
-    if driver is not None:
-        flushes = driver.flusher.durations
-        needed = driver.snapshots.disk_space.free_bytes_needed_for_commands
-        taken_ms = driver.snapshots.taker.newest_snapshot_timestamp_ms
+def _storage_metrics(status: Status, measured: Measurements) -> Iterator[Metric | DurationHistogram]:
+    needed = measured.disk_needed_bytes
     yield _unlabelled_metric("commit_index", GAUGE, "Index of the last committed entry", status.commit_index)
     yield _unlabelled_metric("applied_index", GAUGE, "Index of the last applied entry", status.applied_index)
     yield _unlabelled_metric("snapshot_index", GAUGE, "Last entry in the newest snapshot", status.snapshot_index)
     yield _unlabelled_metric(
-        "snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", taken_ms / 1000
+        "snapshot_timestamp_seconds", GAUGE, "Time of the newest snapshot's last entry", status.snapshot_ms / 1000
     )
     yield _unlabelled_metric(
         "checked_index", GAUGE, "Last index at which the state matched the majority", status.checked_index
     )
-    repairs = driver.requests.state_checks.repairs.count if driver is not None else 0
+    repairs = measured.repair_count
     yield _unlabelled_metric("state_repairs_total", COUNTER, "Times that the leader's state replaced this one", repairs)
     yield _unlabelled_metric("log_first_index", GAUGE, "First entry in the log", status.first_index)
     yield _unlabelled_metric("disk_free_bytes", GAUGE, "Free disk space; 0 if not measured", status.free_bytes or 0)
     yield _unlabelled_metric(
         "disk_needed_bytes", GAUGE, "Free disk space below which a leader refuses commands", needed
     )
-    yield _histogram_metric("flush_duration_seconds", "Flushes of the log to disk", flushes)
+    yield _histogram_metric("flush_duration_seconds", "Flushes of the log to disk", measured.flush_durations)
 
 
 def _memory_metrics(server: RaftServer) -> Iterator[Metric | DurationHistogram]:
@@ -276,13 +268,9 @@ def _memory_metrics(server: RaftServer) -> Iterator[Metric | DurationHistogram]:
     )
 
 
-def _client_metrics(status: Status, driver: Driver | None) -> Iterator[Metric | DurationHistogram]:
-    requests = driver.requests if driver is not None else None
-    rejected = {
-        reason.name.lower(): requests.rejected_batch_counts[reason] if requests is not None else 0
-        for reason in REJECTION_REASONS
-    }
-    expired = driver.requests.expired_session_count if driver is not None else 0
+def _client_metrics(status: Status, measured: Measurements) -> Iterator[Metric | DurationHistogram]:
+    rejected = {reason.name.lower(): measured.rejected_batch_counts[reason] for reason in REJECTION_REASONS}
+    expired = measured.expired_session_count
     yield _unlabelled_metric("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
     yield _unlabelled_metric("clients", GAUGE, "Clients connected to this member", status.clients)
     yield _unlabelled_metric("sessions_expired_total", COUNTER, "Sessions that expired", expired)

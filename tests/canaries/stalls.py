@@ -34,7 +34,7 @@ STALLS = (
     ),
     Canary(
         name="A follower that its disk holds back keeps its clients",
-        module="copycat.raft.server.driver",
+        module="copycat.raft.server.clients",
         before="is_stuck = index is not None and index == self._held_back_at_index",
         after="is_stuck = False",
         danger="a client is granted a lock without learning of it, and all others wait behind it",

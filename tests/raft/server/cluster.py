@@ -208,7 +208,8 @@ class Cluster:
             if server is not None:
                 if name in self.disks:
                     self.disks[name].release_syncs()
-                server._snapshot_before_stopping = AsyncMock()
+                if server._shutdown is not None:
+                    server._shutdown._snapshot_before_stopping = AsyncMock()
                 await server.close()
                 await self.transports.pop(name).close()
 

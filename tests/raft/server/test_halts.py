@@ -25,7 +25,7 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import HEADER_BATCH, Tag, decode_results, encode_msgpack
 from copycat.raft.server import driver
-from copycat.raft.server.cluster.membership import apply_membership_change
+from copycat.raft.server.requests.membership_changes import apply_membership_change
 from copycat.resource import StateMachine, command, query
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.operations import CATALOG, CREATE

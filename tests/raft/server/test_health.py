@@ -196,7 +196,7 @@ async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
 async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat) -> None:
     """As it was below the level at which the state keeps that there was one."""
     for name in cluster.nodes:
-        server_of(cluster, name).health.checks["etcd_open"] = check_etcd_left_unprotected
+        server_of(cluster, name).health.add_state_check("etcd_open", check_etcd_left_unprotected)
     await client.access.grant("patroni", "etcd", Right.READ)
     await client.access.revoke("patroni", "etcd")
     await client.access.set_mode("on")

@@ -7,7 +7,7 @@ import pytest
 
 import copycat
 from copycat.errors import ApplicationError
-from copycat.raft import RaftServer
+from copycat.raft.server.shutdown import Shutdown
 from copycat.resource import StateMachine, command
 
 
@@ -21,7 +21,7 @@ class Stock(StateMachine, name="test.stock"):
 async def test_exception_replayed_after_a_restart_is_marked_and_does_not_hide_a_new_one(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RaftServer, "_snapshot_before_stopping", AsyncMock())  # as after a crash
+    monkeypatch.setattr(Shutdown, "_snapshot_before_stopping", AsyncMock())  # as after a crash
     for article in ("old", "new"):
         async with copycat.open(tmp_path, resources=[Stock]) as cc:
             with pytest.raises(ApplicationError):

@@ -12,7 +12,7 @@ from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.progress import Progress
 from copycat.raft.protocol.members import Change
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server import connections, driver
+from copycat.raft.server import connections
 from copycat.raft.server.requests.event_relay import (
     PING_TIMEOUT_MS,
     SNAPSHOT_SHARE_DIVISOR,
@@ -58,7 +58,7 @@ async def fill(cluster, free):
 @pytest.fixture
 def clients_stay_connected(monkeypatch):
     """Keep a stuck follower from disconnecting its clients, because a new connection gets all events again."""
-    monkeypatch.setattr(driver, "is_held_back_by_disk", lambda raft: False)
+    monkeypatch.setattr("copycat.raft.server.clients.is_held_back_by_disk", lambda raft: False)
 
 
 # -- relayed events ----------------------------------------------------------------------------------------------------

@@ -45,7 +45,6 @@ class Writes:
     def __init__(self) -> None:
         self.executor = SimpleNamespace(applied_item_entries=1_000)
         self.why_not: str | None = None
-        self.requests = SimpleNamespace(why_not_ready=lambda: self.why_not)
         self.commit_times = SimpleNamespace(durations=Histogram())
 
 
@@ -64,7 +63,7 @@ def test_history_sample_covers_preceding_ten_seconds(history: WriteHistory, cloc
     driver: Any = Writes()
     driver.commit_times.durations.record(9_000_000_000)  # before anybody looked
     for _ in range(3 * round(SAMPLE_INTERVAL_SECONDS)):
-        history.update(driver)
+        history.update(driver, is_caught_up=driver.why_not is None)
         clock.now += 1
         driver.executor.applied_item_entries += 250
         driver.commit_times.durations.record(4_000_000)
@@ -77,7 +76,7 @@ def test_history_sample_covers_preceding_ten_seconds(history: WriteHistory, cloc
 def test_follower_sample_has_write_rate_but_no_commit_latency(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     for _ in range(2):
-        history.update(driver)
+        history.update(driver, is_caught_up=driver.why_not is None)
         clock.now += SAMPLE_INTERVAL_SECONDS
         driver.executor.applied_item_entries += 10
 
@@ -90,7 +89,7 @@ def test_writes_applied_during_catch_up_are_excluded_from_write_rate(history: Wr
     for second in range(41):
         driver.why_not = None if second >= 25 else driver.why_not
         driver.executor.applied_item_entries += 1_000_000 if second <= 25 else 5
-        history.update(driver)
+        history.update(driver, is_caught_up=driver.why_not is None)
         clock.now += 1
 
     assert [writes for _, writes, _ in history.samples] == [0, 0, 2.5, 5]
@@ -100,7 +99,7 @@ def test_writes_applied_during_catch_up_are_excluded_from_write_rate(history: Wr
 def test_history_retains_one_hour_of_samples(history: WriteHistory, clock: Clock) -> None:
     driver: Any = Writes()
     for _ in range(SAMPLES_MAX + 5):
-        history.update(driver)
+        history.update(driver, is_caught_up=driver.why_not is None)
         clock.now += SAMPLE_INTERVAL_SECONDS
 
     assert len(history.samples) * SAMPLE_INTERVAL_SECONDS == 3600

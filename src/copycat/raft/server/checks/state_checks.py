@@ -65,7 +65,7 @@ from copycat.raft.server.checks.state_comparison import (
     with_lineages,
 )
 from copycat.raft.server.checks.state_hasher import HASH_FORMAT, HASH_FORMAT_WITHOUT_DEFAULTS, HashChunk, StateHasher
-from copycat.raft.server.checks.state_repairs import StateRepairs
+from copycat.raft.server.checks.state_repairs import FollowerRepairs, LeaderRepairs
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
@@ -124,6 +124,7 @@ class StateChecks:
         checked_index: The highest index at which this member's state is known to match the quorum's state.
         problem: A human-readable message while states differ and it is not yet known which is correct, or else None.
         undecided_index: The latest check that had no winner, although all connected voters had reported.
+        is_stopping: If set, this member plans no checks, and admits no commands in a later term.
     """
 
     def __init__(
@@ -143,8 +144,10 @@ class StateChecks:
         self.checked_index = 0
         self.problem: str | None = None
         self.undecided_index = 0
+        self.is_stopping = False
         self.edits = CodeEdits(driver, identity)
-        self.repairs = StateRepairs(driver, peers, snapshots, worker, memory, self._check_soon)
+        self.repairs = FollowerRepairs(driver, peers, snapshots, worker, memory)
+        self.leader_repairs = LeaderRepairs(driver, peers, self._check_soon)
         self._identity = identity
         self._allows_repairs = allows_repairs
         self._driver = driver
@@ -228,7 +231,7 @@ class StateChecks:
         now = self._driver.now_ms()
         is_first = self._stopping_index != index
         is_overdue = now >= self._waiting_since_ms + STOPPING_CHECK_MS + PAUSE_PER_HASHING_TIME * self._hashing_ms
-        if not self._is_hashing and (is_first or (is_overdue and not self.repairs.waiting_members)):
+        if not self._is_hashing and (is_first or (is_overdue and not self.leader_repairs.waiting_members)):
             self._stopping_index = index
             self._waiting_since_ms = now
             admission.add(ItemKind.CHECK)
@@ -258,14 +261,14 @@ class StateChecks:
         raft = self._driver.raft
         applied = self._driver.executor.applied_index
         self.repairs.saved_path = ""
-        self.repairs.serve_requests()
-        if not self._interval_ms or self._is_hashing or self._driver.requests.is_stopping:
+        self.leader_repairs.serve_requests()
+        if not self._interval_ms or self._is_hashing or self.is_stopping:
             return
         pause_ms = self._extra_check_ms or self._interval_ms
         if not self._differing_index:  # otherwise a short interval would repeat repairs without a pause
             pause_ms = min(pause_ms, self._interval_ms)
         # The pause follows the latest repair, or a follower with a large state would hardly ever serve its clients.
-        if now_ms < max(self._waiting_since_ms, self.repairs.last_step_ms) + pause_ms:
+        if now_ms < max(self._waiting_since_ms, self.leader_repairs.last_step_ms) + pause_ms:
             return
         self._waiting_since_ms = now_ms
         is_needed = applied > self._last_check_index or applied <= self._extra_check_index
@@ -345,7 +348,7 @@ class StateChecks:
             self.edits.on_leader_known(raft.leader)
         if not raft.is_leader:
             self._peer_reports.clear()  # another leader may repair these members
-            self.repairs.stop_leading()
+            self.leader_repairs.stop_leading()
         if not self._own_reports:
             return
         newest = max(self._own_reports)
@@ -446,7 +449,7 @@ class StateChecks:
         )
         for group in verdict.member_groups_by_state:
             if self._own_member_id in group:
-                self.repairs.on_states_equal(group, index)
+                self.leader_repairs.on_states_equal(group, index)
         # A user's class can cause a difference in any section except the permissions: its commands decide whether their
         # transactions are applied, and its timers renumber all later timers. The user's resource itself may be equal on
         # all members, or may have been deleted.

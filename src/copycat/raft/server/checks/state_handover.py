@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable
 
 from copycat.raft.core.membership_log import quorum_size
+from copycat.raft.server.checks.state_checks import StateChecks
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
 from copycat.util.waiting import Backoff
@@ -41,11 +42,11 @@ class StateHandover:
         is_up: Returns whether a member is connected.
     """
 
-    def __init__(self, driver: Driver, admission: Admission, is_up: Callable[[str], bool]) -> None:
+    def __init__(self, driver: Driver, admission: Admission, checks: StateChecks, is_up: Callable[[str], bool]) -> None:
         self._driver = driver
         self._admission = admission
         self._is_up = is_up
-        self._checks = driver.requests.state_checks
+        self._checks = checks
         self._pauses = Backoff(0.001, 0.02)
 
     @property
@@ -83,7 +84,7 @@ class StateHandover:
         """
         if not self._connected_voters() or not self._checks.suspects_difference():
             return None
-        self._driver.requests.is_stopping = True
+        self._checks.is_stopping = True
         clock = asyncio.get_running_loop().time
         repairs_end = clock() + min(seconds, EARLIER_REPAIR_SECONDS_MAX)
         try:
@@ -92,7 +93,7 @@ class StateHandover:
             async with asyncio.timeout(seconds):
                 await self._require_quick_snapshots(seconds)
             # A follower cannot take part in a check during a repair. Wait for such repairs before pausing the commands.
-            while any(map(self._is_up, self._checks.repairs.waiting_members)) and clock() < repairs_end:
+            while any(map(self._is_up, self._checks.leader_repairs.waiting_members)) and clock() < repairs_end:
                 await self._pauses.pause()
             async with asyncio.timeout(seconds):
                 return await self._wait_for_equal_members(await self.finish_commands())
@@ -134,7 +135,7 @@ class StateHandover:
     async def _wait_for_equal_members(self, index: int) -> str | None:
         """Wait until enough voters have this leader's state from beyond `index`, and return one of them."""
         checks = self._checks
-        checks.repairs.failed_members.clear()  # each member gets another attempt
+        checks.leader_repairs.failed_members.clear()  # each member gets another attempt
         while self._is_leading:
             # Prefer a successor with this leader's code. One such voter is enough, because a leader with unedited code
             # wins a check even against a quorum. A successor with edited code wins only as part of a quorum. This
@@ -144,10 +145,10 @@ class StateHandover:
             if not candidates:
                 candidates = self._connected_voters()
                 needed = quorum_size(len(self._driver.raft.voters)) - 1
-            equal = [each for each in candidates if checks.repairs.equal_indices.get(each, 0) > index]
+            equal = [each for each in candidates if checks.leader_repairs.equal_indices.get(each, 0) > index]
             if len(equal) >= needed:
                 return next(iter(equal), None)
-            if len({*candidates} - checks.repairs.failed_members) < needed:
+            if len({*candidates} - checks.leader_repairs.failed_members) < needed:
                 raise _HandoverError("too few voters can be repaired")
             if checks.undecided_index > index:
                 raise _HandoverError("too few voters are running to decide whose state is right")

@@ -57,11 +57,8 @@ class Repair(Struct, kw_only=True):
     is_requested: bool = False
 
 
-class StateRepairs:
-    """Runs both sides of a repair. Use this class only on the event-loop thread.
-
-    Args:
-        check_soon: Makes this leader start a state check soon.
+class FollowerRepairs:
+    """Runs a follower's side of its repairs. Use this class only on the event-loop thread.
 
     Attributes:
         count: How often this process has replaced its state.
@@ -71,42 +68,22 @@ class StateRepairs:
         saved_path: The file with the state from before a repair. It is reset to "" when this member leads or passes a
             check. While it is set, repairs save no further files, which could displace the only copy of the results
             that callers have seen.
-        equal_indices: On the leader, the latest index at which each member is known to have had the leader's state.
-        waiting_members: On the leader, the followers whose repairs are in progress.
-        last_step_ms: On the leader, when a follower last reported a step of its repair, or waited for a snapshot.
-        failed_members: On the leader, the followers whose latest repair has failed.
     """
 
     def __init__(
-        self,
-        driver: Driver,
-        peers: Peers,
-        snapshots: Snapshots | None,
-        worker: DiskWorker,
-        memory: MemoryMonitor,
-        check_soon: Callable[[], None],
+        self, driver: Driver, peers: Peers, snapshots: Snapshots | None, worker: DiskWorker, memory: MemoryMonitor
     ) -> None:
         self.count = 0
         self.failure: str | None = None
         self.lasting_problem: str | None = None
         self.saved_path = ""
-        self.equal_indices: dict[str, int] = {}
-        self.waiting_members: set[str] = set()
-        self.last_step_ms = 0
-        self.failed_members: set[str] = set()
         self._has_changed_builtin = False
         self._memory = memory
-        self._check_soon = check_soon
         self._driver = driver
         self._peers = peers
         self._snapshots = snapshots
         self._worker = worker
         self._repair: Repair | None = None
-        # On the leader, the applied index and the repair step of each follower that needs a snapshot.
-        self._requests: dict[str, tuple[int, int]] = {}
-        self._is_taking_snapshot = False
-
-    # -- the follower --------------------------------------------------------------------------------------------------
 
     def begin(self, leader: str, difference: str, *, is_explained: bool, changes_builtin: bool) -> None:
         """Start a repair, unless one is in progress or `leader` no longer leads."""
@@ -185,9 +162,9 @@ class StateRepairs:
     def _tell_leader(self, step: RepairStep) -> None:
         raft = self._driver.raft
         if raft.leader is not None and not raft.is_leader:
-            self._send(
-                raft.leader, HEADER_REPAIR.pack(Tag.REPAIR, step, raft.term, self._driver.executor.applied_index)
-            )
+            frame = HEADER_REPAIR.pack(Tag.REPAIR, step, raft.term, self._driver.executor.applied_index)
+            self._peers.send(raft.leader, frame)
+            self._peers.flush()
 
     def poll(self) -> None:
         """Repeat a request that may have been lost, or end a stalled repair. Call this about once a second."""
@@ -252,7 +229,31 @@ class StateRepairs:
         if repair.changes_builtin or not (repair.is_explained or self._has_changed_builtin):
             self.lasting_problem = text
 
-    # -- the leader ----------------------------------------------------------------------------------------------------
+
+class LeaderRepairs:
+    """Runs the leader's side of its followers' repairs. Use this class only on the event-loop thread.
+
+    Args:
+        check_soon: Makes this leader start a state check soon.
+
+    Attributes:
+        equal_indices: The latest index at which each member is known to have had the leader's state.
+        waiting_members: The followers whose repairs are in progress.
+        last_step_ms: When a follower last reported a step of its repair, or waited for a snapshot.
+        failed_members: The followers whose latest repair has failed.
+    """
+
+    def __init__(self, driver: Driver, peers: Peers, check_soon: Callable[[], None]) -> None:
+        self.equal_indices: dict[str, int] = {}
+        self.waiting_members: set[str] = set()
+        self.last_step_ms = 0
+        self.failed_members: set[str] = set()
+        self._driver = driver
+        self._peers = peers
+        self._check_soon = check_soon
+        # The applied index and the repair step of each follower that needs a snapshot.
+        self._requests: dict[str, tuple[int, int]] = {}
+        self._is_taking_snapshot = False
 
     def handle_frame(self, member: str, frame: bytes) -> None:
         """Handle a follower's REPAIR frame.
@@ -321,10 +322,7 @@ class StateRepairs:
         if not snapshot.cancelled() and (error := snapshot.exception()) is not None:
             for member, (index, _) in self._requests.items():
                 verdict = StateVerdict(index, StateCheckResult.NO_SNAPSHOT, [], str(error))
-                self._send(member, bytes([Tag.STATE_VERDICT]) + encode_msgpack(verdict))
+                self._peers.send(member, bytes([Tag.STATE_VERDICT]) + encode_msgpack(verdict))
+                self._peers.flush()
             self._requests.clear()
         self.serve_requests()
-
-    def _send(self, member: str, frame: bytes) -> None:
-        self._peers.send(member, frame)
-        self._peers.flush()

@@ -103,6 +103,22 @@ class DowntimeTracker:
         """Whether a leader may still add downtime that `current_time` does not include."""
         return self._may_follow_stop and not self._proposed_total_ms
 
+    def read_time_min(self) -> int:
+        """See `LeaderClock`."""
+        return self.current_time() - self._driver.raft.config.heartbeat_ms
+
+    def request_block_at(self, time: int) -> bool:
+        """See `LeaderClock`."""
+        driver = self._driver
+        admission = driver.requests.admission
+        space = driver.snapshots.disk_space
+        if admission is None or (space.problem is not None and not space.has_room_for_delete_commands()):
+            return False
+        if not admission.has_pending_items and driver.raft.log_time + self.total_ms < time:
+            admission.add(ItemKind.TICK)
+            driver.wake()
+        return True
+
     # -- reports -------------------------------------------------------------------------------------------------------
 
     def own_report(self) -> DowntimeReport | None:
@@ -154,9 +170,8 @@ class DowntimeTracker:
         That member would otherwise take the time of an old block for the present. Timers would be late by the block's
         age once the member leads, or reports a stop.
         """
-        requests = self._driver.requests
         if self._driver.is_running and self._driver.executor.context.timers:
-            requests.request_block_at(requests.read_time_min())
+            self.request_block_at(self.read_time_min())
 
     def _agreed_downtime_ms(self) -> int:
         """Return the smallest downtime that the members report, or 0 unless a quorum has reported."""
@@ -220,7 +235,7 @@ class DowntimeTracker:
             not self._knows_current_time
             and self._items_term == raft.term
             and raft.log_time != self._log_time_at_start
-            and driver.requests.is_state_up_to_date()
+            and driver.is_state_up_to_date()
         ):
             self._on_current_time_known()
         if self._knows_current_time or self._proposed_total_ms:

@@ -34,10 +34,17 @@ class RoomWatch:
     def __init__(self) -> None:
         self._waiting_since_ms: int | None = None  # the start of the leader's shortage, or its latest attempt
 
-    def poll(self, driver: Driver, identity: Identity, memory: MemoryMonitor, announce: Callable[[], None]) -> None:
+    def poll(
+        self,
+        driver: Driver,
+        identity: Identity,
+        memory: MemoryMonitor,
+        announce: Callable[[], None],
+        why_not_ready: Callable[[], str | None],
+    ) -> None:
         """Call `announce` if `identity.room` has changed, and start a transfer if one is due. Call this each second."""
         raft = driver.raft
-        room = _room_to_announce(driver, identity, memory)
+        room = _room_to_announce(driver, identity, memory, why_not_ready)
         if room != identity.room:
             identity.room = room
             announce()
@@ -63,7 +70,9 @@ def _choose_successor(raft: Raft, role: Leader, identity: Identity) -> str | Non
     return offers[-quorum][1] if len(offers) >= quorum else None
 
 
-def _room_to_announce(driver: Driver, identity: Identity, memory: MemoryMonitor) -> int | None:
+def _room_to_announce(
+    driver: Driver, identity: Identity, memory: MemoryMonitor, why_not_ready: Callable[[], str | None]
+) -> int | None:
     """Return 0 if the disk is low, the bytes until the nearest limit if this member offers to lead, or else None."""
     space = driver.snapshots.disk_space
     if space.problem is not None:
@@ -71,7 +80,7 @@ def _room_to_announce(driver: Driver, identity: Identity, memory: MemoryMonitor)
     is_leader_short = identity.announced_room.get(driver.raft.leader or "") == 0
     if not is_leader_short or memory.problem is not None:
         return None
-    would_delay_sessions = driver.is_scanning or driver.raft.disk_stalled or driver.requests.why_not_ready() is not None
+    would_delay_sessions = driver.is_scanning or driver.raft.disk_stalled or why_not_ready() is not None
     if would_delay_sessions:
         return None
     on_disk = sys.maxsize if space.free_bytes is None else space.free_bytes - space.free_bytes_needed_for_commands

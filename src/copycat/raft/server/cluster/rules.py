@@ -60,15 +60,12 @@ class AccessRulesTracker:
 
     Args:
         driver: The member's driver.
-        is_current: Returns whether the member's state includes all committed entries, apart from a brief replication
-            delay.
         send_to_leader: Sends a QUERY frame to the leader, and returns False if no leader is reachable. The response
             must be passed to `handle_response`.
     """
 
-    def __init__(self, driver: Driver, is_current: Callable[[], bool], send_to_leader: Callable[[bytes], bool]) -> None:
+    def __init__(self, driver: Driver, send_to_leader: Callable[[bytes], bool]) -> None:
         self._driver = driver
-        self._is_state_up_to_date = is_current
         self._send_to_leader = send_to_leader
         # None until the member was up to date once, or a leader has responded.
         self._required_rules_index: int | None = None
@@ -83,7 +80,7 @@ class AccessRulesTracker:
 
     def check_state_up_to_date(self) -> bool:
         """Return whether the member's replicated state is up to date. This may be called from any thread."""
-        if not self._is_state_up_to_date():
+        if not self._driver.is_state_up_to_date():
             return False
         if self._required_rules_index is None:
             # Record that the member has had current access rules at least once since it started.

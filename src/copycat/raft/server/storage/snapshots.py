@@ -26,7 +26,7 @@ from copycat.errors import CorruptionError, InvariantError, LogError, ProtocolEr
 from copycat.io.storage.disk import is_transient_error
 from copycat.io.storage.snapshot_file import SnapshotFile, SnapshotHeader, SnapshotReader
 from copycat.io.storage.snapshots import SnapshotFileReceiver, Snapshots, SnapshotWriter
-from copycat.io.storage.storage import Storage
+from copycat.io.storage.storage import Storage, StorageLevel
 from copycat.raft.core.effects import SendSnapshot, StoreChunk
 from copycat.raft.core.events import (
     ChunkStored,
@@ -212,6 +212,7 @@ class SnapshotTaker:
         self._calls_being_saved: list[tuple[dict[str, bool], str]] = []
         self._is_early_due = False
         self._has_taken_snapshot = False
+        self.deferred_index = 0  # what the snapshot at the start of a shared directory would have covered
         self._early_pause_end_ms = raft.now  # see EARLY_SNAPSHOT_PAUSE_RATIO
         self._began_seconds = 0.0  # the event loop's time at the start of the latest snapshot
         self._encoded_seconds: float | None = 0.0  # how long its encoding took, or None until that has ended
@@ -301,6 +302,20 @@ class SnapshotTaker:
         Until this process takes its first snapshot, the earlier code can still rebuild its data from the log.
         """
         return not self._has_taken_snapshot and may_be_undone(executor.machines)
+
+    def needs_final_snapshot(self, context: ReplicaContext) -> bool:
+        """Return whether a snapshot should precede the member's stop, so that no new code replays users' calls."""
+        covered = self.newest_snapshot_index
+        return (
+            self._storage.level is StorageLevel.DISK
+            # Below this level, a restore may change the state where a replay would not.
+            and context.has_level(Level.EXACT_STATE)
+            and (
+                self.deferred_index > covered
+                or context.user_deletion_index > covered  # the next release may lack the class
+                or any(each.changed_index > covered for each in context.user_defined_hosts.values())
+            )
+        )
 
     def request_early_snapshot(self) -> None:
         self._is_early_due = True

@@ -1,0 +1,34 @@
+"""Tests that code outside the server asks `RaftServer`. The import contracts cannot see the use of an attribute."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import copycat
+
+PACKAGE = Path(copycat.__file__).parent
+ALLOWED = (PACKAGE / "raft" / "server", PACKAGE / "testing")
+
+
+def lines_that_reach_inside(source: str) -> list[int]:
+    """Return the lines that read any object's `driver`, or a server's request handler or shutdown."""
+    if not re.search(r"driver|server\._(requests|shutdown)\b", source):
+        return []  # parsing the whole package would take seconds
+    attributes = [each for each in ast.walk(ast.parse(source)) if isinstance(each, ast.Attribute)]
+    inside = re.compile(r"(\.driver|server\._requests|server\._shutdown)$")
+    return [each.lineno for each in attributes if inside.search(ast.unparse(each))]
+
+
+def test_only_simulations_use_the_driver_of_a_server():
+    files = [each for each in PACKAGE.rglob("*.py") if not any(map(each.is_relative_to, ALLOWED))]
+
+    found = [f"{each}:{line}" for each in files for line in lines_that_reach_inside(each.read_text("utf-8"))]
+
+    assert found == []
+
+
+@pytest.mark.parametrize("line", ["held.server.driver.wake()", "print(self._server._requests)"])
+def test_search_finds_a_use_of_the_driver(line):
+    assert lines_that_reach_inside(f"# a driver\n{line}") == [2]
