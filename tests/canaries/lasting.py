@@ -23,7 +23,7 @@ LASTING = (
                 leader.propose(raft, raft.role, event)
         """,
         danger="when the successor falls silent their clients are never answered again",
-        judges=("34", "who leads refuses nothing that was let in"),
+        judges=("34", "the core refuses no proposal while its member admits commands"),
     ),
     Canary(
         name="Only the answer to the latest piece of a snapshot is believed",

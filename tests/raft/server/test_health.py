@@ -364,7 +364,7 @@ def test_no_spare_member_warning_persists_until_lost_member_is_replaced() -> Non
         await cluster.until(lambda: bool(spare(leader)), 100, "no_spare to begin")
         cluster.membership.request_unchecked_change(Change.REMOVE, lost)
         await asyncio.sleep(60)
-        text = f"no spare: one more loss stops all writes; {lost} was removed, and no other is in its place"
+        text = f"no spare: one more loss stops all writes; {lost} was removed, and was not replaced"
         assert spare(leader) == [(text, False)]
         await cluster.nodes[leader].host.start(server_of(cluster, leader).transfer_leadership(other))
         await asyncio.sleep(20)

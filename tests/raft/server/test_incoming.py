@@ -123,7 +123,7 @@ async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
     assert errors(cluster, leader) == 5
     complaints = [record.getMessage() for record in caplog.records if "connection dropped" in record.getMessage()]
     assert len(complaints) == 1
-    assert "a client sent a frame with tag 63, which no client sends" in complaints[0]
+    assert "a client sent a frame with the unexpected tag 63" in complaints[0]
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ async def test_failed_join_error_lists_addresses_tried() -> None:
     async with Growing() as cluster:
         nobody = Member("a", "127.0.0.1", 1)
         lost = cluster.new_server("d", members=[nobody, cluster.members["d"]], join=True)
-        with pytest.raises(NoLeaderError, match=r"d has not been let into the cluster yet: 127\.0\.0\.1:1: "):
+        with pytest.raises(NoLeaderError, match=r"d has not joined the cluster yet: 127\.0\.0\.1:1: "):
             await lost.open(timeout=1)
 
 
@@ -118,7 +118,9 @@ async def test_join_error_names_unreachable_advertised_address() -> None:
         cluster.members["d"] = Member("d", "127.0.0.1", 1)
         known = [cluster.members[each] for each in "abcd"]
         lost = cluster.new_server("d", members=known, join=True, listen=there.address)
-        with pytest.raises(NoLeaderError, match=r"The others call it at 127\.0\.0\.1:1: see that this is its address"):
+        with pytest.raises(
+            NoLeaderError, match=r"The others call it at 127\.0\.0\.1:1: check that this is its address"
+        ):
             await lost.open(timeout=2)
 
 
@@ -479,7 +481,7 @@ async def test_transfer_leadership_elects_the_named_member() -> None:
         assert await put(client, "k", 2) == 1
         with pytest.raises(NoLeaderError, match="does not lead"):
             await cluster.servers[leader].transfer_leadership()
-        with pytest.raises(ConfigurationError, match="cannot lead next"):
+        with pytest.raises(ConfigurationError, match="cannot become the leader"):
             await cluster.servers[successor].transfer_leadership("z")
 
 

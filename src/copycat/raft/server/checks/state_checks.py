@@ -184,7 +184,8 @@ class StateChecks:
         if self._driver.executor.context.transactions.deviates:
             found.append(
                 f"{self._own_member_id} has decided a transaction differently from the leader, and serves no clients "
-                "until a state check has repaired it. If that recurs after an edit, go back, and write a new version"
+                "until a state check has repaired it. If that recurs after an edit, roll the edit back, and "
+                "write a new version of the class"
             )
         return "; ".join(filter(None, found)) or None
 
@@ -726,7 +727,7 @@ class StateChecks:
         driver = self._driver
         driver.save_metadata(self._make_mark_diverged_job(index, advice))
         dump = self._dump_state()
-        where = f"What it holds is put aside as {dump}" if dump else "What it holds could not be put aside"
+        where = f"Its state is saved as {dump}" if dump else "Its state could not be saved"
         error = DivergenceError(f"{what}. {where}. {advice}", index=index, differences=dict(differences), dump=dump)
         self._peers.flush()
         driver.fail(error)
@@ -747,13 +748,13 @@ class StateChecks:
             # The state no longer changes.
             chunks: Iterable[bytes] = encode_chunks(capture(executor, accepts_loss=True))
         except Exception as error:  # no error here may prevent the halt
-            _log.error("the state of %s cannot be put aside: %s", self._own_member_id, error)
+            _log.error("the state of %s cannot be saved for diagnosis: %s", self._own_member_id, error)
             return ""
         path = snapshots.diverged_state_path(header)
 
         def done(error: BaseException | None) -> None:
             if error is not None:
-                _log.error("the state of %s could not be put aside as %s: %s", self._own_member_id, path, error)
+                _log.error("the state of %s could not be saved as %s: %s", self._own_member_id, path, error)
 
         self._worker.submit(lambda: snapshots.save_diverged_state(header, chunks), done)
         return path

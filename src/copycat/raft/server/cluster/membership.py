@@ -172,7 +172,12 @@ class OwnMembership:
                 # Retry even after a final refusal. The leader sends such a refusal when its log contains the removal of
                 # this member, but that entry may still be overwritten. If the removal is committed, this member learns
                 # of it in a handshake.
-                _log.warning("%s gets no vote: %s", self._own_id, error, extra={"member": self._own_id})
+                _log.warning(
+                    "%s was not promoted to a voter, and asks again: %s",
+                    self._own_id,
+                    error,
+                    extra={"member": self._own_id},
+                )
                 await pauses.pause()
 
     async def leave(self, timeout: float) -> None:

@@ -58,7 +58,13 @@ class RoomWatch:
         successor = _choose_successor(raft, raft.role, identity)
         if successor is not None and stalled_disks.count_attempt_if_due(raft, self._waiting_since_ms):
             self._waiting_since_ms = raft.now
-            _log.warning("%s asks %s to lead: %s", raft.member_id, successor, problem, extra={"member": successor})
+            _log.warning(
+                "%s transfers its leadership to %s, which has more disk space: %s",
+                raft.member_id,
+                successor,
+                problem,
+                extra={"member": successor},
+            )
             driver.post(LeadershipTransferRequested(successor))
 
 

@@ -550,13 +550,15 @@ class DiskSpace:
         """
         if full_members != self._members_with_full_disks:
             for member in sorted(set(full_members) - set(self._members_with_full_disks)):
-                _log.warning("member %s takes no entries: %s", member, PEER_DISK_FULL_ADVICE, extra={"member": member})
+                _log.warning(
+                    "member %s cannot store log entries: %s", member, PEER_DISK_FULL_ADVICE, extra={"member": member}
+                )
             for member in sorted(set(self._members_with_full_disks) - set(full_members)):
-                _log.warning("member %s takes entries again", member, extra={"member": member})
+                _log.warning("member %s can store log entries again", member, extra={"member": member})
             self._members_with_full_disks = full_members
         names = ", ".join(sorted(full_members))
         self._peer_disks_full_message = (
-            f"nothing can be committed without {names}, where no entries are taken: {PEER_DISK_FULL_ADVICE}"
+            f"nothing can be committed without {names}, which cannot store log entries: {PEER_DISK_FULL_ADVICE}"
         )
         if not blocks_quorum:
             self._peer_disks_full_message = None

@@ -832,7 +832,7 @@ class SnapshotReceiver:
 
         def load(file: SnapshotFile) -> None:
             if snapshot_id_of(file) != snapshot:
-                raise InvariantError(f"a leader announced {snapshot} and sent {snapshot_id_of(file)}")
+                raise InvariantError(f"the leader announced the snapshot {snapshot} and sent {snapshot_id_of(file)}")
             restore_from_file(executor, file)
 
         return [reception.finish(load)]
