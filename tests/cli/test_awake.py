@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from copycat.cli.server import POLL_COOLDOWN_SECONDS, SLOW_SCHED_YIELD_SECONDS, BusyPoller
+from copycat.raft.server.busy_polling import POLL_COOLDOWN_SECONDS, SLOW_SCHED_YIELD_SECONDS, BusyPoller
 
 PATIENCE_US = 5000
 SOON, LATE = 0.0001, 0.01

@@ -12,8 +12,8 @@ import copycat
 from copycat import CopycatReplica, Storage
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.io.transport import LocalTransport
-from copycat.raft import RaftServer
 from copycat.raft.protocol.entries import COMMAND_RECORDING_MARKER, capabilities_to_record
+from copycat.raft.server.shutdown import Shutdown
 from copycat.resource import Commit, Executor, StateMachine, command, query
 
 BONUS = 7
@@ -78,7 +78,7 @@ class Renewed(StateMachine, name="acme.bank", version=2, upgrades=1):
 @pytest.fixture(autouse=True)
 def _keep_commands_in_the_log(monkeypatch: pytest.MonkeyPatch, no_early_snapshots: None) -> None:
     """Prevent the early snapshot and the closing snapshot, because a restart replays no command that they cover."""
-    monkeypatch.setattr(RaftServer, "_snapshot_before_stopping", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(Shutdown, "_snapshot_before_stopping", lambda *_: asyncio.sleep(0))
 
 
 @pytest.mark.long

@@ -92,28 +92,26 @@ def test_snapshot_stores_quotas_and_etcd_restriction_independently() -> None:
 @pytest.mark.parametrize("way", WAYS)
 def test_status_warns_if_revocation_left_etcd_unrestricted_on_older_release(way: str) -> None:
     users = after(way, level=Level.SESSION_LEVEL_UPGRADES)
-    health: Any = None
     driver: Any = SimpleNamespace(executor=users.executor)
     told = "etcd open: its clients need no right, since the last one at 'etcd' was revoked"
 
-    assert check_etcd_left_unprotected(health, driver) == told
+    assert check_etcd_left_unprotected(driver.executor) == told
     assert users.turn("watch") is None
-    assert check_etcd_left_unprotected(health, driver) is None, "nothing is refused anywhere"
+    assert check_etcd_left_unprotected(driver.executor) is None, "nothing is refused anywhere"
     assert users.turn("on") is None
     users.allow("ann", "orders", Right.READ)
-    assert check_etcd_left_unprotected(health, driver) == told
+    assert check_etcd_left_unprotected(driver.executor) == told
     users.allow("ann", "etcd", Right.READ)
-    assert check_etcd_left_unprotected(health, driver) is None, "it is closed"
+    assert check_etcd_left_unprotected(driver.executor) is None, "it is closed"
 
 
 def test_status_does_not_warn_if_etcd_was_never_restricted_or_opened_explicitly() -> None:
     users = Users()
-    health: Any = None
     driver: Any = SimpleNamespace(executor=users.executor)
     users.allow("ann", "orders", Right.READ)
     assert users.turn("on") is None
-    assert check_etcd_left_unprotected(health, driver) is None
+    assert check_etcd_left_unprotected(driver.executor) is None
     users.allow("ann", "etcd", Right.READ)
     for act, *arguments in ((AdminCommand.REVOKE, "ann", "etcd", 1), (AdminCommand.OPEN_ETCD,)):
         assert users.administer(act, *arguments).refusal is None
-        assert check_etcd_left_unprotected(health, driver) is None
+        assert check_etcd_left_unprotected(driver.executor) is None

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from random import Random
+from typing import TYPE_CHECKING, cast
 
 from copycat.raft.core.follower import Follower
 from copycat.raft.machine.snapshot import Section
@@ -20,6 +21,9 @@ from copycat.testing.simulator.marks import REPAIR_FAULT_KINDS, REPAIR_STEPS, re
 from copycat_trials.faults import drift_release
 from copycat_trials.nemesis import DECIMAL_PLACES, FaultArgumentPicker, Nemesis
 from copycat_trials.workload.drift import BANK_RELEASES, DriftWorkload
+
+if TYPE_CHECKING:
+    from copycat.raft.server.clients import ClientRequests
 
 FAULTS_BY_KIND = dict(
     zip(
@@ -99,7 +103,7 @@ class RepairDisturber:
     def _step_of(self, driver: Driver) -> str:
         """Return the step of REPAIR_STEPS in which a member is, or ""."""
         saving, asking, receiving, loading, installed = REPAIR_STEPS
-        repairs = driver.requests.state_checks.repairs
+        repairs = _checks_of(driver).repairs
         has_installed = repairs.count > self._repair_counts.get(driver, repairs.count)
         self._repair_counts[driver] = repairs.count
         role = driver.raft.role
@@ -110,6 +114,10 @@ class RepairDisturber:
             return asking if repairs.saved_path else saving
         is_last_chunk = incoming.snapshot.size - incoming.stored_bytes <= driver.raft.config.install_bytes_max
         return loading if is_last_chunk and incoming.is_storing else receiving
+
+
+def _checks_of(driver: Driver) -> "state_checks.StateChecks":
+    return cast("ClientRequests", driver.requests).state_checks
 
 
 def _drivers(cluster: SimulatedCluster) -> dict[str, Driver]:
@@ -157,7 +165,7 @@ async def wait_for_agreement(cluster: SimulatedCluster, workload: DriftWorkload)
     last_index = max(each.raft.log.last_index for each in _drivers(cluster).values())
 
     def agree() -> bool:
-        members = [each.requests.state_checks for each in _drivers(cluster).values()]
+        members = [_checks_of(each) for each in _drivers(cluster).values()]
         if any(each.undecided_index > last_index for each in members):
             _remove_lost_voters(cluster)
         index = min(each.checked_index for each in members)
