@@ -99,6 +99,9 @@ def test_mirrors_are_checked_in_a_history_of_an_earlier_release(entries, has_pas
         (["heard", "repeated"], 0, False),
         (["put", "repeated"], 2, False),
         (["put", "repeated", "left"], 1, False),
+        (["put", "repeated", "replaced"], 1, False),  # the put has returned True for a duplicate
+        (["put", "repeated", "heard", "replaced"], 1, True),
+        (["put", "repeated", "replaced", "unwatched"], 1, True),
     ],
 )
 def test_dead_item_may_disappear_only_if_a_repeated_put_replaces_it(events, count, has_passed):

@@ -6,6 +6,9 @@ listen for dead-lettered items. Some items are cancelled while the workers compe
 
 At the end, every item must have a count of exactly one, or still be queued. A cancelled item must have neither. An
 error that is unrelated to an item, such as a lost connection, must not dead-letter that item.
+
+A put that repeats an acknowledged put must return False, unless it replaces a dead item. A session receives its events
+before the results of later commands, so the client has then heard of the dead item, or is told of a gap.
 """
 
 import asyncio
@@ -46,9 +49,11 @@ OUTAGE_INTERVAL_SECONDS, OUTAGE_SECONDS = 10.0, 3.0  # of a simulated external s
 POISON_ITEM_PREFIX: Final = "bad"  # processing these items always fails
 ITEM_PUT_EVENT_NAME = "put"
 REPEATED_PUT_EVENT_NAME = "repeated"
+ITEM_REPLACED_EVENT_NAME = "replaced"
 COMPLETION_COUNTS_EVENT_NAME = "counted"
 REMAINING_ITEM_EVENT_NAME = "left"
 DEAD_LETTER_EVENT_NAME = "heard"
+UNWATCHED_ITEM_EVENT_NAME = "unwatched"  # the client that put the item may miss its dead-letter event
 CANCEL_SENT_EVENT_NAME = "cancelling"
 CANCELLED_EVENT_NAME = "cancelled"
 NOT_CANCELLED_EVENT_NAME = "kept"
@@ -74,6 +79,7 @@ class WorkersWorkload(ResourceWorkload):
             return
         counts: DistributedMap[str, int] = await self.create(client, COMPLETION_COUNTS_PATH, DistributedMap[str, int])
         number = 0
+        watched_items: dict[str, list[str]] = {}  # by the path of each queue with a listener: those since its last gap
 
         async def run_step() -> None:
             nonlocal number
@@ -81,6 +87,10 @@ class WorkersWorkload(ResourceWorkload):
             item = f"{POISON_ITEM_PREFIX if rng.random() < 0.1 else 'good'}-{name}-{number}"
             queue = rng.choice(queues)
             delay = rng.choice((0, 0, 1.5))
+            if queue.path in watched_items:
+                watched_items[queue.path].append(item)
+            else:
+                self.record_observation(UNWATCHED_ITEM_EVENT_NAME, item)
             await self._put_with_deduplication(
                 partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3
             )
@@ -124,19 +134,26 @@ class WorkersWorkload(ResourceWorkload):
 
         for queue in queues:
             with suppress(CopycatError):
+                items: list[str] = []
                 await queue.on_dead(
-                    lambda dead: self.record_observation(DEAD_LETTER_EVENT_NAME, dead.item), on_gap=lambda: None
+                    lambda dead: self.record_observation(DEAD_LETTER_EVENT_NAME, dead.item),
+                    on_gap=partial(self._record_gap, items),
                 )
+                watched_items[queue.path] = items
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._run_restarting_worker(work, rng))
             await self.repeat(rng, lambda _: run_step())
+
+    def _record_gap(self, watched_items: list[str]) -> None:
+        """Record that a listener may have missed the events of these items. The gap may be reported long afterwards."""
+        while watched_items:
+            self.record_observation(UNWATCHED_ITEM_EVENT_NAME, watched_items.pop())
 
     async def _put_with_deduplication(self, put: partial[asyncio.Future[bool]], item: str, *, is_unsure: bool) -> None:
         """Put an item with a deduplication id, retrying while the outcome is unknown.
 
         Args:
-            is_unsure: Whether to repeat the put even after it succeeded, to test the deduplication. The put's result
-                is not checked, because the item may have been dead-lettered, and the put then replaces it.
+            is_unsure: Whether to repeat the put even after it succeeded, to test the deduplication.
         """
         is_there = was_sent = False
         while not self.context.is_stopped:
@@ -144,7 +161,7 @@ class WorkersWorkload(ResourceWorkload):
                 self.record_observation(REPEATED_PUT_EVENT_NAME, item)
             was_sent = True
             try:
-                await self.call_and_count_outcome(
+                is_added = await self.call_and_count_outcome(
                     lambda: put(id=item, keep_id=DEDUPLICATION_WINDOW_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
                 )
             except NotYetSupportedError:
@@ -156,6 +173,8 @@ class WorkersWorkload(ResourceWorkload):
                 continue
             self._acknowledged_items.add(item)
             self.record_observation(ITEM_PUT_EVENT_NAME, item)
+            if is_there and is_added:
+                self.record_observation(ITEM_REPLACED_EVENT_NAME, item)
             if is_there or not is_unsure:
                 return
             is_there = True
@@ -228,7 +247,7 @@ class WorkersWorkload(ResourceWorkload):
 
         Draining the queue cannot show a duplicate, because `get` may deliver the same copy twice. The dead items are
         listed last, so that a dead item and the item that replaces it are never both listed. Only the first page of
-        waiting items can be listed, so a seed with small pages may miss a duplicate.
+        waiting items can be listed, but the result of the repeated put also reveals a duplicate.
         """
         try:
             waiting = await queue.waiting(queue_machine.PAGE_ITEMS_MAX)  # read now, because seeds lower it
@@ -256,15 +275,22 @@ class WorkersWorkload(ResourceWorkload):
             {event.value for event in find_observations(history, cls.path, f)}
             for f in (CANCEL_SENT_EVENT_NAME, CANCELLED_EVENT_NAME, NOT_CANCELLED_EVENT_NAME)
         )
+        replaced, heard, unwatched = (
+            {event.value for event in find_observations(history, cls.path, f)}
+            for f in (ITEM_REPLACED_EVENT_NAME, DEAD_LETTER_EVENT_NAME, UNWATCHED_ITEM_EVENT_NAME)
+        )
         possibly_cancelled = cancel_sent - not_cancelled
         violations = [*reported_violations(history, cls.path)]
+        violations += (
+            f"15: a repeated put of {item} returned True, although the item was never dead-lettered"
+            for item in sorted(replaced - heard - unwatched)
+        )
         for event in find_observations(history, cls.path, COMPLETION_COUNTS_EVENT_NAME):
             counts: dict[str, int] = dict(event.value)
             missing = sorted(put - counts.keys() - left - possibly_cancelled)
             violations += (f"25: {item} was put, but was not processed and is not in a queue" for item in missing)
             survivors = sorted(cancelled & (counts.keys() | left))
             violations += (f"15: {item} was cancelled, but was processed or is in a queue" for item in survivors)
-            heard = {each.value for each in find_observations(history, cls.path, DEAD_LETTER_EVENT_NAME)}
             # Any item can be dead-lettered, because its workers can lose their sessions. A repeated put replaces it.
             vanished = heard - left - (repeated & (counts.keys() | possibly_cancelled))
             violations += (f"25: {item} was reported as dead-lettered, but was not found" for item in sorted(vanished))
