@@ -34,7 +34,7 @@ jobs:
     container:
       image: python:3.11-bookworm  # the tests follow the guide to Patroni, which uses Debian 12's PostgreSQL 15
       options: --init  # reaps the children of the processes that tests kill
-    timeout-minutes: 120
+    timeout-minutes: 180  # more than twice the usual time on two cores
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
         with:
