@@ -117,6 +117,20 @@ LATER: tuple[Canary, ...] = (
         judges=("15", "25"),
     ),
     Canary(
+        name="A put returns True for a duplicate that it skips",
+        module="copycat.coordination.queue_machine",
+        before="""
+            if self._is_duplicate(item[3]):
+                return False
+        """,
+        after="""
+            if self._is_duplicate(item[3]):
+                return True
+        """,
+        danger="a producer believes that its item was queued, although another item has that id",
+        judges=("a repeated put",),
+    ),
+    Canary(
         name="The id of an item that is done is free at once",
         module="copycat.coordination.queue_machine",
         before="if is_done and mark.keep_ms:",

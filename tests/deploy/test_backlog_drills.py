@@ -5,7 +5,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -83,6 +83,18 @@ class SmallDisks(Scene):
         (self.home / "size").write_text(str(mebibytes * MIB))
         (self.home / "size").replace(self.home / f"{name}.size")
 
+    async def leave_free(self, mebibytes: int) -> None:
+        """Shrink each disk to this free space, as if another program had written to it, and wait until that is seen."""
+        for name in self.members:
+            used = 0
+            for file in (self.home / "data" / name).iterdir():
+                with suppress(FileNotFoundError):
+                    used += file.stat().st_size
+            self.resize(name, mebibytes + used // MIB)
+        await self.until(
+            lambda found: all(each["free_bytes"] <= mebibytes * MIB for each in found.values()), "the disks to shrink"
+        )
+
     def command(self, name: str) -> list[str]:
         python, flag, program, *arguments = super().command(name)
         disk = SMALL_DISK.format(size_file=str(self.home / f"{name}.size"), directory=str(self.home / "data" / name))
@@ -90,8 +102,14 @@ class SmallDisks(Scene):
 
 
 @asynccontextmanager
-async def backlog(scene: Scene, problem: str) -> AsyncIterator[Copycat]:
-    """Cause `problem` beside a Celery worker and a `queue.run`. After the block, all accepted work must finish."""
+async def backlog(
+    scene: Scene, problem: str, block_jobs: Callable[[], Awaitable[None]] | None = None
+) -> AsyncIterator[Copycat]:
+    """Cause `problem` beside a Celery worker and a `queue.run`. After the block, all accepted work must finish.
+
+    Args:
+        block_jobs: Worsens the problem before `queue.run` begins, so that no job can start.
+    """
 
     async def run_application(action: str) -> None:
         await asyncio.to_thread(subprocess.run, [sys.executable, "shop.py", action], cwd=scene.home, check=True)
@@ -116,9 +134,12 @@ async def backlog(scene: Scene, problem: str) -> AsyncIterator[Copycat]:
             sent = await consumer.create("orders/sent", DistributedMap[int, bytes])
             count = await fill(mail)
             await scene.problem(problem)
+            if block_jobs is not None:
+                await block_jobs()
             (scene.home / "go").touch()
             tasks.create_task(mail.run(send))
-            await was_refused.wait()
+            if block_jobs is None:
+                await was_refused.wait()
 
             yield client
 
@@ -162,6 +183,21 @@ async def restart_each(scene: Scene, *options: str) -> None:
         await scene.stop(name)
         scene.start([name])
         await scene.type(["status", "--wait", "60"])
+
+
+async def add_spare_data(scene: Scene, mebibytes: int) -> None:
+    async with client_of(scene) as client:
+        adverts = await client.create("adverts", DistributedQueue[bytes])
+        for _ in range(2 * mebibytes):
+            await adverts.put(os.urandom(MIB // 2))
+
+
+async def force_snapshots(scene: Scene, step: str) -> None:
+    """Run the commands of the last step of `low_space` for each member."""
+    for name in scene.members:
+        commands = step.replace("transfer a", f"transfer {name}")
+        await type_all(scene, commands)
+        await type_all(scene, commands.partition("`copycat resources`")[0])
 
 
 async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
@@ -211,14 +247,55 @@ async def test_low_space_of_all_members_ends_with_a_smaller_reserve(tmp_path: Pa
 async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> None:
     # The reserve must have room for two snapshots of the backlog, because the first may free no segment of the log.
     async with started(SmallDisks(tmp_path, 64, a=172, b=172, c=172)) as scene:
-        async with client_of(scene) as client:
-            adverts = await client.create("adverts", DistributedQueue[bytes])
-            for _ in range(60):
-                await adverts.put(os.urandom(MIB // 2))
+        await add_spare_data(scene, 30)
         async with backlog(scene, "low_space") as client:
             step = Runbook("low_space").follow("then the first two commands again")
             await (await client.get("adverts", DistributedQueue)).clear()
-            for name in scene.members:
-                commands = step.replace("transfer a", f"transfer {name}")
-                await type_all(scene, commands)
-                await type_all(scene, commands.partition("`copycat resources`")[0])
+            await force_snapshots(scene, step)
+
+
+@asynccontextmanager
+async def disks_with_spare_data(home: Path) -> AsyncIterator[SmallDisks]:
+    """Start members with a reserve of 128 MiB, a snapshot of 32 MiB, and room for a backlog of about 14 MiB.
+
+    If only 38 MiB are later free, a member can still lead, but neither admits a removal nor fits a snapshot of the
+    backlog. With a reserve of 16 MiB it does both, but refuses other commands until it has replaced the snapshot.
+    """
+    async with started(SmallDisks(home, 128, a=1000, b=1000, c=1000)) as scene:
+        await add_spare_data(scene, 33)
+        await scene.until(lambda found: all(each["snapshot_index"] for each in found.values()), "the snapshots")
+        await scene.leave_free(128 + 32 + 14)
+        yield scene
+
+
+async def test_low_space_ends_after_a_backup_that_finds_no_room(tmp_path: Path) -> None:
+    runbook = Runbook("low_space")
+    async with disks_with_spare_data(tmp_path) as scene, backlog(scene, "low_space") as client:
+        step = runbook.follow("a backup finds no room, first do step 4")
+        await (await client.get("adverts", DistributedQueue)).clear()
+        await scene.leave_free(38)
+        assert "no room" in await scene.type(["backup", "scratch.backup", "--force"], status=1)
+
+        runbook.follow("4. If the disk still has")
+        await restart_each(scene, "--free-space-min", "16")
+        await scene.problem("low_space")
+        await force_snapshots(scene, step)
+
+
+async def test_low_space_ends_although_the_leader_has_less_than_half_of_its_reserve(tmp_path: Path) -> None:
+    runbook = Runbook("low_space")
+    async with (
+        disks_with_spare_data(tmp_path) as scene,
+        backlog(scene, "low_space", block_jobs=lambda: scene.leave_free(38)) as client,
+    ):
+        step = runbook.follow("If the removal is refused")
+        adverts = await client.get("adverts", DistributedQueue)
+        with pytest.raises(OverloadedError):
+            await adverts.clear(timeout=3)
+        assert await (await client.get("orders/mail", DistributedQueue)).taken() == []
+
+        runbook.follow("4. If the disk still has")
+        await restart_each(scene, "--free-space-min", "16")
+        await scene.problem("low_space")
+        await adverts.clear()
+        await force_snapshots(scene, step)
