@@ -1,7 +1,6 @@
 """Tests of `Serializer`: canonical key encoding, value round trips, and safe decoding of malformed input."""
 
 import enum
-import importlib.metadata
 import math
 import struct
 import sys
@@ -12,8 +11,6 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
-from importlib.metadata import EntryPoint
-from types import ModuleType
 from typing import Annotated, Any, Literal, NewType, TypeVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -27,7 +24,7 @@ from copycat.errors import DecodeError, RegistrationError, SerializationError, T
 from copycat.io.buffer import Buffer, BufferReader, BufferWriter
 from copycat.io.keys import key_sort_order
 from copycat.io.msgpack import warn_time_zone_lost
-from copycat.io.resolvers import JdkTypeResolver, ServiceLoaderTypeResolver, StdlibTypeResolver
+from copycat.io.resolvers import StdlibTypeResolver
 from copycat.io.serializer import TYPE_CACHE_ENTRIES_MAX, Serializer, decode_key, decode_value, encode_key, encode_value
 
 
@@ -827,41 +824,16 @@ def test_stdlib_types_are_registered_by_default() -> None:
         assert (type(back), back) == (type(value), value)
 
 
-def test_applying_a_type_resolver_twice_is_harmless() -> None:
-    assert JdkTypeResolver is StdlibTypeResolver
-    Serializer(StdlibTypeResolver(), ServiceLoaderTypeResolver()).resolve(ServiceLoaderTypeResolver())
-
-
-class Advertised:
-    """An entry point that is a resolver."""
-
+class TokenResolver:
     def resolve(self, serializer: Serializer) -> None:
         if not serializer.is_registered(Token):
             serializer.register(Token, id=77).register(Colour, id=78)
 
 
-def test_types_and_resolvers_are_loaded_from_entry_points(monkeypatch: pytest.MonkeyPatch) -> None:
-    def entry_points(*, group: str) -> list[EntryPoint]:
-        return [EntryPoint(name, f"{__name__}:{name}", group) for name in ("Point", "Advertised")]
-
-    monkeypatch.setattr(importlib.metadata, "entry_points", entry_points)
-    monkeypatch.setitem(sys.modules, __name__, sys.modules.get(__name__, _this_module()))
-    serializer = Serializer(ServiceLoaderTypeResolver()).resolve(ServiceLoaderTypeResolver())
-    for value in (Point(1), Token(1)):
+def test_applying_a_type_resolver_twice_is_harmless() -> None:
+    serializer = Serializer(StdlibTypeResolver(), TokenResolver()).resolve(TokenResolver())
+    for value in (Fraction(1, 3), Token(1)):
         assert serializer.decode_value(serializer.encode_value(value)) == value
-
-
-def test_broken_entry_point_raises_registration_error_naming_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = [EntryPoint("gone", "no_such_module_anywhere:Gone", "copycat.serializable")]
-    monkeypatch.setattr(importlib.metadata, "entry_points", lambda *, group: broken)
-    with pytest.raises(RegistrationError, match="cannot load gone"):
-        Serializer(ServiceLoaderTypeResolver())
-
-
-def _this_module() -> ModuleType:
-    module = ModuleType(__name__)
-    vars(module).update(globals())
-    return module
 
 
 def test_multiple_objects_round_trip_through_one_buffer() -> None:
