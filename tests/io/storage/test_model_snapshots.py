@@ -209,7 +209,7 @@ class LogOnSnapshots(RuleBasedStateMachine):
         """A committed place above all snapshots that our log does not have. Its term may be lower than ours there."""
         index = max(self.floor + 1, self.model.last_index - 2 + jump)
         held = next((block for block in self.model.blocks if block.first_index <= index <= block.last_index), None)
-        lowest = self.snapshots.bases[-1].term if self.snapshots.bases else 1
+        lowest = self.snapshots.files[0].header.base.term if self.snapshots.files else 1
         term = self.term + 1
         if lower and held is not None and held.term > lowest:
             term = held.term - 1

@@ -234,6 +234,5 @@ def test_storage_open_log_accepts_a_snapshot_base() -> None:
     assert storage.open_log(base=FAR).base == FAR
     memory = Storage(level=StorageLevel.MEMORY).open_log(base=FAR)
     assert (memory.base, memory.last_index, memory.durable_index) == (FAR, 100, 100)
-    assert memory.take_removal_job() is None
     block = append(memory, b"one")
     assert (block.first_index, all_blocks(memory)) == (101, [block])

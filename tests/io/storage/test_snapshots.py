@@ -61,7 +61,7 @@ def test_snapshot_survives_power_loss() -> None:
     snapshots = open_snapshots(disk)
     assert (
         snapshots.find_newest_valid(),
-        snapshots.bases,
+        tuple(snapshots.files),
         snapshots.last_indices,
         snapshots.discardable_log_index,
     ) == (
@@ -78,7 +78,7 @@ def test_snapshot_survives_power_loss() -> None:
     found = again.find_newest_valid()
     assert found is not None
     assert (found.path, found.header, found.size, list(found.chunks())) == (file.path, header, file.size, CHUNKS)
-    assert (again.bases, again.last_indices) == ((header.base,), (7,))
+    assert (found.header.base, again.last_indices) == (header.base, (7,))
     assert [each.path for each in again.files] == [file.path]
 
 

@@ -25,9 +25,6 @@ class MemoryLog(BaseLog):
     def take_preallocation_job(self) -> None:
         """Return None: an in-memory log has no files to preallocate."""
 
-    def take_removal_job(self) -> None:
-        """Return None: an in-memory log has no files to delete."""
-
     def clear_fault(self) -> None:
         """Do nothing: an in-memory log never becomes faulty."""
 
