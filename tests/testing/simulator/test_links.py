@@ -62,6 +62,19 @@ def test_leader_is_elected_quickly_after_a_total_partition_heals(size: int, seco
         assert simulate(scenario, size, seed=seed) < 1.5
 
 
+def black_hole(cluster: SimulatedCluster, source: str, target: str) -> None:
+    """Drop all further traffic, in both directions, on the connections that `source` has opened to `target`.
+
+    This simulates a firewall that has lost its connection state. New connections work normally.
+    """
+    network, address = cluster.network, cluster.nodes[target].member.address
+    ends = [end for host, its in network._connection_ends_by_host.items() if host.name == source for end in its]
+    dropping = [each for end in ends if end.get_extra_info("peername") == address for each in (end, end.other)]
+    assert dropping
+    transmit = network.transmit
+    network.transmit = lambda end, *rest: network._start_ack_timeout(end) if end in dropping else transmit(end, *rest)
+
+
 @pytest.mark.parametrize("to_leader", [True, False], ids=["to the leader", "from the leader"])
 def test_black_holed_connection_is_replaced_without_an_election(to_leader: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -70,7 +83,7 @@ def test_black_holed_connection_is_replaced_without_an_election(to_leader: bool)
         follower = next(name for name in cluster.nodes if name != leader)
         values = await (await cluster.client()).create("values", DistributedMap[str, int])
         term = cluster.term(leader)
-        cluster.network.mute(*((follower, leader) if to_leader else (leader, follower)))
+        black_hole(cluster, *((follower, leader) if to_leader else (leader, follower)))
         await asyncio.sleep(6)
         cluster.crash(next(name for name in cluster.nodes if name not in (leader, follower)))
         await values.put("number", 1)  # the two that are left hear each other

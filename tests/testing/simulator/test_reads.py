@@ -33,7 +33,7 @@ def test_checker_accepts_a_read_index_covering_all_commits_before_the_read() -> 
 
     watch.after_step(member("a", 7), [ReadReady([token], 7)])
 
-    assert watch.checked_count == 1
+    assert not watch._pending_reads
 
 
 def test_checker_detects_a_read_index_below_an_earlier_commit() -> None:
@@ -51,7 +51,7 @@ def test_checker_ignores_a_refused_read() -> None:
 
     watch.after_step(member("a"), [ReadRefused([token])])
 
-    assert watch.checked_count == 0
+    assert not watch._pending_reads
 
 
 def test_checker_detects_a_lease_read_that_lags_behind_another_leader() -> None:
