@@ -100,7 +100,7 @@ class Way:
     def __init__(self, pace: float, length: int = 1, disk: int = 0, block: int = BLOCK) -> None:
         self.flow = FlowControl()
         self.pace, self.length, self.disk, self.block = pace, length, disk, block
-        self.now = self.round = self.carried = self.longest = 0
+        self.now = self.round = self.answered_round = self.carried = self.longest = 0
         self._free = 0.0
         self._answers: list[tuple[float, int, int]] = []  # when, round, sent
 
@@ -111,7 +111,8 @@ class Way:
             self.now += 1
             while self._answers and self._answers[0][0] <= self.now:
                 _, number, sent = heapq.heappop(self._answers)
-                if number > self.flow.acknowledged_round:  # else its disk was slow, and a later round has been answered
+                if number > self.answered_round:  # else its disk was slow, and a later round has been answered
+                    self.answered_round = number
                     self.longest = max(self.longest, self.now - sent)
                     self.flow.record_response(number, self.now - sent, self.now, TRANSIT)
             while available_bytes(self.flow) > 0:
