@@ -69,7 +69,7 @@ def test_export_reformatted_by_other_tools_is_read_identically(data: bytes) -> N
     found = read(data)
 
     assert list(found.items()) == list(read(WHOLE).items())
-    assert (found.entry_count, found.resources["bank"]) == (5, ("acme.bank", 2, None))
+    assert (len([*found.items()]), found.resources["bank"]) == (5, ("acme.bank", 2, None))
 
 
 def test_export_truncated_at_any_byte_is_refused() -> None:
@@ -259,7 +259,7 @@ def test_value_is_imported_only_if_a_client_can_read_it(type_name: str, field: s
 
 @pytest.mark.parametrize("header", [',"deep_values":true', ',"release":"0.17.0"', ',"release":"0.9.1"'])
 def test_export_of_programs_with_a_larger_max_depth_is_imported(header: str) -> None:
-    assert read(export_with("value", f'"value":{nested(256)}', header)).entry_count == 1
+    assert len([*read(export_with("value", f'"value":{nested(256)}', header)).items()]) == 1
     with pytest.raises(DecodeError, match=r"nested deeper than 256 levels, which clients cannot read$"):
         read(export_with("value", f'"value":{nested(257)}', header))
 
@@ -274,7 +274,7 @@ def test_key_is_imported_only_if_a_client_can_read_it() -> None:
 
 def test_bytes_of_etcd_have_no_depth() -> None:
     like_arrays = b64encode(b"\x91" * 300).decode()
-    assert read(export_with("etcd", f'"key":"a","value":{{"$bytes":"{like_arrays}"}}')).entry_count == 1
+    assert len([*read(export_with("etcd", f'"key":"a","value":{{"$bytes":"{like_arrays}"}}')).items()]) == 1
 
 
 @pytest.mark.slow
