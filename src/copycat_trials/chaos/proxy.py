@@ -55,11 +55,9 @@ class Link:
         bytes_per_second: The bandwidth in each direction, or None for no limit.
     """
 
-    def __init__(
-        self, name: str, port: int, target: Address, *, host: str = "127.0.0.1", random: random.Random
-    ) -> None:
+    def __init__(self, name: str, port: int, target: Address, *, random: random.Random) -> None:
         self.name = name
-        self.address = Address(host, port)
+        self.address = Address("127.0.0.1", port)
         self.target = target
         self.delay = 0.0
         self.bytes_per_second: float | None = None

@@ -81,13 +81,13 @@ class _Shrinker:
             self._remove_fault_types,
             self._remove_faults,
             self._remove_hosts_from_faults,
-            self._remove_workloads,
+            partial(self._remove_items_of_setting, "work"),
             partial(self._reduce_host_count, "clients"),
             partial(self._reduce_host_count, "members"),
             self._shift_faults_earlier,
             self._round_times,
             self._reset_settings_to_defaults,
-            self._remove_knobs,
+            partial(self._remove_items_of_setting, "knobs"),
         )
         before = None
         while before != str(self._smallest_failing_script) and self._run_count < self._runs_max:
@@ -167,25 +167,11 @@ class _Shrinker:
             else:
                 number += 1
 
-    def _remove_workloads(self) -> None:
-        for gone in self._smallest_failing_script.settings.work:
-            work = tuple(kind for kind in self._smallest_failing_script.settings.work if kind != gone)
-            self._try_candidate(
-                replace(
-                    self._smallest_failing_script, settings=replace(self._smallest_failing_script.settings, work=work)
-                ),
-                f"without {gone}",
-            )
-
-    def _remove_knobs(self) -> None:
-        for gone in self._smallest_failing_script.settings.knobs:
-            knobs = tuple(knob for knob in self._smallest_failing_script.settings.knobs if knob != gone)
-            self._try_candidate(
-                replace(
-                    self._smallest_failing_script, settings=replace(self._smallest_failing_script.settings, knobs=knobs)
-                ),
-                f"without {gone}",
-            )
+    def _remove_items_of_setting(self, name: str) -> None:
+        for gone in getattr(self._smallest_failing_script.settings, name):
+            script = self._smallest_failing_script
+            kept: Any = tuple(item for item in getattr(script.settings, name) if item != gone)
+            self._try_candidate(replace(script, settings=replace(script.settings, **{name: kept})), f"without {gone}")
 
     def _reduce_host_count(self, hosts: str) -> None:
         for count in range(1, getattr(self._smallest_failing_script.settings, hosts)):
