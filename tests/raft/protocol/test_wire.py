@@ -1,4 +1,4 @@
-"""Tests of snapshot record encoding: independently readable chunks, and records larger than a chunk."""
+"""Tests of the decoding of operations, and of snapshot chunks: each is readable alone, and a record may span them."""
 
 from typing import Any
 
@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from copycat.errors import ProtocolError
+from copycat.raft.protocol import wire
 from copycat.raft.protocol.wire import (
     CHUNK_BYTES,
     FRAGMENT_BYTES,
@@ -80,3 +81,12 @@ def test_arbitrary_bytes_decode_to_records_or_raise_protocol_error(data: bytes) 
     except ProtocolError:
         return
     assert all(type(record) is list for record in records)
+
+
+@pytest.mark.parametrize("argument", [[], [b"a", b"b"], ["a"], [b"a", 1], [[b"a"]]], ids=repr)
+def test_list_of_keys_skips_the_depth_check(argument: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    checked: list[object] = []
+    monkeypatch.setattr(wire, "_exceeds_depth", lambda values, _: checked.append(values))
+    operations = [[1, 0, 33, argument]]
+    assert wire.decode_operations(encode_msgpack(operations)) == operations
+    assert checked == ([] if all(type(each) is bytes for each in argument) else operations)
