@@ -50,3 +50,7 @@ class Certificates:
     @property
     def authority_text(self) -> str:
         return self.authority.certificate.public_bytes(Encoding.PEM).decode()
+
+
+def serial_of(file: Path) -> str:
+    return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it

@@ -3,16 +3,12 @@
 import asyncio
 import inspect
 from contextlib import asynccontextmanager
+from functools import partial
 
 import copycat
+from tests.support.waiting import wait_until
 
-
-async def until(condition, seconds=30):
-    async with asyncio.timeout(seconds):
-        while True:
-            if await found if inspect.isawaitable(found := condition()) else found:
-                return
-            await asyncio.sleep(0.01)
+until = partial(wait_until, seconds=30, interval=0.01)
 
 
 @asynccontextmanager

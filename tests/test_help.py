@@ -3,7 +3,6 @@
 import inspect
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from msgspec import convert
@@ -14,8 +13,7 @@ import copycat
 from copycat.coordination import DistributedLock
 from copycat.io import transport
 from copycat.testing import Replicas, connect
-
-ROOT = Path(__file__).parent.parent
+from tests.support.repository import ROOT
 
 
 def documented() -> Iterator[tuple[str, object]]:

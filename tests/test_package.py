@@ -12,8 +12,8 @@ from hatchling.builders.sdist import SdistBuilder
 from hatchling.builders.wheel import WheelBuilder
 
 import copycat
+from tests.support.repository import ROOT
 
-ROOT = Path(__file__).parent.parent
 TARGETS = re.compile(r"\]\(\s*([^)\s]+)")
 LINK_SYNTAX = re.compile(r"\]\([^)]*\)|\[")
 

@@ -3,112 +3,31 @@
 Two places would be two locks of one name.
 """
 
-import json
 import os
-from argparse import Namespace
-from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, Final
 from urllib.parse import quote
 
 import pytest
 
-import copycat
-from copycat.cli import server
-from copycat.cli.command import MEMBERS_SETTING, Setting, resolve_settings
 from copycat.cli.servers import parse_cluster_location, parse_member_addresses
 from copycat.errors import ConfigurationError
 from copycat.plugins import Location
 from copycat.util.place import DataDirectory, Servers, parse_directory, parse_location
+from tests.support.places import (
+    DATA,
+    FOR_ALL,
+    FOR_URLS,
+    Place,
+    application,
+    commanded,
+    set_for,
+)
 
-celery = pytest.importorskip("celery")
-channels = pytest.importorskip("copycat.channels")
-django_settings = pytest.importorskip("copycat.django.apps")
-limits = pytest.importorskip("limits")
 pytest.importorskip("copycat.celery")
 pytest.importorskip("copycat.limits")
 
-Place = tuple[str, ...]
-"""A directory; or addresses, and after "/" a namespace."""
 
 # -- doors -------------------------------------------------------------------------------------------------------------
-
-
-def opened(text: str) -> Place:
-    """What `copycat.open` makes of it."""
-    found: Any = copycat.open(text, name="here")
-    if isinstance(found, copycat.CopycatReplica):
-        return (str(Path(found.server.storage.directory or "")),)
-    if not isinstance(found, copycat.CopycatClient):
-        return (str(Path(found._replica_host._storage.directory)),)  # a directory that is shared
-    return of_servers([member.address for member in found._client.members], found._namespace)
-
-
-def of_servers(addresses: list[str], namespace: str) -> Place:
-    return (*addresses, *([f"/{namespace.rstrip('/')}"] if namespace else []))
-
-
-def located(location: Any) -> Place:
-    """What a setting of a framework names, when it is opened."""
-    return (str(location.directory),) if location.directory else opened(str(location))
-
-
-def application(text: str, **more: str) -> Any:
-    app = celery.Celery("shop", broker=text, backend=text, set_as_current=False)
-    app.conf.update(more)
-    return app
-
-
-def scheduled(text: str) -> Place:
-    from copycat.celery.schedule import Scheduler
-
-    return located(Scheduler(application("memory://", beat_place=text), lazy=True)._location)
-
-
-def in_django(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
-    monkeypatch.setattr(django_settings, "settings", SimpleNamespace(COPYCAT=text))
-    return located(django_settings.sessions_and_locks_location())
-
-
-def set_for(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, file: Path | None = None) -> Any:
-    """What a command reads from its environment, or its file."""
-    environment = {setting.variable("COPYCAT_"): text}
-    if file is not None:
-        file.write_text(f"[server]\n{setting.name} = {json.dumps(text)}\n", encoding="utf-8")
-        environment = {"COPYCAT_CONFIG": str(file)}
-    options = Namespace(config=None, **{setting.attribute_name: None})
-    resolve_settings([setting], options, command="server", prefix="COPYCAT_", environment=environment)
-    return getattr(options, setting.attribute_name)
-
-
-DATA: Final = next(each for each in server.SETTINGS if each.name == "data")
-
-Door = Callable[[str, Any], Place]
-
-FOR_ALL: dict[str, Door] = {
-    "copycat.open": lambda text, _: opened(text),
-    "Django's LOCATION": lambda text, _: located(django_settings.cache_location("default", {"LOCATION": text})),
-    "Django's COPYCAT": in_django,
-    "Channels": lambda text, _: located(channels.Layer(text)._location),
-    "Celery's beat": lambda text, _: scheduled(text),
-}
-"""Doors that take paths and URLs."""
-
-FOR_URLS: dict[str, Door] = {
-    "Celery's broker": lambda text, _: located(application(text).connection().transport.location),
-    "Celery's results": lambda text, _: located(application(text).backend._location),
-    "limits": lambda text, _: located(limits.storage.storage_from_string(text)._location),
-}
-
-
-def commanded(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
-    """What `COPYCAT_MEMBERS` names."""
-    named = set_for(MEMBERS_SETTING, text, monkeypatch)
-    place = parse_cluster_location(named)
-    if isinstance(place, DataDirectory):
-        return (str(Path(place.path)),)
-    return tuple(member.address for member in parse_member_addresses(named))
 
 
 # -- directories -------------------------------------------------------------------------------------------------------

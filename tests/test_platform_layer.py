@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
-SOURCE = Path(__file__).parent.parent / "src"
+from tests.support.repository import ROOT
+
+SOURCE = ROOT / "src"
 LAYER = SOURCE / "copycat" / "util" / "system"
 
 SYSTEM_MODULES = {

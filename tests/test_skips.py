@@ -3,13 +3,13 @@
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.support.repository import ROOT
+
 pytestmark = [pytest.mark.posix, pytest.mark.nightly]
 
-ROOT = Path(__file__).parent.parent
 EXAMPLE = """
 import pytest
 

@@ -19,7 +19,7 @@ from copycat.cli.main import main
 from copycat.testing.processes import free_ports
 from copycat.util.loop_thread import LoopThread
 from tests.platforms import WINDOWS
-from tests.test_docs import INTERNAL, PAGES, name
+from tests.support.manual import INTERNAL, PAGES, name
 
 ELSEWHERE: Final = {
     "README.md": "tools/release/build.py installs it; the others are of this repository",

@@ -6,7 +6,8 @@ import pytest
 
 from copycat import blocking
 from tests.forked import run
-from tests.test_docs import ROOT, blocks
+from tests.support.manual import blocks
+from tests.support.repository import ROOT
 
 PROGRAM = """
 import asyncio, logging, os, signal, sys, threading, time

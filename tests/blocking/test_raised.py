@@ -24,7 +24,7 @@ from copycat.blocking import (
     hold_all,
 )
 from copycat.errors import ClosedError
-from tests.test_raised import ERRORS, Trip
+from tests.support.exceptions import ERRORS, Trip
 
 Place = Callable[[blocking.Copycat, Trip], None]
 

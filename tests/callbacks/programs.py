@@ -11,7 +11,6 @@ import threading
 import time
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import wraps
-from pathlib import Path
 
 import pytest
 
@@ -22,8 +21,9 @@ from copycat.errors import CopycatError
 from copycat.resource import EventStream, StateMachine, command
 from copycat.testing import LocalClient, Replicas, VirtualLoop
 from tests.callbacks.inventory import APIS, ASYNCIO, BLOCKING
+from tests.support.repository import ROOT
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = ROOT / "docs"
 WAIT_SECONDS_MAX = 20.0  # only a failing test waits this long
 
 

@@ -11,6 +11,7 @@ import pytest
 from copycat.testing.processes import free_ports
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
 from tests.forked import Popen
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long]
 
@@ -41,11 +42,7 @@ class Members:
         return [(kind, value) for pid, kind, value in map(json.loads, lines) if pid == process_id and kind in kinds]
 
     def wait_until(self, condition):
-        deadline = time.monotonic() + 60
-        while not (result := condition()):
-            assert time.monotonic() < deadline, [each.read_text()[-2000:] for each in self.folder.glob("*.err")]
-            time.sleep(0.05)
-        return result
+        return block_until(condition, lambda: [each.read_text()[-2000:] for each in self.folder.glob("*.err")])
 
     def wait_for_answers(self):
         counts = {name: len(self.events(name, "answered")) for name in "abc"}

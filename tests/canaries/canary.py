@@ -15,7 +15,9 @@ from pathlib import Path
 from textwrap import dedent
 from types import CodeType, ModuleType
 
-SOURCE = Path(__file__).parent.parent.parent / "src"
+from tests.support.repository import ROOT
+
+SOURCE = ROOT / "src"
 
 
 class CanaryError(Exception):

@@ -10,7 +10,7 @@ import pytest
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Direction, Link
-from tests.io.transport.support import wait_until
+from tests.support.waiting import wait_until
 
 TEXT = bytes(range(256)) * 64
 

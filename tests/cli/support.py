@@ -4,8 +4,6 @@ import os
 import select
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 from copycat.testing.processes import free_ports
@@ -57,12 +55,6 @@ def finish(process: "subprocess.Popen[str]") -> None:
     if process.poll() is None:
         process.kill()
     process.communicate()
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition` holds; the test's own time limit ends the wait."""
-    while not condition():
-        time.sleep(0.02)
 
 
 def servers_in(directory: Path) -> list[str]:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -21,7 +20,7 @@ from copycat.errors import AuthenticationError, LostError, PermissionDeniedError
 from copycat.io.transport.transport import Role
 from copycat.testing.processes import free_ports
 from copycat.web import Console
-from tests.certificates import Certificates
+from tests.certificates import Certificates, serial_of
 from tests.cli.support import finish, first_line, start
 from tests.platforms import WINDOWS
 from tests.web.support import ask
@@ -51,10 +50,6 @@ async def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> AsyncIterat
         tmp_path / "data", id="a", members=members, tls=certificates.member("a"), session_timeout=3
     ):
         yield run
-
-
-def serial_of(file: Path) -> str:
-    return str(ssl._ssl._test_decode_cert(str(file))["serialNumber"])  # type: ignore[attr-defined]  # CPython has it
 
 
 @pytest.mark.slow

@@ -11,8 +11,8 @@ from copycat.cli.main import main
 from copycat.errors import NoLeaderError
 from copycat.io.storage.snapshot_file import SnapshotEncoder, SnapshotHeader
 from copycat.testing.processes import free_ports
+from tests.cli.backup_host import HOUR, MORNING, Host, nothing
 from tests.cli.support import finish, start
-from tests.cli.test_backup_schedule import HOUR, MORNING, Host, nothing
 
 
 def content(cluster, size):

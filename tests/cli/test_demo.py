@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.support import copycat, finish, servers_in, start, wait_until
+from tests.cli.support import copycat, finish, servers_in, start
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -51,10 +52,10 @@ def test_demo_servers_exit_when_the_demo_is_interrupted_or_killed(name: str, tmp
     number = signal.Signals[name]
     process = start("demo", "--seconds", "30", TMPDIR=str(tmp_path))
     try:
-        wait_until(lambda: len(servers_in(tmp_path)) == 3)
+        block_until(lambda: len(servers_in(tmp_path)) == 3)
         process.send_signal(number)
         process.communicate()
-        wait_until(lambda: not servers_in(tmp_path))
+        block_until(lambda: not servers_in(tmp_path))
     finally:
         finish(process)
 

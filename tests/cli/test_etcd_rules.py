@@ -19,11 +19,11 @@ from copycat.raft.server.cluster.rules import RULES_QUERY_RETRY_SECONDS, AccessR
 from copycat.raft.server.incoming import Authorizer
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
-from tests.cli.test_etcd import options
+from tests.cli.server_support import options
 from tests.etcd.caller import text
-from tests.io.transport.support import wait_until
 from tests.raft.server.behind import fill_disk, stop_applying
 from tests.raft.server.users import ClusterOfUsers
+from tests.support.waiting import wait_until
 
 
 class Stream:

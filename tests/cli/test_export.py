@@ -17,6 +17,7 @@ from copycat.collections import DistributedMap
 from copycat.portable import export_state
 from tests import forked
 from tests.cli.support import COPYCAT, finish, first_line, one_member, start
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.process
 
@@ -128,7 +129,7 @@ def test_export_of_an_unknown_resource_lists_the_existing_resources(
 
 @pytest.mark.long
 def test_commands_in_the_export_how_to_guide_work(clusters: list[str], tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "how-to" / "export-and-import.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "how-to" / "export-and-import.md").read_text(encoding="utf-8")
     commands = [line.removeprefix("$ ") for line in page.splitlines() if line.startswith("$ copycat ")]
     assert [command.split()[1] for command in commands] == ["export", "import"]
 

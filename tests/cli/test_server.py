@@ -24,9 +24,9 @@ from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
 from copycat.util.options import Range
 from tests import forked
-from tests.certificates import Certificates
-from tests.cli.support import COPYCAT, complaints, copycat, finish, first_line, one_member, start, wait_until
-from tests.cli.test_administration import serial_of
+from tests.certificates import Certificates, serial_of
+from tests.cli.support import COPYCAT, complaints, copycat, finish, first_line, one_member, start
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.process
 
@@ -346,7 +346,7 @@ def test_stay_flag_keeps_a_halted_server_alive_to_report_its_error(tmp_path: Pat
     http = one_member().removeprefix("a=")
     process = start("server", "--id", "a", "--members", member, "--data", str(tmp_path), "--http", http, "--stay", "50")
     try:
-        wait_until(lambda: "belongs to member 'other'" in _answer(http, "readyz")[1])
+        block_until(lambda: "belongs to member 'other'" in _answer(http, "readyz")[1])
         status, why = _answer(http, "readyz")
         assert status == 503
         assert _answer(http, "livez") == (200, "live: a restart would not help\n")

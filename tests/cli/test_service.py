@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,17 +11,10 @@ import pytest
 
 from copycat.cli.service import notify_systemd, ping_watchdog_periodically
 from copycat.testing.processes import free_ports
+from tests.cli.server_support import listen
 from tests.cli.support import finish, first_line, one_member, start
 
 pytestmark = pytest.mark.posix
-
-
-def listen(path: str) -> socket.socket:
-    """A socket that systemd could have made."""
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-    listener.bind(path)
-    listener.settimeout(150)
-    return listener
 
 
 def test_notify_sends_to_the_systemd_socket_and_tolerates_its_absence(

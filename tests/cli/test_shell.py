@@ -5,16 +5,13 @@ import io
 import json
 import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from copycat import coordination
-from copycat import open as open_copycat
 from copycat.adapters.base import format_inline_value
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
@@ -23,10 +20,11 @@ from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
-from copycat.io.serializer import Serializer
 from copycat.raft.protocol.status import StaleAnswer
-from copycat.resource import StateMachine, command
 from copycat.util.process import process_name
+from tests.cli.shell import Run, Tally, User
+from tests.cli.shell import cc as cc
+from tests.cli.shell import run as run
 
 SHIPPED = {
     "DistributedAtomicValue": "copycat.atomic",
@@ -35,45 +33,6 @@ SHIPPED = {
     **dict.fromkeys((each for each in coordination.__all__ if each.startswith("Distributed")), "copycat.coordination"),
     "EtcdStore": "copycat.etcd.store",
 }
-
-Run = Callable[..., Awaitable[tuple[int, str, str]]]
-
-
-@dataclass
-class User:
-    """A type that the command line does not know."""
-
-    name: str
-
-
-class Tally(StateMachine, name="test.tally"):
-    """A state machine of one's own."""
-
-    count: int = 0
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
-
-
-@pytest.fixture
-async def cc(tmp_path: Path) -> AsyncIterator[Copycat]:
-    """What programs see."""
-    serializer = Serializer().register(User, id=7)
-    async with open_copycat(tmp_path, shared=True, serializer=serializer, resources=[Tally]) as opened:
-        yield opened
-
-
-@pytest.fixture
-def run(cc: Copycat, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Run:
-    """Runs a command: its exit status, and what it wrote to stdout and stderr."""
-
-    async def call(*arguments: str) -> tuple[int, str, str]:
-        status = await asyncio.to_thread(main, [*arguments, "--members", str(tmp_path)])
-        return status, *capfd.readouterr()
-
-    return call
 
 
 @pytest.mark.long

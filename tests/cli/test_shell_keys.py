@@ -4,8 +4,8 @@ import pytest
 
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue
-from tests.cli.test_shell import cc as cc
-from tests.cli.test_shell import run as run
+from tests.cli.shell import cc as cc
+from tests.cli.shell import run as run
 
 pytestmark = pytest.mark.slow
 

@@ -29,7 +29,8 @@ from copycat_trials.nemesis import Action
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, Report, Settings, run_seed
 from copycat_trials.seeds.script import Script, parse
 from copycat_trials.workload.ledger import LedgerMachine
-from tests.cli.support import copycat, finish, start, wait_until
+from tests.cli.support import copycat, finish, start
+from tests.support.waiting import block_until
 
 
 @pytest.fixture(scope="module")
@@ -184,13 +185,13 @@ def count_workers(process: "subprocess.Popen[str]") -> int:
 def test_ctrl_c_stops_simulate_and_all_its_workers() -> None:
     process = start("simulate", "--seeds", "100", "--jobs", "2")
     try:
-        wait_until(lambda: count_workers(process) == 2)
+        block_until(lambda: count_workers(process) == 2)
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
         said = process.communicate()
     finally:
         finish(process)
     assert (process.returncode, said) == (130, ("", ""))
-    wait_until(lambda: count_workers(process) == 0)
+    block_until(lambda: count_workers(process) == 0)
 
 
 @pytest.mark.long
@@ -199,9 +200,9 @@ def test_ctrl_c_stops_simulate_and_all_its_workers() -> None:
 def test_workers_exit_when_simulate_is_terminated() -> None:
     process = start("simulate", "--seeds", "100", "--jobs", "2")
     try:
-        wait_until(lambda: count_workers(process) == 2)
+        block_until(lambda: count_workers(process) == 2)
         process.terminate()
-        wait_until(lambda: count_workers(process) == 0)
+        block_until(lambda: count_workers(process) == 0)
     finally:
         finish(process)
 

@@ -12,8 +12,9 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.errors import ClosedError, UnknownResourceError
 from copycat.resource import Resource
 from copycat.testing.state_dump import dump
-from tests.coordination.support import PATH, client, handles, listening, machine, turns
+from tests.coordination.support import PATH, client, handles, listening, machine
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 KEY = "the key"
 

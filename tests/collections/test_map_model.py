@@ -17,8 +17,8 @@ from copycat.io.serializer import encode_key
 from copycat.resource import PersistenceMode
 from copycat.testing import local_client
 from copycat.testing.state_dump import dump
-from tests.coordination.support import turns
 from tests.resource.harness import Replica, Replicas, connect, expiring
+from tests.support.waiting import turns
 
 WRITERS = 2
 MAP_ID = 5  # the log begins with the types and the sessions

@@ -20,9 +20,9 @@ from copycat.errors import (
 )
 from copycat.resource import event_stream as watch
 from copycat.resource import state as history
-from tests.coordination.support import client, handles, machine, turns
-from tests.io.transport.support import wait_until
+from tests.coordination.support import client, handles, machine
 from tests.resource.harness import Replicas
+from tests.support.waiting import turns, wait_until
 
 
 @pytest.fixture

@@ -1,27 +1,23 @@
 """What the servers hold, as seen from above, and turns of the loop."""
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import pytest
 
-from copycat.coordination import DistributedLeaderElection, Term
+from copycat.coordination import DistributedLeaderElection, DistributedQueue, Term
+from copycat.coordination.queue_machine import DONE, PUT, WRITE
 from copycat.resource import Resource
 from copycat.testing import LocalClient
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 RESOURCE_ID = 3  # of the first resource: the log begins with the types, a session and its creation
-TURNS = 20  # more than anything here takes once nothing more happens
 PATH = "the one"
 
 R = TypeVar("R", bound=Resource)
-
-
-async def turns(count: int = TURNS) -> None:
-    """Let whatever is ready run."""
-    for _ in range(count):
-        await asyncio.sleep(0)
 
 
 async def handles(replicas: Replicas, kind: type[R], count: int) -> list[R]:
@@ -92,3 +88,16 @@ async def stopped(task: asyncio.Task[Any]) -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+def count_commands(monkeypatch):
+    """Count the requests and watches of all queues from now on, by operation."""
+    counts = Counter()
+    submit = DistributedQueue.command
+
+    def counting(self, operation, *arguments, **options):
+        counts[operation] += operation not in (PUT, WRITE, DONE)
+        return submit(self, operation, *arguments, **options)
+
+    monkeypatch.setattr(DistributedQueue, "command", counting)
+    return counts

@@ -16,9 +16,9 @@ from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.resource import Resource
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 R = TypeVar("R", bound=Resource)
 

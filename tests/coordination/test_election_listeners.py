@@ -24,10 +24,10 @@ from tests.coordination.support import (
     holder,
     running,
     stopped,
-    turns,
     waiting,
 )
 from tests.resource.harness import Replicas
+from tests.support.waiting import turns
 
 
 @pytest.fixture

@@ -6,8 +6,16 @@ from asyncio import create_task, sleep
 import pytest
 
 from copycat.coordination import DistributedQueue
-from tests.coordination.test_dropped_cancellations import lose_soon, run, start_worker
-from tests.coordination.test_silent_endings import WARNING, as_leader, in_all_locks, in_lock, in_nested_blocks
+from tests.coordination.losses import (
+    WARNING,
+    as_leader,
+    in_all_locks,
+    in_lock,
+    in_nested_blocks,
+    lose_soon,
+    run,
+    start_worker,
+)
 
 
 async def erase_cancellation():

@@ -24,9 +24,9 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.resource import Guard
 from copycat.testing import local_client
-from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect
 from tests.resource.machines import BankAccount, Receipt
+from tests.support.waiting import turns
 
 
 @pytest.fixture

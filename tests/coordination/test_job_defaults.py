@@ -22,8 +22,9 @@ import copycat
 from copycat import blocking
 from copycat.coordination import PeriodicRun
 from copycat.coordination.jobs.arguments import adapt_leader, adapt_periodic
-from tests.coordination.test_job_threads import wait, work
+from tests.coordination.job_support import wait, work
 from tests.forked import Popen
+from tests.support.repository import ROOT
 
 RUN = PeriodicRun(scheduled_at="noon", term=None)
 Tick = PeriodicRun
@@ -270,7 +271,7 @@ def test_leader_that_can_notice_a_loss_is_not_warned_of(function, caplog):
 
 @pytest.mark.long
 def test_periodic_job_of_the_readme_runs_in_the_program_above_it(tmp_path):
-    readme = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
     call = re.search(r"`(cc\.\w+_periodic\(.*)`", readme)
     lines = re.findall(r"```python\n(.*?)```", readme[: call.start()], re.DOTALL)[-1].splitlines()
     program = "\n".join([*lines[:-1], f"    {call[1]}"])

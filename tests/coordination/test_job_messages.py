@@ -6,7 +6,7 @@ import pytest
 
 from copycat.coordination import DistributedQueue
 from copycat.testing import simulate
-from tests.coordination.test_periodic import Workers
+from tests.coordination.periodic_support import Workers
 
 pytestmark = pytest.mark.slow
 

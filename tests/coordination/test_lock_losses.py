@@ -14,9 +14,10 @@ from copycat.errors import (
     NotHeldError,
     UnknownResourceError,
 )
-from tests.coordination.support import PATH, assert_nothing_is_left, client, handles, holder, turns, waiting
-from tests.raft.client.loops import virtual
+from tests.coordination.support import PATH, assert_nothing_is_left, client, handles, holder, waiting
 from tests.resource.harness import Replicas
+from tests.support.virtual_time import virtual
+from tests.support.waiting import turns
 
 
 @pytest.fixture

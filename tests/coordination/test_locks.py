@@ -28,8 +28,8 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.testing import local_client
-from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 KINDS = (
     *(DistributedLocks, DistributedLock, DistributedReadWriteLock, DistributedSemaphore),

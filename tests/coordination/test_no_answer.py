@@ -16,9 +16,10 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.errors import LockTimeoutError, NoAnswerError, NoLeaderError
-from tests.coordination.support import client, for_ever, handles, turns
-from tests.raft.client.loops import now, virtual
+from tests.coordination.support import client, for_ever, handles
 from tests.resource.harness import Replicas
+from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 KINDS: Final[tuple[Any, ...]] = (
     *(DistributedLock, DistributedLocks, DistributedReadWriteLock, DistributedSemaphore),

@@ -9,8 +9,9 @@ from copycat.coordination import DistributedQueue, Retry
 from copycat.coordination.queue_machine import CLEAR, DONE, PUT, PUT_BACK, REVIVE, QueueMachine
 from copycat.coordination.wait_queue import ACQUIRE
 from copycat.testing import StateMachineHarness, simulate
-from tests.coordination.support import handles, stopped, turns
+from tests.coordination.support import handles, stopped
 from tests.resource.harness import Replicas
+from tests.support.waiting import turns
 
 
 def pauses_of_bad_item(*, worker_count, do_others_succeed):

@@ -23,8 +23,9 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
-from tests.coordination.support import PATH, client, handles, listening, stopped, turns
+from tests.coordination.support import PATH, client, handles, listening, stopped
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 Mail = DistributedQueue[Any]
 

@@ -9,8 +9,9 @@ from copycat.coordination import DistributedQueue
 from copycat.coordination.queue_index import STALE_HEAP_ENTRIES_ALLOWED
 from copycat.errors import ConfigurationError, NotYetSupportedError, QueueEmptyError, QueueFullError
 from copycat.raft.protocol.levels import Level, cap_levels
-from tests.coordination.support import handles, machine, turns
+from tests.coordination.support import handles, machine
 from tests.resource.harness import Replicas
+from tests.support.waiting import turns
 
 
 @pytest.fixture

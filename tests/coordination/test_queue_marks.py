@@ -18,8 +18,9 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
-from tests.coordination.support import client, handles, machine, stopped, turns
+from tests.coordination.support import client, handles, machine, stopped
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 
 @pytest.fixture

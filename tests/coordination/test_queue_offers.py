@@ -10,8 +10,8 @@ from copycat.coordination.wait_queue import ACQUIRE, GRANTED, RELEASE, WITHDRAW
 from copycat.errors import OverloadedError
 from copycat.testing import StateMachineHarness, simulate
 from tests.coordination.support import client, handles
-from tests.raft.client.loops import virtual
 from tests.resource.harness import Replicas
+from tests.support.virtual_time import virtual
 
 FOREVER = -1
 

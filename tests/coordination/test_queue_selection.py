@@ -3,18 +3,18 @@
 import asyncio
 import gc
 import weakref
-from collections import Counter
 from random import Random
 
 import pytest
 
 from copycat.coordination import DistributedQueue, queue_selection
-from copycat.coordination.queue_machine import DONE, PUT, WATCH_IF_EMPTY, WRITE
+from copycat.coordination.queue_machine import WATCH_IF_EMPTY
 from copycat.coordination.queue_selection import WATCH_SECONDS, next_scope
 from copycat.errors import UnknownResourceError
 from copycat.testing.simulator.cluster import simulate
-from tests.coordination.support import client, stopped, turns
+from tests.coordination.support import client, count_commands, stopped
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 LEVEL_WITHOUT_WATCHES = 22
 
@@ -28,19 +28,6 @@ def start_worker(queues, done, **options):
         done.append(job.item)
 
     return asyncio.create_task(queues[0].run(record, then=queues[1:], **options))
-
-
-def count_commands(monkeypatch):
-    """Count the requests and watches of all queues from now on, by operation."""
-    counts = Counter()
-    submit = DistributedQueue.command
-
-    def counting(self, operation, *arguments, **options):
-        counts[operation] += operation not in (PUT, WRITE, DONE)
-        return submit(self, operation, *arguments, **options)
-
-    monkeypatch.setattr(DistributedQueue, "command", counting)
-    return counts
 
 
 @pytest.mark.slow

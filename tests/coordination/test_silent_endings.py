@@ -11,13 +11,20 @@ from contextlib import suppress
 import pytest
 
 from copycat import blocking
-from copycat.coordination import DistributedLeaderElection, DistributedLocks, Retry, hold_all
+from copycat.coordination import DistributedLocks, Retry
 from copycat.coordination.jobs import threads as job_threads
 from copycat.group import DistributedGroup
-from tests.blocking.test_finalizers import wait_until
-from tests.coordination.test_dropped_cancellations import lose_soon, run, start_worker
-
-WARNING = "ends as cancelled"
+from tests.coordination.losses import (
+    WARNING,
+    as_leader,
+    in_all_locks,
+    in_lock,
+    in_nested_blocks,
+    lose_soon,
+    run,
+    start_worker,
+)
+from tests.support.waiting import block_until
 
 
 async def work():
@@ -38,34 +45,10 @@ async def work_after_a_failed_task_group():
     await work()
 
 
-async def in_lock(cc, body):
-    async with (await cc.create("locks", DistributedLocks[int])).hold(0):
-        await body()
-
-
-async def in_all_locks(cc, body):
-    async with hold_all(*map((await cc.create("locks", DistributedLocks[int])).hold, range(3))):
-        await body()
-
-
-async def as_leader(cc, body):
-    await (await cc.create("election", DistributedLeaderElection)).run(body)
-
-
 async def as_leader_that_returns(cc, body):
     async def lead():
         with suppress(CancelledError):
             await body()
-
-    await as_leader(cc, lead)
-
-
-async def in_nested_blocks(cc, body):
-    async def lead():
-        try:
-            await in_lock(cc, body)
-        finally:
-            await sleep(1)
 
     await as_leader(cc, lead)
 
@@ -156,12 +139,12 @@ def test_worker_whose_threads_all_outlast_their_leases_logs_one_error(caplog, mo
         worker.start()
         try:
             queue.put("secret")
-            wait_until(lambda: "still waiting" in caplog.text)
+            block_until(lambda: "still waiting" in caplog.text)
             queue.put("secret")
-            wait_until(lambda: caplog.text.count("still waiting") == 2)
+            block_until(lambda: caplog.text.count("still waiting") == 2)
             queue.put("secret")
             may_return.release()
-            wait_until(lambda: caplog.text.count("still waiting") == 3)
+            block_until(lambda: caplog.text.count("still waiting") == 3)
         finally:
             may_return.release(3)
     worker.join()

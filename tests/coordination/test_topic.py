@@ -15,8 +15,9 @@ from copycat.errors import (
     TooLargeError,
     UnknownResourceError,
 )
-from tests.coordination.support import PATH, client, handles, listening, turns
+from tests.coordination.support import PATH, client, handles, listening
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 
 @dataclass

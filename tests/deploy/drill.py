@@ -2,11 +2,11 @@
 
 import re
 import shlex
-from pathlib import Path
 
 from copycat.raft.server.status import RUNBOOKS_PATH
+from tests.support.repository import ROOT
 
-PAGE = Path(__file__).parents[2] / RUNBOOKS_PATH
+PAGE = ROOT / RUNBOOKS_PATH
 
 
 class Runbook:

@@ -4,12 +4,15 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
-DEPLOY = Path(__file__).parent.parent.parent / "deploy"
+from tests.support.repository import ROOT
+
+DEPLOY = ROOT / "deploy"
 
 
 def documents(name: str) -> list[Any]:
@@ -89,3 +92,15 @@ def commented(name: str, first: str) -> str:
     start = lines.index(f"#   {first}")
     end = next(at for at in range(start, len(lines)) if not lines[at].startswith("#   "))
     return "\n".join(line.removeprefix("#   ") for line in lines[start:end])
+
+
+def answers(url: str) -> int:
+    """The status of an HTTP answer; 0 while there is none."""
+    try:
+        with urlopen(url, timeout=5) as answer:
+            return int(answer.status)
+    except HTTPError as error:
+        with error:
+            return error.code
+    except OSError:
+        return 0

@@ -17,7 +17,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem
 from copycat.errors import OverloadedError
 from tests.deploy.drill import Runbook
-from tests.deploy.test_typed_drills import Scene
+from tests.deploy.drill_cluster import Scene
 from tests.process.support import client_of, started
 
 pytest.importorskip("celery")

@@ -14,9 +14,9 @@ import pytest
 
 from copycat.testing.processes import clean_environment, free_ports
 from tests import forked
-from tests.cli.support import copycat, finish, wait_until
-from tests.deploy.manifests import DEPLOY, Image, of_kubernetes, stateful_set
-from tests.deploy.test_manifests import answers
+from tests.cli.support import copycat, finish
+from tests.deploy.manifests import DEPLOY, Image, answers, of_kubernetes, stateful_set
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -57,7 +57,7 @@ class LocalStatefulSet:
                 while self.pods:
                     self.pods.popitem()[1].wait()
             case ["wait", "statefulset", "copycat", "--for", "jsonpath={.status.readyReplicas}=3", "--timeout", _]:
-                wait_until(lambda: sum(map(self.passes_probes, self.pods)) == 3)
+                block_until(lambda: sum(map(self.passes_probes, self.pods)) == 3)
             case ["exec", "--stdin", pod, "--", *words, "<", file]:
                 return self.execute(pod, words, (self.home / file).read_bytes())
             case ["exec", pod, "--", *words, ">", file, "&&", "mv", source, target]:

@@ -12,8 +12,6 @@ from pathlib import Path
 from shutil import which
 from textwrap import dedent
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import urlopen
 from zipfile import ZipFile
 
 import pytest
@@ -27,11 +25,22 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.server.storage.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
-from tests.cli.support import COPYCAT, copycat, finish, wait_until
-from tests.cli.test_service import listen
-from tests.deploy.manifests import DEPLOY, Image, commented, documents, of_compose, of_kubernetes, stateful_set, unit
+from tests.cli.server_support import listen
+from tests.cli.support import COPYCAT, copycat, finish
+from tests.deploy.manifests import (
+    DEPLOY,
+    Image,
+    answers,
+    commented,
+    documents,
+    of_compose,
+    of_kubernetes,
+    stateful_set,
+    unit,
+)
 from tests.issuers import Issued
 from tests.process.support import running
+from tests.support.waiting import block_until
 
 OWN_VARIABLES = {"COPYCAT_CONFIG", *(setting.variable("COPYCAT_") for setting in SETTINGS)}
 
@@ -236,18 +245,6 @@ def test_server_started_from_the_unit_file_notifies_systemd_of_readiness(tmp_pat
             finish(server)
 
 
-def answers(url: str) -> int:
-    """The status of an HTTP answer; 0 while there is none."""
-    try:
-        with urlopen(url, timeout=5) as answer:
-            return int(answer.status)
-    except HTTPError as error:
-        with error:
-            return error.code
-    except OSError:
-        return 0
-
-
 @pytest.mark.process
 @pytest.mark.long
 @pytest.mark.nightly_after(1)
@@ -275,7 +272,7 @@ def test_three_members_form_a_cluster_using_their_container_environment_variable
                 command = [sys.executable, "-m", *Image().command]
                 servers.append(subprocess.Popen(command, env=clean_environment() | environment, stdout=log, stderr=log))
         for probe in probes:
-            wait_until(lambda: answers(f"http://{probe}/readyz") == 200)  # noqa: B023  # called at once
+            block_until(lambda: answers(f"http://{probe}/readyz") == 200)  # noqa: B023  # called at once
             assert answers(f"http://{probe}/livez") == 200
     finally:
         for server in servers:

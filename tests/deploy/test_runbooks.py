@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from copycat.raft.server.status import KINDS, RUNBOOKS_PATH
+from tests.support.repository import ROOT
 
-ROOT = Path(__file__).parent.parent.parent
 PAGE = ROOT / RUNBOOKS_PATH
 OTHERS = [
     "Nothing is wrong, and a program waits",

@@ -32,12 +32,12 @@ from copycat.testing.processes import free_ports
 from copycat.web.application import MemberApplication, MetricsApplication
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
-from tests.cli.test_etcd import options
+from tests.cli.server_support import options
 from tests.doors.tables import render_tables
 from tests.etcd.caller import text
 from tests.etcd.cluster import call
-from tests.io.transport.support import wait_until
 from tests.raft.server.behind import fill_disk, stop_applying
+from tests.support.waiting import wait_until
 from tests.web.support import ask
 
 HEAD: Final = """\

@@ -42,7 +42,7 @@ from tests.doors import behind
 from tests.doors.tables import render_tables
 from tests.etcd.caller import text
 from tests.etcd.cluster import call
-from tests.io.transport.support import wait_until
+from tests.support.waiting import wait_until
 from tests.web.support import HOST, ask
 
 PAGE: Final = Path(__file__).with_name("answers.md")

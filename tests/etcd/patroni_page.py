@@ -21,8 +21,9 @@ from urllib.request import urlopen
 
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests import forked
+from tests.support.repository import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "run-postgresql-with-patroni.md"
+PAGE = ROOT / "docs" / "how-to" / "run-postgresql-with-patroni.md"
 MEMBERS = {"1": "a", "2": "b", "3": "c"}  # of Copycat, by host
 POSTGRES = "postgres"
 PASSWORD = "choose-one"

@@ -6,9 +6,9 @@ import pytest
 
 from copycat.errors import PermissionDeniedError
 from tests.etcd.caller import Caller, text
+from tests.etcd.gateway import on_a_gateway
 from tests.etcd.grpc_caller import GrpcCaller, RefusedError, pack, unpack
-from tests.etcd.test_gateway import on_a_gateway
-from tests.etcd.test_grpc import ALL, KV, LEASE, by_grpc
+from tests.etcd.grpc_support import ALL, KV, LEASE, by_grpc
 
 LOCK, ELECTION = "v3lockpb.Lock/", "v3electionpb.Election/"
 JOB = pack((1, b"job"))

@@ -1,8 +1,7 @@
 """Tests of etcd's HTTP API on a simulated cluster: responses, access checks and loss of quorum."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
@@ -16,25 +15,7 @@ from copycat.etcd.store import EtcdStore
 from copycat.raft.machine import executor
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.etcd.caller import Caller, text
-
-URL = "http://etcd-a.example:2379"
-
-
-@asynccontextmanager
-async def gateway(cluster: SimulatedCluster, **options: Any) -> AsyncIterator[Caller]:
-    """A gateway on a client of its own, and who calls it."""
-    async with Etcd(await cluster.client(), **options) as app:
-        yield Caller(app)
-
-
-def on_a_gateway(scenario: Callable[[Caller], Awaitable[None]], **options: Any) -> None:
-    """Run this on one member with a gateway."""
-
-    async def main(cluster: SimulatedCluster) -> None:
-        async with gateway(cluster, **options) as caller:
-            await scenario(caller)
-
-    simulate(main, members=1, resources=[EtcdStore])
+from tests.etcd.gateway import URL, gateway, on_a_gateway
 
 
 def test_gateway_supports_put_range_delete_and_compaction() -> None:

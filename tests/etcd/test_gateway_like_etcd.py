@@ -12,9 +12,9 @@ import pytest
 from copycat.etcd.store import EtcdStore
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.etcd.caller import Caller, text
+from tests.etcd.gateway import gateway
 from tests.etcd.peer import PATHS, Etcd, _shown
 from tests.etcd.requests import KEYS, LEASE, Requests
-from tests.etcd.test_gateway import gateway
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

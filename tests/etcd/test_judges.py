@@ -26,10 +26,11 @@ from tests.etcd.cluster import EtcdCluster, health, post
 from tests.etcd.patroni_page import MEMBERS, Hosts, missing
 from tests.etcd.peer import Etcd
 from tests.process.support import started
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 
-TOOZ_PAGE = Path(__file__).parents[2] / "docs" / "resources" / "etcd.md"
+TOOZ_PAGE = ROOT / "docs" / "resources" / "etcd.md"
 TOOZ_TESTS = ("test_coordination.py", "test_partitioner.py", "drivers/test_etcd3gw.py")
 LOST_SECONDS = 20  # the page's `ttl`
 

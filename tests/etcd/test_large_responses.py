@@ -19,9 +19,9 @@ from copycat.etcd.large_responses import (
 )
 from copycat.etcd.messages import KeyValue, PutResponse, RangeResponse, TxnResponse, response_fields
 from tests.etcd.caller import Caller, text
+from tests.etcd.gateway import on_a_gateway
 from tests.etcd.grpc_caller import GrpcCaller, RefusedError, pack, unpack
-from tests.etcd.test_gateway import on_a_gateway
-from tests.etcd.test_grpc import ALL, KV, WATCH, WATCH_ALL, by_grpc
+from tests.etcd.grpc_support import ALL, KV, WATCH, WATCH_ALL, by_grpc
 
 EVERY_KEY = {"key": text("\0"), "range_end": text("\0")}
 COUNT = 80

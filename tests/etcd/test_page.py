@@ -12,8 +12,9 @@ from copycat.testing.processes import free_ports
 from tests.cli.support import finish
 from tests.etcd.caller import text
 from tests.etcd.cluster import post
+from tests.support.repository import ROOT
 
-PAGE = Path(__file__).parents[2] / "docs" / "resources" / "etcd.md"
+PAGE = ROOT / "docs" / "resources" / "etcd.md"
 
 
 @pytest.mark.process

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.errors import OverloadedError
 from copycat.testing import simulate
-from tests.test_docs import EXAMPLES
+from tests.support.manual import EXAMPLES
 
 FREE_SPACE_MIN = 64 << 20
 

@@ -13,8 +13,8 @@ import pytest
 from copycat import blocking
 from copycat.testing.processes import clean_environment, free_ports
 from tests.certificates import Certificates
-from tests.examples.production import request, wait_until
-from tests.test_docs import EXAMPLES_TEXT
+from tests.examples.production import eventually, request
+from tests.support.manual import EXAMPLES_TEXT
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.nightly, pytest.mark.timeout(900)]
 
@@ -65,10 +65,10 @@ class Instance:
         return request(self.port, path, body)[0]
 
     def wait_for_page(self, path, body=None):
-        assert wait_until(lambda: self.status(path, body) == 200), self._log.read_text()
+        assert eventually(lambda: self.status(path, body) == 200), self._log.read_text()
 
     def wait_for_output(self, text):
-        assert wait_until(lambda: text in self._log.read_text()), self._log.read_text()
+        assert eventually(lambda: text in self._log.read_text()), self._log.read_text()
 
 
 @pytest.fixture

@@ -9,7 +9,8 @@ import pytest
 from copycat import Storage, open_all
 from copycat.errors import NoLeaderError, NotYetSupportedError
 from copycat.raft import RaftClient, RaftServer
-from tests.test_docs import EXAMPLES, ROOT, blocks, three_members
+from tests.support.manual import EXAMPLES, blocks, three_members
+from tests.support.repository import ROOT
 
 
 @pytest.mark.long

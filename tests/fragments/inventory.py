@@ -3,10 +3,10 @@
 import re
 from collections import Counter
 from dataclasses import dataclass
-from pathlib import Path
 from textwrap import dedent
 
-ROOT = Path(__file__).parents[2]
+from tests.support.repository import ROOT
+
 DOCS = ROOT / "docs"
 TRANSLATIONS = DOCS / "reference" / "coming-from.md"
 

@@ -12,6 +12,7 @@ from copycat.testing.processes import LocalCluster
 from tests.forked import Popen
 from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.queues import is_drained
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.nightly]
 
@@ -41,11 +42,6 @@ async def test_each_video_is_rendered_whole(tmp_path):
     def start_worker():
         workers.append(Popen([sys.executable, "-c", PROGRAM, url, str(rendered)]))
 
-    async def until(condition):
-        async with asyncio.timeout(100):
-            while not await condition():  # noqa: ASYNC110  # other processes change the condition
-                await asyncio.sleep(0.02)
-
     async def busy_worker():
         """Give both workers a video, and return the older worker."""
 
@@ -55,8 +51,8 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 await queue.put(videos[-1])
             return len(await queue.taken()) == 2
 
-        await until(lambda: is_drained(queue))
-        await until(are_both_busy)
+        await wait_until(lambda: is_drained(queue))
+        await wait_until(are_both_busy, interval=0.02)
         return workers[-2]
 
     try:
@@ -71,7 +67,7 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 start_worker()
 
             (worker := await busy_worker()).send_signal(signal.SIGSTOP)
-            await until(lambda: is_drained(queue))  # the paused worker loses its session and its item
+            await wait_until(lambda: is_drained(queue))  # the paused worker loses its session and its item
             worker.send_signal(signal.SIGCONT)
 
             for members in ([(await cluster.wait_for_leader())["leader"]], [*cluster.members]):
@@ -79,7 +75,7 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 cluster.kill(members)
                 cluster.start(members)
 
-            await until(lambda: is_drained(queue))
+            await wait_until(lambda: is_drained(queue))
             assert [each async for each in queue.dead()] == []
     finally:
         for worker in workers:

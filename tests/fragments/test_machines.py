@@ -20,19 +20,15 @@ from tests import forked
 from tests.fragments import blocking_program, machines
 from tests.fragments import former_machines as former
 from tests.fragments.blocking_program import LOCK, MANY_CALLS, OWN_RESOURCE, PLUG_IN, REGISTER, RESOURCE_CLASS, VIEW
-from tests.fragments.inventory import FRAGMENTS, ROOT
+from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.machines import ANNOTATIONS, FLAGS, FOLLOW, JOBS, NEW_JOBS, class_of, names_of
 from tests.fragments.simulation import CANCELLATION, FAULTS, KILL, LOST_SESSION, NEW_LEADER, TIMEOUT, run_scenario
 from tests.locations import close_plugin_locations
 from tests.process.support import ProcessCluster, running
+from tests.support.repository import ROOT
+from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 120
-
-
-async def until(condition):
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():  # noqa: ASYNC110  # other processes make it true
-            await asyncio.sleep(0.01)
 
 
 class Program:
@@ -58,7 +54,7 @@ class Program:
             prod()
             return len(self.reports(event)) >= wanted
 
-        await until(is_reported)
+        await wait_until(is_reported, interval=0.01)
 
 
 async def inject(fault, cluster, target, other, start_program):
@@ -133,7 +129,7 @@ async def test_blocking_fragment_keeps_its_invariant(key, fault, tmp_path, monke
             await asyncio.gather(target.wait_for("ended", 2), other.wait_for("ended", 2))
             for program in (target, other):
                 program.process.terminate()
-            await until(lambda: all(program.process.poll() is not None for program in programs))
+            await wait_until(lambda: all(program.process.poll() is not None for program in programs))
             assert (target.process.returncode, other.process.returncode) == (0, 0)
         finally:
             for program in programs:

@@ -13,9 +13,11 @@ import pytest
 
 from copycat import blocking
 from copycat.testing.processes import free_ports
-from tests.cli.support import copycat, wait_until
+from tests.cli.support import copycat
 from tests.fragments.hosts import CLUSTER_FAULTS, Hosts, running_hosts, typed_lines
-from tests.fragments.inventory import FRAGMENTS, ROOT
+from tests.fragments.inventory import FRAGMENTS
+from tests.support.repository import ROOT
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long]
 
@@ -101,11 +103,11 @@ def test_changes_of_members_lose_no_write_and_can_be_repeated(hosts):
     join = "exec " + command_of("change-members#add-a-member/1").replace(" --tls d.pem", "")
     with counting(hosts):
         interrupted = hosts.start(join)
-        wait_until(lambda: re.search("^d ", hosts.copycat("status"), re.MULTILINE))
+        block_until(lambda: re.search("^d ", hosts.copycat("status"), re.MULTILINE))
         interrupted.kill()
         interrupted.wait()
         server = hosts.start(join)
-        wait_until(lambda: re.search("^d .* follower", copycat("status", hosts.addresses[3]).stdout, re.MULTILINE))
+        block_until(lambda: re.search("^d .* follower", copycat("status", hosts.addresses[3]).stdout, re.MULTILINE))
 
         for key in ("change-members#change-the-leader/1", "change-members#remove-a-member/1"):
             shells = [hosts.start(command_of(key)) for _ in range(2)]
@@ -171,7 +173,7 @@ def test_prometheus_scrapes_a_member_over_tls(shell):
             targets[:] = json.load(response)["data"]["activeTargets"]
         return targets and targets[0]["health"] != "unknown"
 
-    wait_until(has_scraped)
+    block_until(has_scraped)
 
     assert [(each["health"], each["lastError"]) for each in targets] == [("up", "")]
 

@@ -20,7 +20,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedTopic
 from copycat.testing.history import Operation
 from copycat.testing.linearizability import Model
-from tests.test_docs import EXAMPLES, EXAMPLES_TEXT, GROWING, INTERNAL, PAGES, PROGRAMS, TESTS, blocks, name
+from tests.support.manual import EXAMPLES, EXAMPLES_TEXT, GROWING, INTERNAL, PAGES, PROGRAMS, TESTS, blocks, name
 
 ELSEWHERE: Final = {
     **{f"docs/resources/{page}.md": "tests/fragments" for page in ("group", "lock", "map", "queue")},

@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from copycat import blocking
-from tests.cli.support import wait_until
 from tests.fragments.hosts import CLUSTER_FAULTS, PROGRAMS, Hosts, running_hosts, typed_lines
 from tests.fragments.inventory import FRAGMENTS
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long]
 
@@ -49,13 +49,13 @@ def read_log(hosts):
 
 def interrupt_first_run(hosts, shells, fault):
     """Inject `fault` while the job runs for the first time, and let all runs finish. Return that run's host."""
-    wait_until(lambda: read_log(hosts) or all(shell.poll() is not None for shell in shells))
+    block_until(lambda: read_log(hosts) or all(shell.poll() is not None for shell in shells))
     holder = shells[int(read_log(hosts)[0][2])]
     if fault in CLUSTER_FAULTS:
         CLUSTER_FAULTS[fault](hosts)
     elif fault in SIGNALS:
         holder.send_signal(signal.Signals[SIGNALS[fault]])
-        wait_until(lambda: len(read_log(hosts)) > 1)
+        block_until(lambda: len(read_log(hosts)) > 1)
     (hosts.folder / "finish").touch()
     return holder
 
@@ -103,7 +103,7 @@ def test_scripts_read_stored_values_beside_a_writer_and_through_a_fault(hosts, f
 def test_hosts_run_the_locked_program_one_after_another(hosts, fault):
     quick = {"COPYCAT_SESSION_TIMEOUT": "9", "COPYCAT_KILL_AFTER": "1"} if fault == "kill" else {}
     shells = [hosts.start(f"exec {LOCKED}", HOST=str(number), **quick) for number in range(3)]
-    wait_until(lambda: hosts.copycat("locks").count("nightly.sh[") == 3)
+    block_until(lambda: hosts.copycat("locks").count("nightly.sh[") == 3)
 
     holder = interrupt_first_run(hosts, shells, fault)
 
@@ -123,10 +123,10 @@ def test_crontab_runs_the_job_on_one_host_only(hosts, fault):
     of_cron = {"PATH": f"{hosts.folder}:/usr/bin:/bin", **dict(each.split("=", 1) for each in settings)}
 
     shells = [hosts.start(f"exec {command}", environment=of_cron, HOST=str(number)) for number in range(3)]
-    wait_until(lambda: sum(shell.poll() is None for shell in shells) <= 1)
+    block_until(lambda: sum(shell.poll() is None for shell in shells) <= 1)
     holder = interrupt_first_run(hosts, shells, fault)
     if fault not in SIGNALS:
-        wait_until(lambda: (hosts.folder / "asleep").exists() or holder.poll() is not None)
+        block_until(lambda: (hosts.folder / "asleep").exists() or holder.poll() is not None)
         assert hosts.run(command, environment=of_cron, HOST="late").returncode == 124
         assert (hosts.folder / "asleep").read_text() == "60\n"
         (hosts.folder / "wake").touch()

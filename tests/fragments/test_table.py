@@ -7,10 +7,11 @@ from random import Random
 
 import pytest
 
-from tests.fragments.inventory import FRAGMENTS, ROOT, pages
+from tests.fragments.inventory import FRAGMENTS, pages
 from tests.fragments.rows import SameAs, Simulated, Tested
 from tests.fragments.simulation import FAULTS, NO_FAULT, run_scenario
 from tests.fragments.table import ROWS
+from tests.support.repository import ROOT
 
 SIMULATED = {row.key: row for row in ROWS if isinstance(row, Simulated)}
 CELLS = [(key, fault) for key, row in SIMULATED.items() for fault in FAULTS if fault not in row.exempt]

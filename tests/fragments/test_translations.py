@@ -33,11 +33,11 @@ from copycat.coordination import (
 )
 from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.testing import simulate
-from tests.cli.support import wait_until
 from tests.etcd.peer import Etcd
 from tests.fragments.hosts import running_hosts
 from tests.fragments.translations import code_for, offered_for
 from tests.frameworks.redis_server import running_redis
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.long
 
@@ -669,7 +669,7 @@ def test_stale_read_needs_no_majority(tmp_path):
 def test_scheduled_backup_is_a_service(tmp_path):
     with running_hosts(tmp_path, 1) as hosts:
         command = hosts.start("exec " + code_for("snapshot save").replace("…", "10.0.0.1:5001 backups/"))
-        wait_until(lambda: any(tmp_path.glob("backups/*.backup")))
+        block_until(lambda: any(tmp_path.glob("backups/*.backup")))
 
         with pytest.raises(subprocess.TimeoutExpired):
             command.wait(2)

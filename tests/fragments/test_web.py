@@ -18,7 +18,7 @@ from copycat.errors import LockTimeoutError
 from copycat.testing.processes import clean_environment, free_ports
 from tests import forked
 from tests.certificates import Certificates
-from tests.examples.production import request, wait_until
+from tests.examples.production import eventually, request
 from tests.examples.programs import GUNICORN, UVICORN, printed
 from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.simulation import FAULTS, run_scenario
@@ -59,7 +59,7 @@ class Program:
         return self._log.read_text()
 
     def wait_for(self, pattern):
-        assert wait_until(lambda: re.search(pattern, self.output)), self.output
+        assert eventually(lambda: re.search(pattern, self.output)), self.output
         return re.search(pattern, self.output)
 
     def resume(self):
@@ -162,7 +162,7 @@ def test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment(name
         """Return the worker that is shipping the order."""
         (home / f"hold {order}").touch()
         orders.append(order)
-        assert wait_until(lambda: post(order) == 202), server.output
+        assert eventually(lambda: post(order) == 202), server.output
         return int(server.wait_for(rf"worker (\d+) ships {order}\n")[1])
 
     def finish_shipment(order):
@@ -170,7 +170,7 @@ def test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment(name
 
     with blocking.open(home / "shop-data"):  # not shared, so the site begins in an outage
         first = start(*arguments)
-        assert wait_until(lambda: post("refused") == 503), first.output
+        assert eventually(lambda: post("refused") == 503), first.output
 
     os.kill(begin_shipment(first, "killed"), signal.SIGKILL)
     first.wait_for(r"(?s)ships killed\n.*ships killed\n")
@@ -180,7 +180,7 @@ def test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment(name
     (home / "shop.py").write_text(with_carrier(files["shop.py"], 2))
     seen = len(first.output)
     first.process.send_signal(signal.SIGHUP)
-    assert wait_until(lambda: re.search("Booting worker|Shutting down", first.output[seen:])), first.output
+    assert eventually(lambda: re.search("Booting worker|Shutting down", first.output[seen:])), first.output
     finish_shipment("deployed")
     while "release 2" not in first.output:
         begin_shipment(first, f"new-{len(orders)}")
@@ -192,12 +192,12 @@ def test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment(name
     second.wait_for("ships restarted")
     finish_shipment("restarted")
 
-    assert wait_until(lambda: all(post(order) == 202 for order in orders)), second.output
+    assert eventually(lambda: all(post(order) == 202 for order in orders)), second.output
     with blocking.open(home / "shop-data", shared=True) as cc:
         cc.get("orders", blocking.DistributedQueue).join(timeout=300)
         assert sorted(cc.get("shipped", blocking.DistributedMap).keys()) == sorted(orders)
     if name != "example":
-        assert wait_until(lambda: request(port, "/orders/killed")[0] == 200)
+        assert eventually(lambda: request(port, "/orders/killed")[0] == 200)
         assert json.loads(request(port, "/orders/killed")[1]) == {"shipped": True}
     shipments = Counter(re.findall(r"ships (.+)", first.output + second.output))
     assert [shipments[order] for order in ("killed", "deployed", "restarted")] == [2, 1, 2], first.output
@@ -272,7 +272,7 @@ def test_members_report_through_kills_of_one_and_all(home, start):
         source = replace(source, f"h{number}:5001", f"127.0.0.1:{port}")
 
     def wait_for_report(programs):
-        assert wait_until(lambda: any("report\n" in each.output for each in programs)), programs[0].output
+        assert eventually(lambda: any("report\n" in each.output for each in programs)), programs[0].output
         return next(each for each in programs if "report\n" in each.output)
 
     members = [start("-c", source, member) for member in "abc"]
@@ -351,12 +351,12 @@ def test_workers_give_no_visit_number_twice_through_kills(example, home, start):
 
     for _ in range(2):
         server = start(*GUNICORN.format(port=port).split(), "site_:application")
-        assert wait_until(lambda: visit(0)), server.output
+        assert eventually(lambda: visit(0)), server.output
         with ThreadPoolExecutor(3) as threads:
             visits = threads.map(visit, range(60))
             next(visits)
             os.kill(int(server.wait_for(r"Booting worker with pid: (\d+)")[1]), signal.SIGKILL)
-        assert wait_until(lambda: visit(0)), server.output
+        assert eventually(lambda: visit(0)), server.output
         server.kill()
 
     assert len(set(numbers)) == len(numbers) > 4

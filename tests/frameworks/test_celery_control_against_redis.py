@@ -8,8 +8,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from copycat.util.clock import monotonic
-from copycat.util.waiting import Backoff
+from tests.support.waiting import block_until
 
 celery = pytest.importorskip("celery")
 pytest.importorskip("copycat.celery")
@@ -50,14 +49,6 @@ def collect():
 """
 
 
-def wait_until(condition):
-    deadline = monotonic() + SOON
-    pauses = Backoff(0.02, 0.1)
-    while not condition():
-        assert monotonic() < deadline
-        pauses.sleep_blocking()
-
-
 class Operator:
     """Sends tasks and commands to one worker, and records the replies."""
 
@@ -80,17 +71,17 @@ class Operator:
         """Keep `count` tasks running at once during the block."""
         for number in range(count):
             self.app.send_task("work", [group, number], task_id=f"{group}-{number}", **options)
-        wait_until(lambda: len(list(self.folder.glob(f"{group} began *"))) == count)
-        wait_until(lambda: len(self.ask("active")) == count)
+        block_until(lambda: len(list(self.folder.glob(f"{group} began *"))) == count)
+        block_until(lambda: len(self.ask("active")) == count)
         yield
         (self.folder / f"{group} may end").touch()
-        wait_until(lambda: self.ask("active") == [])
+        block_until(lambda: self.ask("active") == [])
         self.replies.append((group, self.ask("stats")["prefetch_count"]))
 
     def collect_batch(self):
         for _ in range(100):
             self.app.send_task("collect")
-        wait_until((self.folder / "batch").exists)
+        block_until((self.folder / "batch").exists)
 
 
 def scale(operator):
@@ -135,8 +126,8 @@ def run(scenario, url, folder, options):
     try:
         with celery.Celery(broker=url, set_as_current=False) as app:
             operator = Operator(app, folder)
-            wait_until((folder / "ready").exists)
-            wait_until(lambda: operator.ask("ping", timeout=0.5))  # Redis subscribes after the worker is ready
+            block_until((folder / "ready").exists)
+            block_until(lambda: operator.ask("ping", timeout=0.5))  # Redis subscribes after the worker is ready
             scenario(operator)
             app.control.shutdown()
             return operator.replies, worker.wait(SOON)

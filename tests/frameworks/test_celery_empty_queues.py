@@ -9,7 +9,7 @@ from kombu.utils.scheduling import cycle_by_name
 from copycat.celery.consumer import Consumer, MessageOutcome, WorkerPool
 from copycat.celery.queues import Queue
 from copycat.testing.simulator.cluster import simulate
-from tests.coordination.test_queue_selection import count_commands
+from tests.coordination.support import count_commands
 
 ORDERS = {
     "priority": "n0 n0 n1 n1 m0 m0 m1 m1",

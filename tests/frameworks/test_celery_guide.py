@@ -9,7 +9,6 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, suppress
-from pathlib import Path
 
 import pytest
 
@@ -17,11 +16,12 @@ from copycat import blocking
 from copycat.plugins import Location
 from copycat.testing.processes import LocalCluster, clean_environment, free_ports
 from tests.certificates import Certificates
+from tests.support.repository import ROOT
 
 pytest.importorskip("celery")
 pytestmark = [pytest.mark.nightly, pytest.mark.process, pytest.mark.posix, pytest.mark.timeout(900)]
 
-GUIDE = (Path(__file__).parents[2] / "docs/how-to/use-celery.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/how-to/use-celery.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```\w*\n(.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)
 DIRECTORY_URL = "copycat:///srv/shop/data"
 CHORD_COUNT = 200

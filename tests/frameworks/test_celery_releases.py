@@ -10,20 +10,19 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, suppress
-from pathlib import Path
 
 import pytest
 
 from copycat import blocking
 from copycat.testing.processes import clean_environment
 from tests.frameworks.copycat_server import running_server
+from tests.support.repository import ROOT
+from tests.support.waiting import block_until
 
 pytest.importorskip("gevent")
 pytestmark = [pytest.mark.nightly, pytest.mark.process, pytest.mark.posix, pytest.mark.timeout(600)]
 
-ROOT = Path(__file__).parent.parent.parent
 GREENLETS = ("--pool=gevent", "--concurrency=5")
 SHOP = """
 import os, signal, time
@@ -126,10 +125,7 @@ class Shop:
         return (self.folder / name).read_text() if (self.folder / name).exists() else ""
 
     def wait_until(self, condition):
-        deadline = time.monotonic() + 60
-        while not condition():
-            assert time.monotonic() < deadline, self.read("log")
-            time.sleep(0.05)
+        block_until(condition, lambda: self.read("log"))
 
     def wait_for_tasks(self, event, count):
         self.wait_until(lambda: len(set(self.read(event).split())) >= count)

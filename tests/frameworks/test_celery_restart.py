@@ -7,7 +7,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -21,15 +21,15 @@ from copycat.errors import CopycatError
 from copycat.plugins import Location
 from copycat.raft.client.options import TIMEOUT_SECONDS
 from copycat.testing.processes import clean_environment, free_ports
-from copycat.util.waiting import Backoff
 from tests.forked import Popen
+from tests.frameworks.broker_calls import SOON, Messaging, command, compare, outcome
 from tests.frameworks.redis_server import RedisServer
+from tests.support.waiting import block_until
 
 celery = pytest.importorskip("celery")
 kombu = pytest.importorskip("kombu")
-pytest.importorskip("redis")  # without it, the next module is skipped before it has defined these names
+pytest.importorskip("redis")
 
-from tests.frameworks.test_celery_broker_against_redis import SOON, Messaging, command, compare, outcome  # noqa: E402
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -84,7 +84,7 @@ class Server:
     def start(self) -> None:
         arguments = ["server", "--id", "a", "--members", f"a=127.0.0.1:{self.port}", "--data", str(self.directory)]
         self.process = Popen([sys.executable, "-m", "copycat", *arguments], stdout=subprocess.DEVNULL)
-        wait_until(self._listens)
+        block_until(self._listens)
 
     def _listens(self) -> bool:
         with socket.socket() as probe:
@@ -93,12 +93,6 @@ class Server:
     def stop(self) -> None:
         self.process.kill()
         self.process.wait()
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    pauses = Backoff(0.02, 0.2)
-    while not condition():
-        pauses.sleep_blocking()
 
 
 @pytest.fixture
@@ -172,7 +166,7 @@ def test_calls_outside_worker_fail_during_server_restart_and_work_afterwards(
     channels = [each.channel() for each in connections]
     for channel in channels:
         queue = kombu.Queue("away", kombu.Exchange("away"), "away")(channel)
-        wait_until(lambda queue=queue: outcome(queue.declare) == "away")  # a busy machine may look like an outage
+        block_until(lambda queue=queue: outcome(queue.declare) == "away")  # a busy machine may look like an outage
     server.stop()
     redis_server.stop()
     try:
@@ -260,7 +254,7 @@ def test_workers_of_every_pool_type_and_beat_resume_after_server_restart(server:
             options = ["--pool", pool, "--concurrency", str(len(jobs)), "--task-events", "--queues", f"{pool},celery"]
             beat = ["--beat"] if pool == "solo" else []
             stack.enter_context(running_worker(tmp_path, impatient, pool, *options, *beat))
-        wait_until((tmp_path / "beat done").exists)
+        block_until((tmp_path / "beat done").exists)
         for name in names:
             pool, job = name.split()
             first = app.signature("wait", (name, pool), queue=pool)
@@ -272,7 +266,7 @@ def test_workers_of_every_pool_type_and_beat_resume_after_server_restart(server:
             elif job == "chord":
                 first = celery.chord([first.set(ignore_result=False)], second, app=app)
             first.delay()
-        wait_until(lambda: not missing("began"))
+        block_until(lambda: not missing("began"))
 
         server.stop()
         (tmp_path / "outage").touch()
@@ -284,7 +278,7 @@ def test_workers_of_every_pool_type_and_beat_resume_after_server_restart(server:
             logs = [(tmp_path / f"{pool}.log").read_text(encoding="utf-8") for pool in pools]
             return [log for log in logs if "Traceback" in log or "Reject" in log]
 
-        wait_until(lambda: errors() or (not missing("done") and (tmp_path / "beat done").exists()))
+        block_until(lambda: errors() or (not missing("done") and (tmp_path / "beat done").exists()))
         assert errors() == []
         assert len(app.control.ping(timeout=SOON, limit=len(pools))) == len(pools)
 
@@ -293,7 +287,7 @@ def worker_commands(app: Any) -> dict[str, Any]:
     """Run the commands that ask or control the worker `one@shop`, and return their results."""
     results: dict[str, Any] = {}
     reply = ["--destination", "one@shop", "--timeout", str(SOON)]
-    wait_until(lambda: app.control.ping(timeout=0.5, limit=1))
+    block_until(lambda: app.control.ping(timeout=0.5, limit=1))
     results["status"] = command(app, "status", *reply)
     for line in (
         *("inspect ping", "inspect registered", "inspect active", "inspect reserved", "inspect scheduled"),

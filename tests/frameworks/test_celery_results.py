@@ -11,8 +11,8 @@ import pytest
 from copycat.blocking import DistributedMap
 from copycat.errors import CommandTimeoutError, SerializationError, UnavailableError
 from copycat.plugins import Location
-from copycat.util.waiting import Backoff
 from tests.frameworks.copycat_server import running_server
+from tests.support.waiting import block_until
 
 celery = pytest.importorskip("celery")
 results = pytest.importorskip("copycat.celery.results")
@@ -29,12 +29,6 @@ def application(url, transport_options=None, **settings):
     app = celery.Celery("shop", broker="memory://", backend=url, set_as_current=False)
     app.conf.update(result_backend_transport_options=transport_options or {}, **settings)
     return app
-
-
-def wait_until(condition):
-    pauses = Backoff(0.01)
-    while not condition():
-        pauses.sleep_blocking()
 
 
 def count_parts(place):
@@ -106,7 +100,7 @@ def test_chord_header_result_uses_result_chord_expires(url):
     backend.mark_as_done("in a chord", 1, request=Context(id="in a chord", chord={"task": "body"}))
     backend.mark_as_done("alone", 1)
 
-    wait_until(lambda: backend.get_state("alone") == "PENDING")
+    block_until(lambda: backend.get_state("alone") == "PENDING")
     assert backend.get_state("in a chord") == "SUCCESS"
 
 
@@ -222,4 +216,4 @@ def test_timed_out_forget_still_removes_parts_of_large_result(server):
     finally:
         server.process.send_signal(signal.SIGCONT)
 
-    wait_until(lambda: count_parts(place) == 0)
+    block_until(lambda: count_parts(place) == 0)

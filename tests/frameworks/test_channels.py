@@ -23,6 +23,7 @@ from copycat.io.serializer import Serializer
 from copycat.plugins import Location
 from tests.certificates import Certificates
 from tests.frameworks.channels_server import running_server
+from tests.support.repository import ROOT
 
 pytest.importorskip("channels")
 import django
@@ -33,7 +34,7 @@ from django.test import override_settings
 
 from copycat.channels import Layer
 
-EXAMPLES = Path(__file__).parent.parent.parent / "examples"
+EXAMPLES = ROOT / "examples"
 
 if not settings.configured:
     settings.configure()

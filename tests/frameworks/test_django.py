@@ -23,7 +23,8 @@ from copycat.collections import DistributedCache as Entries
 from copycat.collections.cache import PUT, WATCH
 from copycat.errors import ConfigurationError, LockLostError, LockTimeoutError, TooLargeError
 from copycat.plugins import Location, Parts
-from tests.test_docs import ROOT, blocks
+from tests.support.manual import blocks
+from tests.support.repository import ROOT
 
 pytest.importorskip("django")
 import django
@@ -33,7 +34,7 @@ from django.test import Client, override_settings
 
 from copycat.django.stale import BATCH_SIZE
 
-EXAMPLES = Path(__file__).parent.parent.parent / "examples"
+EXAMPLES = ROOT / "examples"
 if not settings.configured:
     settings.configure()
     django.setup()

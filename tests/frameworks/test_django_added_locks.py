@@ -22,7 +22,8 @@ from tests.frameworks.copycat_server import running_server
 
 pytest.importorskip("django")
 from copycat.django import Cache, stale
-from tests.frameworks.test_django_failures import call, outage, wait_until
+from tests.frameworks.django_outages import call, outage
+from tests.support.waiting import block_until
 
 RELEASES = {
     "delete": lambda cache: cache.delete("lock"),
@@ -268,7 +269,7 @@ def run_faults(folder, count, pauses):
 
     def wait_for_holders():
         before = log.read_bytes().count(b"(")
-        wait_until(lambda: log.read_bytes().count(b"(") >= before + 3)
+        block_until(lambda: log.read_bytes().count(b"(") >= before + 3)
 
     with running_server(folder) as server:
         workers = [Popen([sys.executable, "-c", WORKER, server.url, str(log)]) for _ in range(4)]

@@ -25,11 +25,11 @@ import pytest
 from copycat.errors import ConfigurationError, CopycatError, LockLostError, LockTimeoutError
 from copycat.util.clock import CENTURY_SECONDS
 from copycat.util.waiting import Backoff
+from tests.frameworks.django_sessions import ENGINES, LARGE, session_settings
 
 pytest.importorskip("django_redis")
 from django.core.cache.backends.redis import RedisCache
 from django.db.models import IntegerChoices, TextChoices
-from django.test import override_settings
 from django.utils.safestring import mark_safe
 from django_redis.cache import RedisCache as DjangoRedisCache
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -67,7 +67,6 @@ VALUES = [
     *(None, "", "12", "é", "not UTF-8: \udcff", mark_safe("<p>"), b"\xff", Color.RED, State.PAID, date(2026, 1, 1)),
     *([1, (2,)], {1}, OrderedDict(a=mark_safe("b"))),
 ]
-LARGE = b"x" * (1 << 20)
 TIMEOUTS = [None, None, 0, -1, 2000, 3000.5, 4000, Size.LARGE * 2000, 30 * 365 * 86400, 2**31 - 1, 10**10]
 PATTERNS = ["*", "a*", "a?", "user:[0-9]", "[^a]*", "a b\\*", "token:*", "*1", "a[b", "a[]", "red", TOKEN]
 
@@ -360,13 +359,6 @@ def test_entering_a_lock_that_is_held_raises_as_on_redis(place, redis_server):
 
 
 # -- sessions ----------------------------------------------------------------------------------------------------------
-
-ENGINES = "django.contrib.sessions.backends.cache", "copycat.django"
-
-
-def session_settings(redis_url: str, location: str, socket_timeout: float = 60) -> Any:
-    caches = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": redis_url}}
-    return override_settings(CACHES=caches, COPYCAT=location, COPYCAT_SOCKET_TIMEOUT=socket_timeout)
 
 
 def draw_session_call(random: Random) -> Call:

@@ -31,7 +31,8 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.plugins import Location
-from copycat.util.waiting import Backoff
+from tests.frameworks.django_outages import call, outage
+from tests.support.waiting import block_until
 
 pytest.importorskip("django")
 from django.contrib.sessions.backends.cache import SessionStore
@@ -44,16 +45,6 @@ from tests.frameworks.django_support import configure_django
 configure_django()
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    pauses = Backoff(0.005)
-    while not condition():
-        pauses.sleep_blocking()
-
-
-def outage() -> Any:
-    return patch.object(DistributedCache, "command", side_effect=ConnectError("connection refused"))
-
-
 @pytest.fixture(params=[False, True], ids=["plain", "live copy"])
 def cache(request: pytest.FixtureRequest, place: Location) -> Iterator[Cache]:
     """A cache with the entries "price" and "other"."""
@@ -62,7 +53,7 @@ def cache(request: pytest.FixtureRequest, place: Location) -> Iterator[Cache]:
     cache.clear()
     cache.set_many({"price": 10, "other": 1})
     yield cache
-    wait_until(lambda: not cache._stale_keys._is_retrying)
+    block_until(lambda: not cache._stale_keys._is_retrying)
 
 
 @pytest.fixture
@@ -76,11 +67,6 @@ def late_removals() -> Iterator[None]:
     """The background thread gets no turn, as just after the end of an outage."""
     with patch.object(stale.StaleKeys, "_try_to_remove_all"):
         yield
-
-
-def call(target: object, name: str, *arguments: Any) -> Any:
-    result = getattr(target, name)(*arguments)
-    return asyncio.run(result) if asyncio.iscoroutine(result) else result
 
 
 @pytest.mark.long
@@ -101,7 +87,7 @@ def test_failed_delete_takes_effect_after_outage(cache: Cache, entries, name: st
             call(cache, name, "price")
         assert cache.get("price") is None
 
-    wait_until(lambda: entries.get(":1:price") is None)
+    block_until(lambda: entries.get(":1:price") is None)
 
 
 @pytest.mark.parametrize("name", ["create", "acreate"])
@@ -134,7 +120,7 @@ def test_failed_write_hides_old_value_and_removes_it_after_outage(cache, entries
         assert cache.get("price") is call(cache, "aget", "price") is None
         assert cache.get_many(["price", "other"]) == call(cache, "aget_many", ["price", "other"]) == {"other": 1}
 
-    wait_until(lambda: entries.get(":1:price") is None)
+    block_until(lambda: entries.get(":1:price") is None)
     assert entries.get(":1:other") == 1
 
 
@@ -179,7 +165,7 @@ def test_caches_with_equivalent_locations_share_stale_key_tracking(cache, place,
         assert other.get("price") is None
         other.set("price", 30)
 
-    wait_until(lambda: not cache._stale_keys._is_retrying)
+    block_until(lambda: not cache._stale_keys._is_retrying)
     assert other.get("price") == 30
 
 
@@ -214,7 +200,7 @@ def test_a_pending_removal_does_not_delete_a_later_write(cache, entries, monkeyp
             cache.set_many({"price": 20, "other": 2})
         call(cache, name, *([{"price": 30}] if name == "set_many" else ["price", 30]))
 
-    wait_until(lambda: not cache._stale_keys._is_retrying)
+    block_until(lambda: not cache._stale_keys._is_retrying)
     assert cache.get_many(["price", "other"]) == {"price": 30}
     assert entries.size() == 1
 
@@ -245,7 +231,7 @@ def test_stale_key_overflow_bounds_memory_and_clears_whole_cache(cache, entries,
         cache.set("price", 20)
         assert cache.get("price") is None
 
-    wait_until(lambda: entries.size() == 0)
+    block_until(lambda: entries.size() == 0)
 
 
 @pytest.mark.slow
@@ -257,7 +243,7 @@ def test_write_that_fails_to_connect_still_invalidates_old_value(tmp_path) -> No
     with patch("copycat.plugins.open_copycat", side_effect=ConnectError("connection refused")):
         cache.set("price", 20)
 
-    wait_until(lambda: not cache._stale_keys._is_retrying)
+    block_until(lambda: not cache._stale_keys._is_retrying)
     assert cache._location.handle("django/cache", BlockingCache).size() == 0
     cache._location.copycat.close()
 
@@ -274,12 +260,12 @@ def test_parts_of_large_value_are_removed_after_indeterminate_write(cache: Cache
     with patch.object(DistributedCache, "command", command):
         cache.set("price", b"x" * (1 << 20), None)
 
-    wait_until(lambda: entries.size() == 1)
+    block_until(lambda: entries.size() == 1)
 
 
 def test_lagging_live_copy_tracks_bounded_number_of_keys(place: Location, monkeypatch) -> None:
     cache = Cache(str(place), {"OPTIONS": {"PATH": "behind", "LIVE_COPY": True}})
-    wait_until(lambda: cache._read_live_copy(["a"]) is not None)
+    block_until(lambda: cache._read_live_copy(["a"]) is not None)
     monkeypatch.setattr(live_copy, "UNSYNCED_KEYS_MAX", 5)
 
     with patch.object(MapMirror, "reached", side_effect=ConnectError("connection refused")):
@@ -288,7 +274,7 @@ def test_lagging_live_copy_tracks_bounded_number_of_keys(place: Location, monkey
         assert cache._read_live_copy([":1:0"]) is None
 
     cache.set("a", 1)
-    wait_until(lambda: cache._read_live_copy([":1:0"]) == {":1:0": 1})
+    block_until(lambda: cache._read_live_copy([":1:0"]) == {":1:0": 1})
 
 
 # -- locks -------------------------------------------------------------------------------------------------------------

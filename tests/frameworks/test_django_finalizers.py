@@ -8,7 +8,8 @@ import pytest
 from copycat.django.lock import CacheLock
 from copycat.errors import LockLostError
 from copycat.plugins import Location
-from tests.blocking.test_finalizers import THREADS, Process, acquired, finally_calling, stream, wait_until
+from tests.blocking.finalizers import THREADS, Process, acquired, finally_calling, stream
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +29,7 @@ def test_closed_generator_releases_its_lock(process, hold, thread_local):
     lock = process.cache_lock(thread_local=thread_local)
     for thread in (*THREADS, "application"):
         assert process.run_on(thread, stream(hold(lock)).close) is None
-        wait_until(lambda: not lock.locked())
+        block_until(lambda: not lock.locked())
 
 
 @pytest.mark.parametrize("hold", [lambda lock: lock, acquired], ids=["with", "acquire"])
@@ -56,7 +57,7 @@ def test_closed_generator_that_asks_first_releases_its_lock(process, thread):
     lock = process.cache_lock()
     lock.acquire()
     assert process.run_on(thread, stream(finally_calling(lambda: lock.owned() and lock.release())).close) is None
-    wait_until(lambda: not lock.locked())
+    block_until(lambda: not lock.locked())
 
 
 def test_other_thread_cannot_release_outside_a_generator(process):

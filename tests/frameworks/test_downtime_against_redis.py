@@ -31,7 +31,7 @@ from django_redis.cache import RedisCache
 from copycat.celery.messages import seconds_until_eta
 from copycat.channels import Layer
 from copycat.django import Cache
-from tests.frameworks.test_django_against_redis import ENGINES, LARGE, session_settings
+from tests.frameworks.django_sessions import ENGINES, LARGE, session_settings
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 

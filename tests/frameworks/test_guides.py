@@ -13,12 +13,13 @@ from copycat import blocking
 from copycat.errors import ConnectError
 from copycat.testing.processes import clean_environment
 from tests.forked import Popen, run
-from tests.test_docs import EXAMPLES, blocks
+from tests.support.manual import EXAMPLES, blocks
 
 pytest.importorskip("django")
 pytest.importorskip("celery")
 from copycat.django import Cache
-from tests.frameworks.test_django_failures import outage, wait_until
+from tests.frameworks.django_outages import outage
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.timeout(300)]
 
@@ -116,7 +117,7 @@ def test_lock_outlasts_a_pause_of_its_holder(tmp_path, monkeypatch, name):
         pause_holder(tmp_path / "with", printed) as is_held,
         pause_holder(tmp_path / "without", replace(printed, setting)) as is_held_without_setting,
     ):
-        wait_until(lambda: not is_held_without_setting())
+        block_until(lambda: not is_held_without_setting())
         assert is_held()
 
 
@@ -143,7 +144,7 @@ class Shop:
 
     def wait_for_notes(self, condition):
         path = self.folder / "notes"
-        wait_until(lambda: condition(path.read_text("utf-8")))
+        block_until(lambda: condition(path.read_text("utf-8")))
         return path.read_text("utf-8")
 
 

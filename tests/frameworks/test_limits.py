@@ -9,11 +9,12 @@ import pytest
 from copycat.blocking import DistributedMap
 from copycat.errors import ConflictError, CopycatError
 from copycat.plugins import Location
+from tests.support.repository import ROOT
 
 limits = pytest.importorskip("limits")
 pytest.importorskip("copycat.limits")
 
-EXAMPLES = Path(__file__).parent.parent.parent / "examples"
+EXAMPLES = ROOT / "examples"
 STRATEGIES = [
     limits.strategies.FixedWindowRateLimiter,
     limits.strategies.MovingWindowRateLimiter,

@@ -19,6 +19,7 @@ from copycat.blocking import DistributedCounter
 from copycat.errors import CommandTimeoutError, ConfigurationError, ConnectError, OverloadedError
 from copycat.plugins import Location, Parts, check_framework
 from copycat.util.waiting import Backoff
+from tests.support.repository import ROOT
 
 FOLDER = Path(copycat.__file__).parent
 PLUGINS = ("celery", "channels", "django", "limits")
@@ -28,7 +29,7 @@ OF_FRAMEWORKS = {
 }
 """Private names of Celery, kombu and billiard, which offer no others."""
 LARGE = "x" * (1 << 20)
-PROJECT = Path(__file__).parent.parent.parent / "pyproject.toml"
+PROJECT = ROOT / "pyproject.toml"
 
 
 @pytest.mark.long

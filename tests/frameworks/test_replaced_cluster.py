@@ -2,7 +2,6 @@
 
 import asyncio
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import count
@@ -25,6 +24,7 @@ from copycat.limits import CopycatStorage
 from copycat.plugins import Location, get_generation
 from copycat.testing.processes import free_ports
 from tests.forked import Popen
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.long
 
@@ -54,14 +54,7 @@ class Server:
         generation = get_generation(self.location)
         self.kill()
         self.start()
-        wait_until(lambda: get_generation(self.location) > generation)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+        block_until(lambda: get_generation(self.location) > generation)
 
 
 @pytest.fixture
@@ -77,7 +70,7 @@ def server(tmp_path):
 @pytest.mark.parametrize("live_copy", [False, True])
 def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
     cache = Cache(server.url, {"OPTIONS": {"OPEN": OPEN, "LIVE_COPY": live_copy}})
-    wait_until(lambda: cache.set("old", 1) or cache.get("old") == 1)
+    block_until(lambda: cache.set("old", 1) or cache.get("old") == 1)
     done = Event()
 
     def keep_calling():
@@ -93,9 +86,9 @@ def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
                 cache.delete("lock")
             server.start()
             other = Cache(server.url, {"OPTIONS": {"OPEN": {"name": "another process"}}})
-            wait_until(lambda: other.add("lock", "theirs") or other.get("lock"))
-            wait_until(lambda: cache.set("new", 2) or other.get("new") == 2)
-            wait_until(lambda: not cache._stale_keys.snapshot())
+            block_until(lambda: other.add("lock", "theirs") or other.get("lock"))
+            block_until(lambda: cache.set("new", 2) or other.get("new") == 2)
+            block_until(lambda: not cache._stale_keys.snapshot())
         finally:
             done.set()
         calls.result()
@@ -196,7 +189,7 @@ def test_celery_worker_runs_the_tasks_of_the_new_cluster(server, tmp_path):
             assert app.send_task("tasks.double", [1]).get(60) == 2
             server.replace()
             assert app.send_task("tasks.double", [2]).get(60) == 4
-            wait_until(app.control.ping)
+            block_until(app.control.ping)
         finally:
             worker.kill()
 

@@ -9,7 +9,7 @@ from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.function_cache import FunctionCache
 from copycat.plugins import FrameworkLocation, Location
-from tests.coordination.test_fences import assert_refused, lose, reported_at_exit
+from tests.coordination.fences import assert_refused, lose, reported_at_exit
 
 pytestmark = pytest.mark.slow
 

@@ -22,8 +22,8 @@ from copycat.blocking import DistributedMap
 from copycat.errors import ConnectError, CopycatError
 from copycat.plugins import TIMEOUT_SECONDS_MIN, Location
 from copycat.testing.processes import free_ports
-from copycat.util.waiting import Backoff
 from tests.forked import Popen
+from tests.support.waiting import block_until
 
 pytest.importorskip("channels")
 pytest.importorskip("celery")
@@ -77,17 +77,12 @@ class Shop:
             self.server.kill()
             self.server.wait()
 
-    def wait_for(self, condition: Callable[[], object]) -> None:
-        pauses = Backoff(0.01)
-        while not condition():
-            pauses.sleep_blocking()
-
     def use(self) -> None:
         """Make what exists before the trouble begins."""
-        self.wait_for(lambda: self.cache.add("old", 1, None) or self.cache.get("old"))
-        self.wait_for(lambda: self.cache.set_many({"count": 5}, None) == [])
+        block_until(lambda: self.cache.add("old", 1, None) or self.cache.get("old"))
+        block_until(lambda: self.cache.set_many({"count": 5}, None) == [])
         for call, _, _ in CALLS.values():
-            self.wait_for(partial(self.succeeds, call))
+            block_until(partial(self.succeeds, call))
 
     def succeeds(self, call: Callable[["Shop"], Any]) -> bool:
         """Make a call, which a busy machine may take for an outage."""
@@ -174,14 +169,14 @@ def shop(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         if request.param == "no space":
             more_than_there_is = min(1 << 20, int(shutil.disk_usage(directory).free / 2**20 * 1.4))
             shop.start("--free-space-min", str(more_than_there_is))
-            shop.wait_for(lambda: shop.cache.get("old"))
+            block_until(lambda: shop.cache.get("old"))
         yield shop
         shop.stop()
         shop.start()  # all is well at once
-        shop.wait_for(lambda: shop.cache.add("back", 1) or shop.cache.get("back"))
-        shop.wait_for(lambda: shop.cache.keys("back"))  # removes stale entries, or a thread would keep trying
+        block_until(lambda: shop.cache.add("back", 1) or shop.cache.get("back"))
+        block_until(lambda: shop.cache.keys("back"))  # removes stale entries, or a thread would keep trying
         for name in ("delay", "lock"):
-            shop.wait_for(partial(shop.succeeds, CALLS[name][0]))
+            block_until(partial(shop.succeeds, CALLS[name][0]))
         shop.place.copycat.close()
     finally:
         shop.stop()

@@ -1,5 +1,5 @@
 """Fixtures for the tests of cached functions."""
 
-from tests.frameworks.test_function_cache import cc, memoize
+from tests.function_cache.support import cc, memoize
 
 __all__ = ["cc", "memoize"]

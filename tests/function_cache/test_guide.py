@@ -6,16 +6,16 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 
 from copycat.io.storage.storage import LOCK_FILE
 from tests.forked import Popen
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.posix]
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "cache-a-function.md"
+PAGE = ROOT / "docs" / "how-to" / "cache-a-function.md"
 
 WORKER = """
 import asyncio, builtins, os, sys

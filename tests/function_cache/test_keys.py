@@ -16,8 +16,8 @@ from copycat import FunctionCache
 from copycat.errors import UsageError
 from copycat.function_cache.decorators import find_forwarding
 from copycat.util.forwarding import Forwarding
-from tests.frameworks.test_function_cache import warnings_in
 from tests.function_cache import generator
+from tests.function_cache.support import warnings_in
 
 
 def passes_through(function):

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from copycat.io.msgpack import warn_time_zone_lost
-from tests.frameworks.test_function_cache import Cat, Colour, returning, warnings_in
+from tests.function_cache.support import Cat, Colour, returning, warnings_in
 
 NIGHT = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Oslo"))
 

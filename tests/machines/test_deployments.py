@@ -7,7 +7,7 @@ import uuid
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field, make_dataclass
 from itertools import count
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Literal, TypedDict
 
 import attrs
 import msgspec
@@ -25,43 +25,10 @@ from copycat.raft.server.requests.verdicts import ForgedVerdictError
 from copycat.resource import Command, EventStream, StateMachine, command, query
 from copycat.testing import StateMachineHarness, simulate
 from copycat.testing.simulator.releases import Release
+from tests.machines.hall import Seat, hall
 from tests.machines.members import DivergedError, Members
 
 OLD_LEVEL = Level.MODELS_IN_MACHINES
-
-
-def hall(kind):
-    class Hall(StateMachine):
-        bookings: list[kind]
-        booked = EventStream[Any if kind in (str, Literal["a"]) else kind]()
-
-        def __init__(self):
-            self.bookings = []
-
-        def can_book(self, booking: kind) -> None:
-            pass
-
-        @command(check=can_book)
-        def book(self, booking: kind) -> kind:
-            self.booked.publish(booking)
-            self.executor.schedule(60_000, self.remind, booking, [booking] * isinstance(booking, Seat))
-            self.bookings.append(booking)
-            return booking
-
-        @query
-        def size(self) -> int:
-            return len(self.bookings)
-
-        def remind(self, booking: kind, untyped) -> None:
-            pass
-
-    Hall.kind = kind
-    return Hall
-
-
-@dataclass
-class Seat:
-    name: str
 
 
 # -- state checks ------------------------------------------------------------------------------------------------------

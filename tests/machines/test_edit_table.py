@@ -1,17 +1,15 @@
 """Runs each row of the table in `class-edits.md`."""
 
 import re
-from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from copycat.errors import CopycatError
 from tests.machines.edit_grid import EDITS, KINDS, UNTYPED_EDITS, Edit, retyping, source
+from tests.machines.edit_support import PAGE, program, work
 from tests.machines.members import Members
-from tests.machines.test_edits import program, work
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "class-edits.md"
 CELLS = re.findall(r"(?m)^\| (.+?) \| (?:(.+?) \| )?(.+) \|$", PAGE.read_text(encoding="utf-8"))
 TABLE = {edit: rest for edit, *rest in CELLS if edit != "Edit"}  # the second table has no column "Write"
 

@@ -13,14 +13,14 @@ from copycat.io.transport.local import LocalTransport
 from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.server.server import RaftServer
 from tests.deploy.drill import Runbook
-from tests.io.transport.support import wait_until
-from tests.machines.test_edit_warnings import problems
-from tests.machines.test_edited_code import load
-from tests.machines.test_versions import IMPORTS, deploy, edited, simulate_releases, wait_for_version
+from tests.machines.edit_support import problems
+from tests.machines.headings import UPGRADE_HEADING
+from tests.machines.loading import load
+from tests.machines.releases import IMPORTS, deploy, edited, simulate_releases, wait_for_version
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-HEADING = "failed_upgrade"
 FIRST = f"""{IMPORTS}
 class Bank(StateMachine):
     owners: list[str] = []
@@ -65,7 +65,7 @@ async def reported_failure(cc):
     async with asyncio.timeout(60):
         while True:
             health = await cc.health()
-            if found := [each.text for each in health.problems if each.name == HEADING]:
+            if found := [each.text for each in health.problems if each.name == UPGRADE_HEADING]:
                 assert health.ready
                 return found[0]
             await asyncio.sleep(0.1)
@@ -133,7 +133,7 @@ async def test_restore_succeeds_although_a_pending_upgrade_raises(stored):
 
 @pytest.mark.long
 async def test_both_remedies_of_the_runbook_lead_to_correct_data(stored, capsys):
-    runbook = Runbook(HEADING)
+    runbook = Runbook(UPGRADE_HEADING)
 
     async def surnames(place, source):
         cls = load(source).Bank
@@ -174,14 +174,14 @@ def test_members_report_the_failure_until_a_further_version_or_a_deletion():
         await client.delete("e")
         await asyncio.sleep(2)
         for name in "abc":
-            assert FAILURE in problems(cluster, name)[HEADING]
-            assert problems(cluster, name)[HEADING].endswith("and 1 more")
+            assert FAILURE in problems(cluster, name)[UPGRADE_HEADING]
+            assert problems(cluster, name)[UPGRADE_HEADING].endswith("and 1 more")
 
         await deploy(cluster, load(FURTHER).Bank)
         assert FAILURE in await reported_failure(client)
         await wait_for_version(cluster, 3)
         await asyncio.sleep(2)
-        assert [name for name in "abc" if HEADING in problems(cluster, name)] == []
+        assert [name for name in "abc" if UPGRADE_HEADING in problems(cluster, name)] == []
 
     simulate_releases(scenario, load(FIRST).Bank)
 
@@ -201,7 +201,7 @@ def test_member_still_reports_the_failure_after_it_installs_a_snapshot():
         await fill(await cluster.client())
         await cluster.until(lambda: driver.executor is not before, 30, "the repair")
         await asyncio.sleep(2)
-        assert FAILURE in problems(cluster, follower)[HEADING]
+        assert FAILURE in problems(cluster, follower)[UPGRADE_HEADING]
 
     simulate_releases(scenario, load(FIRST).Bank)
 

@@ -10,10 +10,7 @@ from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from tests.deploy.drill import Runbook
 from tests.machines.generator import loaded
-
-HALTING, UNSAFE = "A command halts members", "unsafe_state"
-EDITED, EARLIER = "Undo an edited command", "Return to the earlier version"
-HEADINGS = HALTING, UNSAFE, EDITED, EARLIER
+from tests.machines.headings import EARLIER, EDITED_HALT, HALTING, UNSAFE
 
 FOLDERS = """
 from dataclasses import dataclass
@@ -139,7 +136,7 @@ def till(added="amount", parameter="", options=""):
 
 @pytest.mark.slow
 def test_kill_and_the_earlier_code_undo_an_edited_command():
-    runbook = Runbook(EDITED)
+    runbook = Runbook(EDITED_HALT)
 
     async def scenario(cluster):
         handle = await (await cluster.client()).create("till", first.Till)

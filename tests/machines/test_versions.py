@@ -14,16 +14,16 @@ from copycat.errors import (
     UnknownResourceTypeError,
     UsageError,
 )
-from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
 from copycat.util.class_edits import ROLLBACK_ADVICE
-from tests.io.transport.support import wait_until
-from tests.machines.test_edited_code import load
-from tests.test_docs import EXAMPLES_TEXT, PAGES, ROOT, blocks
+from tests.machines.loading import load
+from tests.machines.releases import IMPORTS, deploy, edited, simulate_releases, wait_for_version
+from tests.support.manual import EXAMPLES_TEXT, PAGES, blocks
+from tests.support.repository import ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow
 
-IMPORTS = "from copycat.resource import StateMachine, command, query\n"
 PAGE = ROOT / "docs" / "how-to" / "change-a-state-machine.md"
 VERSION_1 = """
 class Bank(StateMachine):
@@ -41,15 +41,7 @@ FEE_OF_VERSION_3 = {
     "self.limit = 100\n": "self.limit = 100\n        if version == 3:\n            self.fee = 1\n",
     "self.balance +=": "if self.executor.version >= 3:\n            amount -= self.fee\n        self.balance +=",
 }
-WAIT_SECONDS = 8  # the simulated `level_after`
 NEW_PARAMETER = {"amount: int)": 'amount: int, reason: str = "")'}
-
-
-def edited(source, changes):
-    for old, new in changes.items():
-        assert old in source
-        source = source.replace(old, new)
-    return source
 
 
 SOURCES = [IMPORTS + each for each in (VERSION_1, VERSION_2, edited(VERSION_2, FEE_OF_VERSION_3))]
@@ -57,26 +49,6 @@ SOURCES = [IMPORTS + each for each in (VERSION_1, VERSION_2, edited(VERSION_2, F
 
 def bank_class(version, changes=None):
     return load(edited(SOURCES[version - 1], changes or {})).Bank
-
-
-def simulate_releases(scenario, *classes, members=3, **options):
-    # The simulator's observer expects all members to have the same class.
-    simulate(scenario, members, resources=classes, quiet_ms=WAIT_SECONDS * 1000, options={"observer": None}, **options)
-
-
-async def deploy(cluster, *classes, names=None, gracefully=False, **options):
-    for name in names or cluster.nodes:
-        if gracefully:
-            cluster.stop(name)
-            await asyncio.sleep(2)
-        cluster.crash(name)
-        cluster.releases.upgrade(name, Release.of(*classes, **options))
-        cluster.start(name)
-        await asyncio.sleep(3)
-
-
-async def wait_for_version(cluster, version):
-    await cluster.until(lambda: {*cluster.releases.in_force("Bank")} == {version}, 2 * WAIT_SECONDS, "the version")
 
 
 @pytest.mark.long

@@ -28,13 +28,6 @@ def documented(page, start):
     return found[1].strip()
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
 class Deployment:
     """A shop and its data. Servers have TLS and permissions."""
 

@@ -9,8 +9,9 @@ import pytest
 
 from copycat.testing.processes import free_ports
 from tests.deploy.drill import Runbook
-from tests.operations.deployment import documented, wait_until
+from tests.operations.deployment import documented
 from tests.operations.supervisor import Supervisor
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.long, pytest.mark.nightly, pytest.mark.posix, pytest.mark.timeout(400)]
 
@@ -56,7 +57,7 @@ class Site(Supervisor):
 
     def wait_for_more(self, name, text, count=3):
         before = self.log(name).count(text)
-        wait_until(lambda: self.log(name).count(text) >= before + count)
+        block_until(lambda: self.log(name).count(text) >= before + count)
 
     def wait_for_backups(self, count):
         self.wait_for_more("backups", "the state of cluster", count)
@@ -127,7 +128,7 @@ def test_majority_lost_and_the_lost_hosts_return(site):
     site.follow_restore(max(said, key=lambda file: int(re.search(r"index (\d+)", said[file])[1])), new)
 
     site.start_old_servers("bc", old)
-    wait_until(lambda: f"c of cluster {cluster} at {c}" in site.type(f"copycat status {new} --wait 60"))
+    block_until(lambda: f"c of cluster {cluster} at {c}" in site.type(f"copycat status {new} --wait 60"))
     site.crash("restarted-writer", "a")
     site.wait_for_more("a", "another cluster calls", 1)
     site.wait_for_more("restarted-writer", "acknowledged")
@@ -137,7 +138,7 @@ def test_majority_lost_and_the_lost_hosts_return(site):
     assert "a stray member is refused" in site.log("a")
     assert "cannot go on" not in site.log("a")
     site.disable("old-b", "old-c")
-    wait_until(lambda: "no other cluster calls any more" in site.log("a"))
+    block_until(lambda: "no other cluster calls any more" in site.log("a"))
 
 
 def test_restore_after_a_single_server_has_come_back_empty(site):
@@ -147,7 +148,7 @@ def test_restore_after_a_single_server_has_come_back_empty(site):
     before = site.acknowledged("writer")
     site.start_backups(members)
     (site.folder / "data").rename(site.folder / "unmounted")  # the server halts, and the supervisor restarts it
-    wait_until(lambda: "the cluster has changed" in site.log("backups"))
+    block_until(lambda: "the cluster has changed" in site.log("backups"))
     site.wait_for_backups(3)
     assert not before & site.stored(members)
 
@@ -165,7 +166,7 @@ def test_growth_from_one_host_to_three_by_rolling_restarts(site):
         site.start_writer(name, "data/", shared=True)
     site.start_backups("data/")
     site.enable("watch", "-m", "copycat", "watch", "orders", "--members", "data/")
-    wait_until(lambda: "keeper" in (site.folder / "data/lock").read_text())
+    block_until(lambda: "keeper" in (site.folder / "data/lock").read_text())
 
     for name in workers:
         site.disable(name)
@@ -173,7 +174,7 @@ def test_growth_from_one_host_to_three_by_rolling_restarts(site):
     for name in others:
         site.start_writer(name, name, id=name, join=True, **options)
     status = documented(GROWTH, "copycat status 10").replace("10.0.0.1:5001", first)
-    wait_until(lambda: site.type(status, None).count("follower") == 2)
+    block_until(lambda: site.type(status, None).count("follower") == 2)
 
     # With another host down, writes continue only if the first host is a member again after its programs' crash.
     site.power_off("node-3")
@@ -186,5 +187,5 @@ def test_growth_from_one_host_to_three_by_rolling_restarts(site):
     site.wait_for_backups(2)
     site.disable("backups")
     assert written <= site.stored(f"--backup {site.backups()[-1]}")
-    wait_until(lambda: all(order in site.log("watch") for order in written & site.acknowledged("node-3")))
+    block_until(lambda: all(order in site.log("watch") for order in written & site.acknowledged("node-3")))
     assert "the cluster has changed" not in site.log("backups")

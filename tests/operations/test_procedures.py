@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.operations.deployment import ALL_KEYS, RESOURCES, WAYS, Deployment, documented, wait_until
+from tests.operations.deployment import ALL_KEYS, RESOURCES, WAYS, Deployment, documented
 from tests.releases.released import HERE, released
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -88,7 +89,7 @@ def test_upgrade_and_going_back(site, commit, level):
     if level == 19:
         site.kill()
         site.start()
-        wait_until(lambda: site.shop("create", NOT_DURABLE) is None)
+        block_until(lambda: site.shop("create", NOT_DURABLE) is None)
         site.check()
 
 

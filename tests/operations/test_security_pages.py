@@ -25,10 +25,10 @@ from copycat.resource import Resource
 from copycat.retry_locks import ENTRY_LOCKS_PATH, TRANSACTION_LOCK_PATH
 from copycat.testing.processes import free_ports
 from tests.cli.support import finish, first_line, start
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 SECURITY = "topics/security"
 SECURE = "how-to/secure-a-cluster"
 TEAMS = "how-to/share-a-cluster-among-teams"

@@ -3,7 +3,6 @@
 import os
 import subprocess
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
 import yaml
@@ -11,8 +10,9 @@ import yaml
 from copycat.cli.main import load, make_parsers
 from copycat.cli.simulate import format_failure
 from copycat_trials.seeds.run import Report, Settings
+from tests.support.repository import ROOT
 
-WORKFLOW = Path(__file__).parents[2] / ".github/workflows/seeds.yml"
+WORKFLOW = ROOT / ".github/workflows/seeds.yml"
 COMMIT = "0123abcd"
 CPU_SECONDS_PER_SEED = 7
 

@@ -13,7 +13,8 @@ from copycat.client import CopycatClient
 from copycat.collections.map import DistributedMap
 from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
-from copycat.testing.processes import STATUS_TIMEOUT_S, LocalCluster
+from copycat.raft.protocol.members import Member
+from copycat.testing.processes import LOOPBACK, STATUS_TIMEOUT_S, LocalCluster
 from tests import forked
 
 Numbers = DistributedMap[str, int]
@@ -143,3 +144,17 @@ def resident_bytes(process_id: int) -> int:
 
 
 HAS_PROC = sys.platform == "linux"
+
+
+class Replaced(ProcessCluster):
+    """Its members change: who joins is told of those that are there."""
+
+    joiners: frozenset[str] = frozenset()
+
+    def join(self, name: str, port: int) -> None:
+        self.members[name] = Member(name, LOOPBACK, port)
+        self.joiners |= {name}
+        self.start([name])
+
+    def command(self, name: str) -> list[str]:
+        return [*super().command(name), *(["--join"] if name in self.joiners else [])]

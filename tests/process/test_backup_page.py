@@ -13,10 +13,11 @@ from copycat.collections import DistributedMap
 from copycat.testing.processes import LocalCluster, clean_environment
 from tests import forked
 from tests.process.support import client_of
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "back-up-and-restore.md"
+PAGE = ROOT / "docs" / "how-to" / "back-up-and-restore.md"
 
 
 def commands() -> list[str]:

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.history import read
-from tests.cli.support import copycat, finish, servers_in, start, wait_until
+from tests.cli.support import copycat, finish, servers_in, start
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -39,7 +40,7 @@ def test_terminated_chaos_run_leaves_no_server_processes(tmp_path: Path) -> None
     out = tmp_path / "out"
     process = start("chaos", "--seconds", "60", "--faults", "pause", "--clients", "1", "--out", str(out))
     try:
-        wait_until(lambda: len(servers_in(out)) == 3)
+        block_until(lambda: len(servers_in(out)) == 3)
         process.terminate()
 
         assert process.wait() == 130

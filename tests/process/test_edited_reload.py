@@ -13,8 +13,7 @@ import pytest
 
 from copycat import blocking
 from tests.machines.edit_grid import EDITS, EXPECTED, KINDS, source
-from tests.machines.test_edit_table import PAGE
-from tests.machines.test_edits import program
+from tests.machines.edit_support import PAGE, program
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 

@@ -11,10 +11,9 @@ from copycat.raft.server.storage.disk import EXIT_STATUS
 from tests import forked
 from tests.cli.support import finish, first_line
 from tests.process.support import Numbers, ProcessCluster, client_at, client_of
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
-
-ROOT = Path(__file__).parents[2]
 
 
 def start_failing(cluster: ProcessCluster, name: str, *, syncs: int | None = None) -> "subprocess.Popen[str]":

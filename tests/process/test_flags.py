@@ -9,7 +9,6 @@ import logging
 import time
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -17,6 +16,7 @@ import pytest
 
 from copycat.collections import DistributedMap, MapMirror
 from tests.process.support import client_of, running
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -29,11 +29,6 @@ SESSION_SECONDS = 2.0  # of the reader
 
 Flags = DistributedMap[str, int]
 NAMES = [f"flag/{number}" for number in range(FLAGS)]
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110  # what it looks at changes in every turn
-        await asyncio.sleep(0.01)
 
 
 class Reader:
@@ -62,7 +57,7 @@ class Reader:
     async def go_on(self) -> None:
         """Until so many rounds more were read, and something has changed since."""
         rounds, version = self.rounds + ROUNDS, self.local.version
-        await until(lambda: self.rounds >= rounds and self.local.version > version)
+        await wait_until(lambda: self.rounds >= rounds and self.local.version > version)
 
 
 async def watch(flags: Flags, changes: dict[str, list[tuple[int, int]]]) -> None:
@@ -115,7 +110,7 @@ async def test_mirror_matches_its_reported_version_across_failover_and_session_l
             reading.cancel()
             await local.reached()
             assert dict(local) == {name: value async for name, value in flags.items()}
-            await until(lambda: all(changes[name][-1][1] == local[name] for name in NAMES))
+            await wait_until(lambda: all(changes[name][-1][1] == local[name] for name in NAMES))
         watching.cancel()
 
     _log.info("%.0f flags read in a second of one core", FLAGS * reader.rounds / reader.cpu_seconds)

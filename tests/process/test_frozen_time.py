@@ -5,7 +5,8 @@ from textwrap import dedent
 
 import pytest
 
-from tests.process.test_host_process import run
+from tests.process.host_program import run
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.process
 
@@ -82,7 +83,7 @@ def test_event_loop_ignores_frozen_time_without_uvloop(tmp_path: Path) -> None:
 def test_async_api_works_under_freezegun_with_real_asyncio_option(tmp_path: Path) -> None:
     pytest.importorskip("freezegun")
     call = 'freeze_time("2024-02-29", real_asyncio=True)'
-    assert call in (Path(__file__).parents[2] / "docs/how-to/test-your-program.md").read_text()
+    assert call in (ROOT / "docs/how-to/test-your-program.md").read_text()
     program = f"""
         import copycat
         from copycat.coordination import DistributedLock

@@ -5,7 +5,6 @@ Sessions last an hour, so no test can pass because a session timed out.
 
 import asyncio
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -23,26 +22,9 @@ from copycat.coordination import DistributedLock
 from copycat.shared.copycat import SharedCopycat
 from copycat.shared.keeping import KeeperSpawner
 from tests.forked import ROOT
-from tests.process.test_shared_directory import shared, sharer
+from tests.process.shared_support import end_of, keeper_of, shared, sharer
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
-
-
-async def keeper_of(cc: SharedCopycat) -> int:
-    """The process that keeps the directory, once one does."""
-    while (found := re.match(r"pid (\d+) \(keeper\.py\)", cc.serving_process)) is None:  # noqa: ASYNC110  # a file tells nobody
-        await asyncio.sleep(0.01)
-    return int(found[1])
-
-
-async def end_of(process: int) -> None:
-    """Wait for it."""
-    try:
-        while True:
-            os.kill(process, 0)
-            await asyncio.sleep(0.01)
-    except ProcessLookupError:
-        pass
 
 
 @asynccontextmanager

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import CommandTimeoutError, NoLeaderError, Outcome, QueryTimeoutError
-from tests.io.transport.support import wait_until
 from tests.process.support import Numbers, client_at, client_of, running
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

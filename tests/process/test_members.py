@@ -10,28 +10,13 @@ from typing import Any
 import pytest
 
 from copycat.raft.inquiry import fetch_member_status
-from copycat.raft.protocol.members import Member
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
-from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
+from copycat.testing.processes import clean_environment, free_ports
 from tests import forked
-from tests.process.support import ProcessCluster, running
-from tests.process.test_restart import writing
+from tests.process.load import writing
+from tests.process.support import ProcessCluster, Replaced, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
-
-
-class Replaced(ProcessCluster):
-    """Its members change: who joins is told of those that are there."""
-
-    joiners: frozenset[str] = frozenset()
-
-    def join(self, name: str, port: int) -> None:
-        self.members[name] = Member(name, LOOPBACK, port)
-        self.joiners |= {name}
-        self.start([name])
-
-    def command(self, name: str) -> list[str]:
-        return [*super().command(name), *(["--join"] if name in self.joiners else [])]
 
 
 async def member(cluster: ProcessCluster, *arguments: str) -> dict[str, Any]:

@@ -16,10 +16,11 @@ import pytest
 
 from copycat.shared.files import LAST_WILLS_DIRECTORY
 from copycat.testing.processes import clean_environment
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
-EXAMPLES = Path(__file__).parent.parent.parent / "examples"
+EXAMPLES = ROOT / "examples"
 PATIENCE_SECONDS = 100.0
 WEB = ("--workers", "2")
 GUNICORN = ("-m", "gunicorn", "--bind", "unix:http", "--timeout", "100", *WEB)

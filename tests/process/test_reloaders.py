@@ -17,8 +17,9 @@ from copycat.coordination import Term, election
 from copycat.errors import LeadershipLostError
 from copycat.testing.processes import clean_environment
 from copycat.util import waiting
+from tests.support.repository import ROOT
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = ROOT / "examples"
 RUNSERVER = """
 import sys, django.conf, django.core.management
 django.conf.settings.configure(ROOT_URLCONF="program", WSGI_APPLICATION="program.application", DEBUG=True)

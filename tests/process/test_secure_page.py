@@ -17,10 +17,11 @@ from copycat.io.transport.tls import Credentials
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
 from tests.certificates import Certificates
 from tests.process.support import ProcessCluster, started
+from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[2] / "docs" / "how-to" / "secure-a-cluster.md"
+PAGE = ROOT / "docs" / "how-to" / "secure-a-cluster.md"
 NAMES = "abc"
 
 

@@ -38,8 +38,8 @@ from copycat.errors import NoAnswerError
 from copycat.shared.keeper import LOG_FILE, READY_LINE
 from copycat.shared.keeping import KEEPER_ENABLED_ENV_VAR
 from tests.process import short_of
+from tests.process.shared_support import PATIENCE_SECONDS, shared
 from tests.process.short_of import ALL, HURRY_SECONDS, TIMEOUT_SECONDS
-from tests.process.test_shared_directory import PATIENCE_SECONDS, shared
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 

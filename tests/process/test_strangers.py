@@ -12,8 +12,8 @@ import pytest
 from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, HEADER, MAGIC, PREAMBLE, encode_frame
 from copycat.raft.protocol.members import Hello, Member, encode_hello
 from tests.cli.support import copycat
-from tests.io.transport.support import wait_until
 from tests.process.support import HAS_PROC, Numbers, ProcessCluster, client_at, resident_bytes, running
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

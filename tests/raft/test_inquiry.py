@@ -42,7 +42,8 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
-from tests.raft.client.loops import Cluster, now, turn, virtual
+from tests.raft.client.loops import Cluster, turn
+from tests.support.virtual_time import now, virtual
 
 
 @virtual

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from copycat.cli.writers import AckTracker, ResultRow, Writer, WriteRate
-from copycat.raft.inquiry import summary
+from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, summary
 from copycat.testing.processes import WAIT_TIMEOUT_S
 from copycat.util.address import Address
-from tests.process.support import SESSION_SECONDS
-from tests.process.test_members import Replaced
+from tests.process.support import SESSION_SECONDS, Replaced
 from tests.releases.released import HERE, Release
 
 OPTIONS = ("--check-interval", "1", "--snapshot-log-size", "1")
@@ -128,3 +127,25 @@ async def _open_writer(cluster: MixedCluster, release: Release, options: Mapping
     values = await client.create(name, release.module("collections").DistributedMap[str, str])
     writer: Writer = release.module("cli.writers").Writer(name, client, values)
     return writer
+
+
+class MovingCluster(MixedCluster):
+    """A cluster in which each member can have its own flags."""
+
+    def __init__(self, directory: Path, old: Release) -> None:
+        super().__init__(directory, [old] * 3)
+        self.tls: str | None = None  # the certificate for status requests
+        self.own: dict[str, list[str]] = {name: [] for name in self.members}
+
+    def command(self, name: str) -> list[str]:
+        return [*super().command(name), *self.own[name]]
+
+    async def query_statuses(self) -> StatusByMember:
+        return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.tls)
+
+    async def restart(self, name: str, *options: str) -> None:
+        """Restart a member on the current release, with these flags."""
+        assert await self.stop(name) == 0
+        self.releases[name], self.own[name] = HERE, list(options)
+        self.start([name])
+        await self.wait_for_leader()

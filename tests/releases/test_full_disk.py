@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from copycat.testing.simulator.loop import VirtualLoop
-from tests.raft.client.test_full_disk import FREE_SPACE_MIN, resent_writes_wait_for_space
+from tests.raft.client.full_disks import FREE_SPACE_MIN, resent_writes_wait_for_space
 from tests.releases.released import Release
 from tests.releases.simulated import MixedCluster
 

@@ -6,35 +6,12 @@ from typing import Any
 import pytest
 
 from copycat.errors import AuthenticationError
-from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
 from tests.certificates import Certificates
 from tests.process.support import client_of, started
 from tests.releases.released import HERE, Release
-from tests.releases.support import MixedCluster, writing
+from tests.releases.support import MovingCluster, writing
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
-
-
-class MovingCluster(MixedCluster):
-    """A cluster in which each member can have its own flags."""
-
-    def __init__(self, directory: Path, old: Release) -> None:
-        super().__init__(directory, [old] * 3)
-        self.tls: str | None = None  # the certificate for status requests
-        self.own: dict[str, list[str]] = {name: [] for name in self.members}
-
-    def command(self, name: str) -> list[str]:
-        return [*super().command(name), *self.own[name]]
-
-    async def query_statuses(self) -> StatusByMember:
-        return await fetch_cluster_status(list(self.members.values()), self._status_timeout_s, self.tls)
-
-    async def restart(self, name: str, *options: str) -> None:
-        """Restart a member on the current release, with these flags."""
-        assert await self.stop(name) == 0
-        self.releases[name], self.own[name] = HERE, list(options)
-        self.start([name])
-        await self.wait_for_leader()
 
 
 @pytest.mark.mixed_cluster

@@ -11,7 +11,7 @@ from tests.certificates import Certificates
 from tests.cli.support import copycat
 from tests.process.support import Numbers, client_of, started
 from tests.releases.released import HERE, released
-from tests.releases.test_moving_to_tls import MovingCluster
+from tests.releases.support import MovingCluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

@@ -9,7 +9,7 @@ from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.resource.loading import state_machine_classes
 from copycat.testing.local import ResourceReplica
 from tests.releases.released import HERE, released
-from tests.releases.test_twins import Twin
+from tests.releases.twins import ENTRY_TYPES, Twin
 from tests.resource.equivalence import BLOCKS, bounded, draw_bounds
 from tests.resource.equivalence_workload import Workload
 
@@ -39,7 +39,6 @@ NAMES_IN_0_9 = {
 """The names that release 0.9 has for the bounds that have been renamed since."""
 
 BOUNDS_SINCE_0_9 = {"PACKED_VALUE_BYTES_MAX", "PRUNE_INTERVAL_KEYS", "PRUNE_RADIUS_KEYS"}
-ENTRY_TYPES = ["copycat.map", "copycat.cache", "copycat.set", "copycat.value", "copycat.counter"]
 
 
 @pytest.mark.nightly

@@ -33,7 +33,7 @@ from tests.releases.clocks import set_clock
 from tests.releases.commits import COMMITS
 from tests.releases.program import MOVED, alone, read, replica
 from tests.releases.released import released
-from tests.test_names import PICKLE_LOADERS
+from tests.support.stored_names import PICKLE_LOADERS
 
 
 @pytest.fixture(autouse=True)

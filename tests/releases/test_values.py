@@ -7,9 +7,9 @@ from itertools import product
 import pytest
 
 from copycat import blocking
-from tests.io.test_unknown_fields import EDITS, KINDS, SHAPES, changed, releases
+from tests.io.field_edits import EDITS, KINDS, SHAPES, changed, releases
 from tests.releases.released import released
-from tests.resource.test_value_table import TYPES
+from tests.resource.value_types import TYPES
 
 pytestmark = pytest.mark.long
 

@@ -88,3 +88,15 @@ class Users:
 def kinds(results: list[Any]) -> list[str]:
     """What each result is: "" for one that is no failure."""
     return [result.kind if isinstance(result, OperationFailure) else "" for result in results]
+
+
+BOTH = Right.READ | Right.WRITE
+WAYS = {
+    "at once": [("patroni", "etcd", BOTH)],
+    "one after the other": [("patroni", "etcd", Right.READ), ("patroni", "etcd", Right.WRITE)],
+    "with a slash": [("patroni", "etcd/", BOTH)],
+    "of several users": [("patroni", "etcd", BOTH), ("reader", "etcd", Right.READ)],
+    "from above, too": [("patroni", "etcd", BOTH), ("patroni", "", BOTH)],
+    "from above before": [("patroni", "", BOTH), ("patroni", "etcd", BOTH)],
+}
+"""How the last right at etcd can be taken away: who loses which, and where."""

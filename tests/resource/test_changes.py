@@ -24,7 +24,7 @@ from copycat.resource import Commit, Executor
 from copycat.resource.operations import CATALOG, DELETE
 from tests.resource.equivalence import bounded, draw_bounds, new_executor
 from tests.resource.equivalence_workload import ADMIN, KEYS, PART, Workload
-from tests.resource.test_snapshot_equivalence import Log
+from tests.resource.logs import Log
 
 KEYED_TYPES = ["copycat.map", "copycat.cache", "copycat.set"]
 TYPES = [*KEYED_TYPES, "copycat.value", "copycat.counter"]

@@ -4,10 +4,8 @@ Cost is measured in executed lines of Python, not in time.
 """
 
 import gc
-import sys
 import weakref
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
 
 import pytest
@@ -32,6 +30,7 @@ from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource import Audience, Derived, EventStream, Executor, Resource, StateMachine, command
 from copycat.resource.operations import CATALOG, CREATE, DELETE
+from tests.resource.effort import effort
 from tests.resource.harness import Replicas
 
 FEW, MANY = 20, 400
@@ -68,27 +67,6 @@ SHIPPED = (
     *(DistributedLeaderElection, DistributedCounter, DistributedSemaphore, DistributedReadWriteLock),
     *(DistributedQueue, DistributedLocks, DistributedCache, EtcdStore),
 )
-
-
-def effort(code: Callable[[], object]) -> int:
-    """How many lines it runs."""
-    lines = 0
-
-    def count(frame: FrameType, event: str, argument: object) -> Any:
-        nonlocal lines
-        lines += event == "line"
-        return count
-
-    before = sys.gettrace()
-    gc.collect()
-    gc.disable()  # it runs the last lines of what other tests have left
-    sys.settrace(count)
-    try:
-        code()
-    finally:
-        sys.settrace(before)
-        gc.enable()
-    return lines
 
 
 class Log(Replicas):

@@ -20,7 +20,7 @@ from copycat.resource import EventStream, Resource, StateMachine, command, query
 from copycat.resource import state as history
 from copycat.testing import Replicas, StateMachineHarness, connect, local_client
 from copycat.testing.local import ResourceReplica
-from tests.resource.test_new_parameters import Cluster
+from tests.resource.mixed_replicas import Cluster
 
 T = TypeVar("T")
 

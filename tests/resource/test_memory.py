@@ -7,7 +7,7 @@ import pytest
 
 from copycat.collections import DistributedCache, DistributedMap, map_machine
 from copycat.collections.map_machine import PACKED_VALUE_BYTES_MAX
-from tests.resource.test_snapshot_equivalence import Log
+from tests.resource.logs import Log
 
 COUNT = 1300  # just below the size at which a dict grows
 

@@ -1,16 +1,13 @@
 """Tests that new commands and new parameters of a class are refused until every member supports them."""
 
-from typing import Any
-
 import pytest
 
 from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.raft.machine.failures import MissingCommandError
-from copycat.raft.protocol.entries import ItemKind, capabilities_to_record, is_argument_count_capability, pack_types
+from copycat.raft.protocol.entries import ItemKind, is_argument_count_capability, pack_types
 from copycat.resource import StateMachine, command
 from copycat.resource.manager import MissingTypeError
-from copycat.testing import Replicas, connect
-from copycat.testing.local import ResourceReplica
+from tests.resource.mixed_replicas import Cluster, Second
 
 
 class First(StateMachine, name="test.till"):
@@ -22,21 +19,6 @@ class First(StateMachine, name="test.till"):
         return self.cents
 
 
-class Second(StateMachine, name="test.till"):
-    cents: int = 0
-    tips: int = 0
-
-    @command
-    def deposit(self, cents: int, tip: int = 0) -> int:
-        self.cents += cents
-        self.tips += tip
-        return self.cents
-
-    @command
-    def empty(self) -> None:
-        self.cents = 0
-
-
 class Till(StateMachine):
     """The same under another name, and without the old one."""
 
@@ -45,40 +27,6 @@ class Till(StateMachine):
     @command
     def deposit(self, cents: int) -> int:
         return cents
-
-
-class Cluster:
-    """Members of one release each, and a leader who records what all have."""
-
-    def __init__(self, *releases: type[StateMachine]) -> None:
-        self.replicas = Replicas(releases[0])
-        for release in releases[1:]:
-            self.replicas.replicas.append(self._started(release))
-        self.record()
-
-    def _started(self, release: type[StateMachine]) -> ResourceReplica:
-        """A member that applies the log from its beginning."""
-        replica = ResourceReplica([release])
-        for block in self.replicas.blocks:
-            replica.executor.apply(block)
-        return replica
-
-    def record(self) -> None:
-        known = [[*each.manager.types, *each.manager.commands] for each in self.replicas.replicas]
-        recorded = capabilities_to_record(known, self.replicas.replicas[0].manager.recorded_capabilities)
-        self.replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(recorded))
-
-    def upgrade(self, place: int, release: type[StateMachine] = Second) -> None:
-        self.replicas.replicas[place] = self._started(release)
-        self.record()
-
-    async def handle(self, release: Any) -> Any:
-        return await (await connect(self.replicas)).create("till", release)
-
-    def states(self) -> set[int]:
-        """The cents that members have."""
-        hosts = [[*each.manager.hosts.values()][-1] for each in self.replicas.replicas]
-        return {host.machine.cents for host in hosts}  # type: ignore[attr-defined]  # the machine is of the class above
 
 
 async def test_call_with_new_parameter_is_refused_until_all_members_are_upgraded() -> None:

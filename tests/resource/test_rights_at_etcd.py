@@ -14,18 +14,7 @@ from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL, Level
 from copycat.raft.protocol.rights import AdminCommand, Right
 from copycat.raft.server.machines import new_executor
-from tests.resource.rights import Users
-
-BOTH = Right.READ | Right.WRITE
-WAYS = {
-    "at once": [("patroni", "etcd", BOTH)],
-    "one after the other": [("patroni", "etcd", Right.READ), ("patroni", "etcd", Right.WRITE)],
-    "with a slash": [("patroni", "etcd/", BOTH)],
-    "of several users": [("patroni", "etcd", BOTH), ("reader", "etcd", Right.READ)],
-    "from above, too": [("patroni", "etcd", BOTH), ("patroni", "", BOTH)],
-    "from above before": [("patroni", "", BOTH), ("patroni", "etcd", BOTH)],
-}
-"""How the last right at etcd can be taken away: who loses which, and where."""
+from tests.resource.rights import WAYS, Users
 
 
 def after(way: str, mode: str = "on", level: int = NEWEST_LEVEL) -> Users:

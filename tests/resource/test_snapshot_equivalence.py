@@ -8,7 +8,6 @@ import re
 from collections.abc import Iterator
 from heapq import heappush
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,18 +18,17 @@ from copycat.coordination.queue_machine import QueueMachine
 from copycat.etcd import machine as etcd
 from copycat.etcd.store import EtcdStore
 from copycat.raft.machine.access import SET_SESSION_OWNER, AccessMachine
-from copycat.raft.machine.executor import Results
-from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.state_machine import is_builtin_type
-from copycat.raft.protocol.wire import decode_chunks, decode_results, encode_chunks, encode_msgpack, encode_operations
+from copycat.raft.protocol.wire import encode_msgpack, encode_operations
 from copycat.resource.operations import CATALOG, CREATE, DELETE
 from copycat.resource.state import PART_BYTES
 from copycat.testing.local import Replicas
-from tests import test_names
 from tests.resource.equivalence import MACHINES, check_seed
 from tests.resource.equivalence_workload import ADMIN, OPERATIONS, RESOURCES
+from tests.resource.logs import Log
+from tests.support.stored_names import MACHINES as STORED_MACHINES
 
 ROUND = len(RESOURCES)  # so many consecutive seeds concentrate on each type once
 
@@ -39,28 +37,6 @@ ROUND = len(RESOURCES)  # so many consecutive seeds concentrate on each type onc
 def quiet(caplog: pytest.LogCaptureFixture) -> None:
     """Thousands of commands fail on purpose, and each would be logged with its traceback."""
     caplog.set_level(logging.CRITICAL, "copycat")
-
-
-class Log:
-    """A log with one session and one resource. It checks that all replicas have the same results."""
-
-    def __init__(self, resource: Any) -> None:
-        self.replicas = Replicas(resource)
-        self.session = self.replicas.register()
-        self.sequence = 0
-        self.target = self.apply([CATALOG, 0, CREATE, "x", resource.machine_class().type_name, 1, 1])[0][0]
-
-    def apply(self, *operations: list[Any]) -> list[Any]:
-        blob = encode_operations(list(operations))
-        outcome = self.replicas.append(ItemKind.COMMANDS, self.session, self.sequence + 1, 0, len(operations), blob)
-        self.sequence += len(operations)
-        assert isinstance(outcome, Results)
-        return decode_results(outcome.data)
-
-    def add_restored_replica(self) -> None:
-        replica = self.replicas.make()
-        restore(replica.executor, decode_chunks(encode_chunks(capture(self.replicas.replicas[0].executor))))
-        self.replicas.replicas.append(replica)
 
 
 def built_in_operations() -> Iterator[tuple[str, int]]:
@@ -93,7 +69,7 @@ def test_workload_covers_every_built_in_machine_and_operation() -> None:
 @pytest.mark.nightly
 @pytest.mark.long
 def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> None:
-    timers = {(name, method) for name, methods in test_names.MACHINES.items() for method in methods.split()}
+    timers = {(name, method) for name, methods in STORED_MACHINES.items() for method in methods.split()}
     acts = {(AccessMachine.type_name, act) for act in AdminCommand}
     missing: set[tuple[str, int | str]] = {*built_in_operations(), *timers, *acts}
 

@@ -20,8 +20,8 @@ from copycat.coordination import (
 )
 from copycat.errors import ConfigurationError, LockTimeoutError, QueryTimeoutError
 from copycat.resource import Resource
-from tests.coordination.support import turns
 from tests.resource.harness import Replicas, connect
+from tests.support.waiting import turns
 
 KINDS = (
     *(DistributedLock, DistributedLeaderElection, DistributedSemaphore, DistributedReadWriteLock),

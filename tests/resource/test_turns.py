@@ -35,9 +35,9 @@ from copycat.raft.machine.timers import TIMERS_PER_BLOCK_MAX, IncrementalDealloc
 from copycat.raft.protocol.levels import Level
 from copycat.resource import entries
 from copycat.resource.entries import MORE_TO_RESTORE, REMOVALS_PER_MS, RESTORE_BATCH_SIZE, RESTORE_WINDOW_MS
-from tests.coordination.support import turns
+from tests.resource.effort import effort
 from tests.resource.harness import Replicas, connect, local_client
-from tests.resource.test_effort import effort
+from tests.support.waiting import turns
 
 FEW, MANY = 2 * TIMERS_PER_BLOCK_MAX, 20 * TIMERS_PER_BLOCK_MAX
 WATCHES = {DistributedMap: map_machine.WATCH, DistributedSet: set_.WATCH, DistributedCache: cache.WATCH}

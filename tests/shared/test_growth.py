@@ -19,7 +19,8 @@ from copycat.testing.processes import free_ports
 from tests.cli.support import finish, first_line, start
 from tests.forked import Popen
 from tests.releases.released import released
-from tests.shared.test_succession import Ledger, Old
+from tests.shared.support import Ledger, Old
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -44,7 +45,7 @@ class Host:
     async def add_voter(self):
         second = copycat.open(self.data.with_name("second"), id="node-2", members=self.members, join=True)
         await self._stack.enter_async_context(second)
-        await until(lambda: why_address_is_needed(OsDisk(), str(self.data)))
+        await wait_until(lambda: why_address_is_needed(OsDisk(), str(self.data)))
 
     async def command(self, *words):
         return await asyncio.to_thread(main, [*map(str, words), "--members", str(self.data)])
@@ -71,12 +72,6 @@ async def first_host(folder):
         yield host
 
 
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110  # other threads change it
-            await asyncio.sleep(0.02)
-
-
 async def count(cc):
     return await (await cc.create("visits", DistributedCounter)).add()
 
@@ -101,7 +96,7 @@ async def test_member_takes_over_again_after_losing_the_race_for_the_lock(tmp_pa
         policy = second._replica_host._takeover_policy
         policy.should_wait_for_successor = lambda: policy._lock is None  # it loses every race
         await first.close()
-        await until(lambda: second.holds)
+        await wait_until(lambda: second.holds)
         assert await count(worker) == 1
 
 
@@ -123,7 +118,7 @@ async def test_member_whose_port_is_in_use_does_not_keep_interrupting(tmp_path, 
         with socket.create_server(("127.0.0.1", host.ports[1])):
             second = await host.member(members=f"node-1=127.0.0.1:{host.ports[1]}")
             await first.close()
-            await until(lambda: "to others for a while" in caplog.text and worker.holds)
+            await wait_until(lambda: "to others for a while" in caplog.text and worker.holds)
             server = worker.server
             assert await count(second) == 1
             await asyncio.sleep(0.5)
@@ -221,10 +216,10 @@ async def test_member_takes_over_from_a_worker_of_the_earlier_release_and_not_th
         other.kill()
         await host.add_voter()
         await member.close()
-        await until(lambda: f"pid {old.pid} " in (host.data / "lock").read_text())  # where it finds no leader
+        await wait_until(lambda: f"pid {old.pid} " in (host.data / "lock").read_text())  # where it finds no leader
         member = await host.member()
         assert await count(member) == 1
-        await until(lambda: member.holds)
+        await wait_until(lambda: member.holds)
 
 
 async def test_nobody_takes_over_from_a_member_of_the_earlier_release(tmp_path):

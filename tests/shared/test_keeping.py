@@ -27,9 +27,7 @@ from copycat.shared.files import read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, TakeoverPolicy
 from copycat.shared.keeping import DELAY_NEXT_KEEPER_LINE, KEEPER_SCRIPT
 from copycat.testing.simulator.loop import Host
-from tests.shared.test_standing import hold
-from tests.shared.test_succession import Ledger
-from tests.shared.test_takeovers import got, put, took
+from tests.shared.support import Ledger, got, hold, put, took
 
 BLINK = 0.3
 SOON = KEEPER_STAY_SECONDS + KEEPER_START_SECONDS[1] + BLINK

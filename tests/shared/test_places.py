@@ -9,7 +9,7 @@ from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLock
 from copycat.errors import DirectoryGoneError, LockLostError
-from tests.shared.test_takeovers import got, lock, put
+from tests.shared.support import got, lock, put
 
 NOTICED = 1.0  # seconds
 

@@ -11,8 +11,6 @@ import pytest
 from tools.host_simulator.machine import SameLoopRunner, SharedMachine, simulate_machine
 
 from copycat.builtin_resources import make_server
-from copycat.coordination import DistributedLock, HeldLock
-from copycat.errors import LostError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.storage import Storage
 from copycat.io.transport import LocalRegistry, LocalTransport
@@ -26,25 +24,9 @@ from copycat.shared.files import (
     SessionLivenessCheck,
     append_line,
 )
-from tests.shared.test_takeovers import lock, put
+from tests.shared.support import hold, lock, put
 
 TIMEOUT = 5.0  # of a session
-
-
-async def hold(machine: SharedMachine, name: str) -> HeldLock:
-    """This process takes the lock, and works under it until that is lost."""
-    taken: asyncio.Future[HeldLock] = machine.loop.create_future()
-
-    async def work() -> None:
-        try:
-            async with (await machine.clients[name].create("lock", DistributedLock)).hold() as held:
-                taken.set_result(held)
-                await asyncio.sleep(3600)
-        except LostError:
-            pass
-
-    machine.run_on(name, work())
-    return await taken
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from tools.site.build import REFERENCE_ENTRY, link_names_to_api_pages
 from tools.site.interface import PAGE
 from tools.site.public_names import MODULES, PUBLIC
 
-from tests.site.test_search import SITE, needs_site
+from tests.site.built import SITE, needs_site
 
 
 def headings(module: str) -> dict[str, bool]:

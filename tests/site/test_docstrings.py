@@ -1,7 +1,6 @@
 """Tests that the API pages show a constructor's options as its arguments."""
 
 from inspect import signature
-from pathlib import Path
 
 import griffe
 import pytest
@@ -11,8 +10,7 @@ from copycat import CopycatReplica
 from copycat.util.address import Address
 from copycat.util.collector import paused_collector
 from copycat.util.statistics import Latencies
-
-ROOT = Path(__file__).parent.parent.parent
+from tests.support.repository import ROOT
 
 
 @pytest.fixture(scope="module")

@@ -6,16 +6,14 @@ The tests query the site built by `make docs`, which CI runs just before them.
 import json
 import shutil
 import subprocess
-from pathlib import Path
 from typing import Final
 
 import pytest
 from tools.site.search import filter_and_sort
 
+from tests.site.built import HERE, SITE, needs_site
 from tests.web.browser import ENTER, MISSING, Browser
 
-HERE: Final = Path(__file__).parent
-SITE: Final = HERE.parents[1] / "dist" / "manual" / "site"
 NODE: Final = shutil.which("node")
 FIRST: Final = 3
 
@@ -65,17 +63,6 @@ PAGES: Final = {
     "this would block the event loop": "reference/messages",
     "cannot import name 'blocking' from 'copycat'": "reference/messages",
 }
-
-
-def is_current() -> bool:
-    """Whether the site was built after the last change of a page."""
-    pages = (HERE.parents[1] / "docs").rglob("*.md")
-    return (SITE / "search.json").exists() and (SITE / "search.json").stat().st_mtime > max(
-        page.stat().st_mtime for page in pages
-    )
-
-
-needs_site = pytest.mark.skipif(not is_current(), reason="needs the site: make docs")
 
 
 @needs_site

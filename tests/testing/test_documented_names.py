@@ -2,11 +2,10 @@
 
 import re
 from importlib import import_module
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.repository import ROOT
 
 NAMES = {
     "delivery": ("check_delivery",),

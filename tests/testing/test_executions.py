@@ -26,10 +26,10 @@ from copycat.testing.models import LockModel, MapModel
 from copycat.testing.recorder import Caller, Recorder
 from copycat.testing.simulator.disk import FaultyDisk, SimulatedWorker
 from copycat.testing.simulator.loop import Host, SimulatedClock
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
 from tests.seeds import seeds
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 R = TypeVar("R", bound=Resource)
 

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import copycat.testing.simulator.cluster  # noqa: F401  # once, and not in each of the runs
+from tests.support.repository import ROOT
 
 pytest_plugins = ["pytester"]
 
-ROOT = Path(__file__).parent.parent.parent
 MODULE = "copycat_pytest"
 WAYS = {
     "without pytest-asyncio": ("-p", "no:asyncio"),

@@ -7,8 +7,6 @@ import socket
 import stat
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -23,30 +21,9 @@ from copycat.util import open_files as forks
 from copycat.util.collector import paused_collector
 from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
 from tests import forked
+from tests.support.children import child
 
 pytestmark = pytest.mark.posix
-
-
-@contextmanager
-def child() -> Iterator[None]:
-    """A child that does nothing, and lives as long as the block."""
-    reader, writer = os.pipe()
-    begun, begins = os.pipe()
-    process = os.fork()
-    if not process:
-        os.close(writer)
-        os.write(begins, b"!")
-        os.read(reader, 1)  # until the parent closes its end
-        os._exit(0)
-    os.close(reader)
-    os.read(begun, 1)
-    os.close(begun)
-    os.close(begins)
-    try:
-        yield
-    finally:
-        os.close(writer)
-        os.waitpid(process, 0)
 
 
 def test_child_drops_registered_descriptors_even_if_one_is_already_closed() -> None:

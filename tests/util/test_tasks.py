@@ -10,7 +10,7 @@ import pytest
 
 from copycat.errors import ClosedError
 from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, shielded, staggered_race
-from tests.raft.client.loops import now, virtual
+from tests.support.virtual_time import now, virtual
 
 
 async def test_shielded_future_mirrors_the_outcome_of_the_inner_future() -> None:

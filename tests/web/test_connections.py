@@ -29,7 +29,7 @@ from copycat.io.http import (
 from copycat.web import connections
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
-from tests.io.transport.support import wait_until
+from tests.support.waiting import wait_until
 
 GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 CHUNKED = b"POST /body HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -9,7 +9,7 @@ import os
 import re
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +30,10 @@ from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
 from copycat.resource import StateMachine, command
 from copycat.resource.operations import LIST
 from copycat.testing.processes import free_ports
-from copycat.util.loop_thread import LoopThread
-from copycat.web import Console
 from copycat.web import console as waits
 from copycat.web.overview import RUNBOOK_OVERRIDES, QuerySpec
-from copycat.web.serving import HttpServer
 from tests.web.browser import DOWN, ENTER, ESCAPE, MISSING, TAB, Browser
+from tests.web.console_site import MARKUP, Site, serve
 
 pytestmark = [
     pytest.mark.long,
@@ -43,27 +41,11 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}"),
 ]
 
-PREFIX = "/admin/copycat"
 PICTURES = os.environ.get("PICTURES")
 PICTURE_BYTES_MAX = 150_000
 PATIENT = RaftConfig(election_timeout_ms=2_000, heartbeat_ms=200, lease_ms=1_000)  # for a busy host
-MARKUP = "<img src=x onerror=alert(1)>"
 READY = """document.querySelector('#member-list td') && document.querySelector('#content *')
     && document.querySelector('#session-list td')"""
-
-
-class Site:
-    """A program with a console somewhere in it. `asked`: the paths of all requests. `url`: that of the console."""
-
-    def __init__(self, console: Console) -> None:
-        self._console = console
-        self.asked: list[str] = []
-        self.url = ""
-
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        self.asked.append(scope["path"])
-        assert scope["path"].startswith(PREFIX)
-        await self._console({**scope, "root_path": PREFIX}, receive, send)
 
 
 @asynccontextmanager
@@ -155,25 +137,6 @@ def remember_an_hour(replica: CopycatReplica) -> None:
 @pytest.fixture(scope="module")
 def site() -> Iterator[Site]:
     yield from serve(cluster())
-
-
-def serve(opened: AbstractAsyncContextManager[CopycatReplica]) -> Iterator[Site]:
-    thread = LoopThread("site")
-    thread.start()
-
-    def run(work: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, thread.loop).result(60)
-
-    site = Site(Console(run(opened.__aenter__()), acts=True))
-    server = HttpServer(site, "127.0.0.1:0")
-    server.start()
-    site.url = f"http://{server.address}{PREFIX}/"
-    try:
-        yield site
-    finally:
-        run(server.stop())
-        run(opened.__aexit__(None, None, None))
-        thread.close_and_wait()
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,8 +21,9 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.node import status_of
 from copycat.web import Collector
 from copycat.web.metrics import METRIC_PREFIX, format_prometheus_text
+from tests.support.repository import ROOT
 
-PAGE = Path(__file__).parent.parent.parent / "docs" / "reference" / "metrics.md"
+PAGE = ROOT / "docs" / "reference" / "metrics.md"
 
 
 def values_of(server: RaftServer | None) -> dict[str, float]:

@@ -15,7 +15,7 @@ from copycat.io.http import Message, Receive, Scope, Send, send_response
 from copycat.testing.processes import free_ports
 from copycat.web.serving import HttpServer
 from tests.certificates import Certificates
-from tests.io.transport.support import wait_until
+from tests.support.waiting import wait_until
 
 ANY_PORT = "127.0.0.1:0"
 

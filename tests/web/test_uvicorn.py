@@ -4,7 +4,6 @@ import json
 import re
 from contextlib import closing
 from http.client import HTTPConnection
-from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
@@ -16,6 +15,7 @@ from copycat.etcd.gateway import JsonExchange
 from copycat.etcd.messages import MalformedError
 from copycat.web.connections import TESTED_UVICORN_VERSIONS
 from copycat.web.serving import EtcdServer, HttpServer
+from tests.support.repository import ROOT
 
 
 def test_transaction_that_offers_an_upgrade_has_one_winner(caplog):
@@ -81,5 +81,5 @@ def test_incompatible_uvicorn_fails_at_startup_and_names_the_tested_versions(own
 
 @pytest.mark.parametrize("file", ["pyproject.toml", "requirements-dev.lock"])
 def test_tested_versions_include_the_oldest_and_the_pinned_uvicorn(file):
-    version = re.search(r"uvicorn[>=]=([\d.]+)", (Path(__file__).parents[2] / file).read_text("utf-8"))[1]
+    version = re.search(r"uvicorn[>=]=([\d.]+)", (ROOT / file).read_text("utf-8"))[1]
     assert version in Requirement(TESTED_UVICORN_VERSIONS).specifier

@@ -23,11 +23,12 @@ from copycat.testing.processes import clean_environment, free_ports
 from copycat.util.place import DataDirectory, Servers, parse_directory, parse_location
 from copycat.util.waiting import Backoff
 from tests.frameworks.django_support import configure_django
-from tests.test_places import DATA, FOR_ALL, FOR_URLS, application, commanded, set_for
+from tests.support.places import DATA, FOR_ALL, FOR_URLS, application, commanded, set_for
+from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.windows
 
-EXAMPLES: Final = Path(__file__).parents[2] / "examples"
+EXAMPLES: Final = ROOT / "examples"
 
 # -- paths -------------------------------------------------------------------------------------------------------------
 

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.repository import ROOT
 from tests.windows.programs import Program
 
 pytestmark = pytest.mark.windows
 
-README = Path(__file__).parents[2] / "README.md"
+README = ROOT / "README.md"
 
 INTERRUPTED = """
 import signal, sys, threading, time

@@ -14,7 +14,8 @@ from copycat.io.transport import TcpTransport, Transport
 from copycat.io.transport.connection import describe_error
 from copycat.io.transport.loopback import LoopbackTransport, _read_port_file
 from copycat.util.address import Address
-from tests.io.transport.support import Peer, wait_until
+from tests.io.transport.support import Peer
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.windows, pytest.mark.asyncio]
 

@@ -20,8 +20,9 @@ from tests.io.storage.helpers import (
     make_disk,
     newest_segment,
     open_log,
+    segments,
 )
-from tests.io.storage.test_standing import FAR, firsts, remove_files, reopened, rolled, segments
+from tests.io.storage.rolled_logs import FAR, firsts, remove_files, reopened, rolled
 
 
 def test_log_containing_the_last_block_of_the_snapshot_is_kept_intact() -> None:

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import InvariantError, LogError
-from copycat.io.storage import Block, Log
+from copycat.io.storage import Log
 from copycat.io.storage.base import EMPTY_LOG_BASE, BaseLog, LogBase
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.log import SegmentRemovalJob
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES, decode_segment_header
-from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
+from copycat.testing.simulator.disk import PowerFailure
 from tests.io.storage.helpers import (
     DIRECTORY,
     WatchedDisk,
@@ -28,33 +28,7 @@ from tests.io.storage.helpers import (
     open_log,
     segments,
 )
-
-FAR = LogBase(100, 7, 4711, 9_000)
-
-
-def rolled(disk: FaultyDisk, count: int = 8, *, cache: int = 1 << 20) -> tuple[Log, list[Block]]:
-    """A log with a segment of its own for each block of two indices, all durable; terms rise by one each."""
-    log = open_log(disk, segment=9_000, cache=cache)
-    blocks = [append(log, bytes([n + 1]) * 6000, count=2, term=n + 1) for n in range(count)]
-    flush(log)
-    return log, blocks
-
-
-def reopened(disk: FaultyDisk, base: LogBase | None = None) -> Log:
-    disk.end_process()
-    return open_log(disk, segment=9_000, base=base)
-
-
-def firsts(disk: FaultyDisk) -> list[int]:
-    """The first index of every segment file."""
-    return [int(path.removesuffix(".log").rpartition("-")[2]) for path in segments(disk)]
-
-
-def remove_files(log: Log) -> None:
-    job = log.take_removal_job()
-    assert job is not None
-    job.run()
-    log.complete_removal(job)
+from tests.io.storage.rolled_logs import FAR, firsts, remove_files, reopened, rolled
 
 
 def rolled_logs() -> list[BaseLog]:

@@ -1,15 +1,6 @@
-"""What the transport tests share: an echo of names, collectors that can be waited for, raw sockets."""
-
-import asyncio
-from collections.abc import Callable
+"""One side of a connection, which records what it receives."""
 
 from copycat.io.transport import Connection
-
-
-async def wait_until(condition: Callable[[], object]) -> None:
-    """Turn the loop until `condition()` holds; the test's own time limit ends the wait."""
-    while not condition():  # noqa: ASYNC110 – the condition may be about anything
-        await asyncio.sleep(0.001)
 
 
 class Peer:

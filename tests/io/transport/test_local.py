@@ -10,7 +10,8 @@ from copycat.errors import ConfigurationError
 from copycat.io.transport import DialError, LocalRegistry, LocalTransport, Server
 from copycat.io.transport.local import Pipe
 from copycat.util.address import Address
-from tests.io.transport.support import Peer, wait_until
+from tests.io.transport.support import Peer
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.asyncio
 

@@ -17,7 +17,8 @@ from copycat.io.transport.loopback import HOST, PORT_FILE, PROOF_BYTES, Loopback
 from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.system import sockets
-from tests.io.transport.support import Peer, wait_until
+from tests.io.transport.support import Peer
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.asyncio
 

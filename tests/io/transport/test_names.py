@@ -8,7 +8,7 @@ import pytest
 from copycat.io.transport import tcp as names
 from copycat.io.transport.tcp import DNS_REFRESH_TIMEOUT_SECONDS, DNS_TIMEOUT_SECONDS, HostResolver
 from copycat.util.address import Address
-from tests.raft.client.loops import now, virtual
+from tests.support.virtual_time import now, virtual
 
 HOST = Address("a.example", 5001)
 

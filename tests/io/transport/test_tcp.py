@@ -33,8 +33,9 @@ from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.loop_thread import LoopThread
 from copycat.util.system import sockets
-from tests.io.transport.support import Peer, wait_until
+from tests.io.transport.support import Peer
 from tests.platforms import WINDOWS
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.asyncio
 

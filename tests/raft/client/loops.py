@@ -1,9 +1,8 @@
 """Servers that a client reaches on an event loop in virtual time."""
 
 import asyncio
-import functools
 import random
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from copycat.io.transport import Connection, LocalRegistry, LocalTransport, Server
@@ -16,27 +15,6 @@ from copycat.util.address import Address
 from tests.raft.client.model import Model
 
 CLUSTER = b"c" * 16
-VIRTUAL_SECONDS_MAX = 1000.0
-"""A test that takes longer waits for what never comes."""
-
-
-def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    """Run an async test on a loop of its own, in virtual time."""
-
-    async def bounded(*arguments: Any, **options: Any) -> None:
-        async with asyncio.timeout(VIRTUAL_SECONDS_MAX):
-            await test(*arguments, **options)
-
-    @functools.wraps(test)
-    def run(*arguments: Any, **options: Any) -> None:
-        with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-            runner.run(bounded(*arguments, **options))
-
-    return run
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 class Host:
@@ -169,3 +147,13 @@ def say(client: RaftClient, word: str, **options: Any) -> asyncio.Future[Any]:
 def ask(client: RaftClient, word: str = "?", **options: Any) -> asyncio.Future[Any]:
     """A query; its result is how many commands were executed."""
     return client.query(0, 0, 1, (word,), what=f"ask {word!r}", **options)
+
+
+TIMEOUT = 3.0  # what the servers of this model grant
+
+
+def jump(seconds: float) -> None:
+    """The loop is blocked for so long."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    loop.block(seconds)

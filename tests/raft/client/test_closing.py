@@ -10,7 +10,8 @@ from copycat.raft.client.engine import CLOSE_TIMEOUT_SECONDS
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.wire import Tag
-from tests.raft.client.loops import Cluster, now, reach, say, virtual
+from tests.raft.client.loops import Cluster, reach, say
+from tests.support.virtual_time import now, virtual
 
 
 @pytest.mark.long

@@ -35,7 +35,8 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.address import Address
-from tests.raft.client.loops import Cluster, ask, now, reach, say, turn, virtual
+from tests.raft.client.loops import Cluster, ask, reach, say, turn
+from tests.support.virtual_time import now, virtual
 
 
 async def beside(cluster: Cluster, count: int, **options: Any) -> list[RaftClient]:

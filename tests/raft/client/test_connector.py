@@ -27,7 +27,8 @@ from copycat.raft.client.options import (
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.util.address import Address
 from copycat.util.tasks import HEAD_START_SECONDS
-from tests.raft.client.loops import Cluster, Host, now, reach, say, turn, virtual
+from tests.raft.client.loops import Cluster, Host, reach, say, turn
+from tests.support.virtual_time import now, virtual
 
 
 class Line:

@@ -26,7 +26,8 @@ from copycat.raft.client.engine import (
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.raft.protocol.wire import Tag, encode_events, encode_msgpack
 from tests.raft.client.frames import names
-from tests.raft.client.loops import Cluster, ask, now, reach, say, turn, virtual
+from tests.raft.client.loops import Cluster, ask, reach, say, turn
+from tests.support.virtual_time import now, virtual
 
 CONNECTED, SUSPENDED, EXPIRED, CLOSED = ClientState
 

@@ -12,11 +12,9 @@ from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Loss, Recovery
 from copycat.raft.client.session import SESSION_LOST_AFTER_FRACTION
 from copycat.raft.protocol.wire import Tag
-from copycat.testing.simulator.loop import VirtualLoop
 from tests.raft.client.frames import ended
-from tests.raft.client.loops import Cluster, now, reach, say, turn, virtual
-
-TIMEOUT = 3.0  # what the servers of this model grant
+from tests.raft.client.loops import TIMEOUT, Cluster, jump, reach, say, turn
+from tests.support.virtual_time import now, virtual
 
 
 class Watch:
@@ -32,13 +30,6 @@ class Watch:
     def _lose(self, loss: Loss) -> None:
         self.losses.append(loss)
         self.times.append(now())
-
-
-def jump(seconds: float) -> None:
-    """The loop is blocked for so long."""
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, VirtualLoop)
-    loop.block(seconds)
 
 
 @virtual

@@ -9,8 +9,8 @@ from copycat.errors import IndeterminateError, SessionExpiredError
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import Recovery
 from copycat.raft.protocol.wire import Tag
-from tests.raft.client.loops import Cluster, ask, now, say, turn, virtual
-from tests.raft.client.test_engine_losses import TIMEOUT, jump
+from tests.raft.client.loops import TIMEOUT, Cluster, ask, jump, say, turn
+from tests.support.virtual_time import now, virtual
 
 PAUSE = 3 * TIMEOUT
 

@@ -22,18 +22,12 @@ from copycat.errors import CommandTimeoutError, NoAnswerError, OverloadedError, 
 from copycat.resource import PersistenceMode
 from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.simulator.cluster import engine_of
+from tests.raft.client.full_disks import FREE_SPACE_MIN, fill_disks, pause_all, resent_writes_wait_for_space
 
-FREE_SPACE_MIN = 64 << 20
 MEMORY_LIMIT = 1 << 30
 OLD_VALUE = "x" * 300
 TIMEOUT = 12.0
 """Of every call: enough for an election and a new connection."""
-
-
-async def fill_disks(cluster: SimulatedCluster, _client: CopycatClient, share: float = 0.75) -> None:
-    for name in cluster.nodes:
-        cluster.fill_disk(name, FREE_SPACE_MIN * share)
-    await asyncio.sleep(3)  # until the members have looked
 
 
 async def exceed_quota(_cluster: SimulatedCluster, client: CopycatClient) -> None:
@@ -53,10 +47,6 @@ SHORTAGES = {
     "quota": exceed_quota,
     "memory": fill_memory,
 }
-
-
-def pause_all(cluster: SimulatedCluster) -> None:
-    cluster.later(2.5, cluster.pause(*cluster.nodes))
 
 
 def isolate_leader(cluster: SimulatedCluster) -> None:
@@ -165,25 +155,6 @@ def test_reads_and_removals_succeed_behind_writes_refused_for_lack_of_space(seed
     scenario = partial(calls_behind_refused_writes, seed=seed)
     limits: dict[str, Any] = {"storage": {"free_space_min": FREE_SPACE_MIN}, "options": {"memory_limit": MEMORY_LIMIT}}
     simulate(scenario, members, seed=seed, **limits)
-
-
-async def resent_writes_wait_for_space(cluster: SimulatedCluster) -> None:
-    client = await cluster.client("new", timeout=60, session_timeout=60)
-    users = await client.create("users", DistributedMap[str, int])
-    await fill_disks(cluster, client)
-    pause_all(cluster)
-    calls = []
-    for number in range(3):
-        calls += [users.put("ann", number), users.get("ann")]
-        await asyncio.sleep(0.001)
-    await asyncio.sleep(8)
-    assert not any(call.done() for call in calls)
-
-    cluster.heal()
-
-    results = await asyncio.gather(*calls)
-    assert results[::2] == [None, 0, 1]
-    assert all(seen is not None and seen >= number for number, seen in enumerate(results[1::2]))
 
 
 @pytest.mark.slow

@@ -15,7 +15,8 @@ from copycat.resource.subscription import Subscription
 from copycat.util.fail_fast import FailFast
 from copycat.util.waiting import check_timeout
 from tests.raft.client.frames import rejected
-from tests.raft.client.loops import Cluster, ask, now, reach, say, virtual
+from tests.raft.client.loops import Cluster, ask, reach, say
+from tests.support.virtual_time import now, virtual
 
 FAST = FailFast.create(1.5, 30.0)
 AT_ONCE = 0.02

@@ -40,8 +40,9 @@ from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
 from tests.raft.client.frames import answer, query_refused, read, rejected, results
-from tests.raft.client.loops import Cluster, ask, now, say, turn, virtual
+from tests.raft.client.loops import Cluster, ask, say, turn
 from tests.raft.client.model import HUGE, ODD
+from tests.support.virtual_time import now, virtual
 
 
 async def mute(cluster: Cluster, client: RaftClient) -> None:

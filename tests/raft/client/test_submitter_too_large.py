@@ -16,7 +16,7 @@ from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULTS_TOO_LARGE
 from copycat.raft.protocol.wire import Tag, oversized_frame_replacement
 from copycat.raft.server import connections as client_connections
-from tests.io.transport.support import wait_until
+from tests.support.waiting import wait_until
 
 FRAME, LARGE = 100_000, 300_000
 

@@ -10,7 +10,7 @@ from copycat.raft.core.full_disks import find_followers_with_full_disk
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.messages import AppendResponse
 from tests.raft.core.member import HISTORY, Member, answers, append_to, blocks_of, committed, ready
-from tests.raft.core.test_snapshot_transfer import taken
+from tests.raft.core.transfers import taken
 
 MORE = blocks_of(2, 2, 2, after=HISTORY)
 

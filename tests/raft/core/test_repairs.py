@@ -9,7 +9,7 @@ from copycat.raft.core.effects import InstallSnapshot
 from copycat.raft.core.events import Applied, RepairRequested, SnapshotReceived, SnapshotTaken
 from copycat.raft.protocol.messages import SnapshotId
 from tests.raft.core.member import Member, append_to, appends, blocks_of, committed, elected, propose
-from tests.raft.core.test_snapshot_transfer import ABC, leading, piece, respond, sent, stored, taken
+from tests.raft.core.transfers import ABC, leading, piece, respond, sent, stored, taken
 
 LOG = blocks_of(1, 2, 2, 2)
 

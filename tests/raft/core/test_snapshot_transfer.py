@@ -18,7 +18,6 @@ from copycat.raft.core.effects import (
     InstallSnapshot,
     Persist,
     RoleChanged,
-    SendSnapshot,
     StoreChunk,
 )
 from copycat.raft.core.events import (
@@ -38,34 +37,10 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.raft import Raft
 from copycat.raft.core.snapshot_transfer import BACKOFF_MS_MAX, PROGRESS_TIMEOUT_MS
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId, VoteResponse
-from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose, ready
+from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose
+from tests.raft.core.transfers import ABC, FAR, leading, piece, respond, sent, stored, taken
 
-ABC = decode_configuration(0, b"a,b,c")
 PIECES = RaftConfig(notice_ms=0, install_bytes_max=40)
-FAR = SnapshotId(index=20, term=2, chain=200, time=2_000, size=100)
-
-
-def piece(offset: int, *, term: int = 2, serial: int = 1, size: int = 40, snapshot: SnapshotId = FAR) -> Install:
-    return Install(
-        term=term,
-        index=snapshot.index,
-        last_term=snapshot.term,
-        chain=snapshot.chain,
-        time=snapshot.time,
-        size=snapshot.size,
-        serial=serial,
-        offset=offset,
-        data=b"." * size,
-    )
-
-
-def sent(effects: list[Effect]) -> list[tuple[str, int, int, int]]:
-    """Member, serial, offset and length of each piece or question."""
-    return [(e.member, e.serial, e.offset, e.length) for e in effects if isinstance(e, SendSnapshot)]
-
-
-def stored(effects: list[Effect]) -> list[tuple[int, int]]:
-    return [(e.offset, len(e.data)) for e in effects if isinstance(e, StoreChunk)]
 
 
 def told(effects: list[Effect]) -> list[tuple[int, int, int]]:
@@ -80,22 +55,6 @@ def discarded(effects: list[Effect]) -> list[int]:
 # -- what a leader does ------------------------------------------------------------------------------------------------
 
 
-def leading() -> Member:
-    """A leader whose log, applied to its end, `b` holds too; `c` has said nothing."""
-    member = ready(install_bytes_max=40)
-    for number in range(3):
-        propose(member, b"%d" % number)
-    member.flush()
-    member.answer("b")
-    member.step(Applied(member.raft.commit_index))
-    return member
-
-
-def taken(member: Member, size: int = 100) -> SnapshotId:
-    log = member.raft.log
-    return SnapshotId(index=log.last_index, term=log.last_term, chain=log.last_checksum, time=0, size=size)
-
-
 def transferring() -> tuple[Member, SnapshotId]:
     """A leader that has begun to send its snapshot to `c`."""
     member = leading()
@@ -103,20 +62,6 @@ def transferring() -> tuple[Member, SnapshotId]:
     member.step(SnapshotTaken(snapshot, snapshot.index))
     assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
     return member, snapshot
-
-
-def respond(
-    member: Member, serial: int, offset: int, *, index: int | None = None, term: int | None = None
-) -> list[Effect]:
-    return member.hear(
-        "c",
-        InstallResponse(
-            term=member.raft.term if term is None else term,
-            index=member.raft.log.base_index if index is None else index,
-            serial=serial,
-            offset=offset,
-        ),
-    )
 
 
 def test_snapshot_compacts_the_log_up_to_the_applied_index() -> None:

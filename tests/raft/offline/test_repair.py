@@ -8,47 +8,14 @@ import pytest
 from msgspec import structs
 
 from copycat.errors import ConfigurationError, LogError
-from copycat.io.serializer import Serializer
-from copycat.io.storage.disk import OsDisk
-from copycat.io.storage.inspection import Inspection, inspect_directory
-from copycat.io.storage.snapshots import BackupFile
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
-from copycat.raft.offline.repair import RepairPlan, plan_repair, write_backup
-from copycat.raft.offline.restore import read_backup
-from tests.raft.offline.test_restore import machines
-from tests.raft.server.cluster import Cluster, Notebook, add, put
+from copycat.raft.offline.repair import plan_repair
+from tests.raft.offline.support import found_in, judged, saved, written
+from tests.raft.server.cluster import Cluster, add, put
 from tests.seeds import seeds
 
 # On a slow host, an early snapshot would save the entries that these tests damage.
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")
-
-
-def found_in(directory: Path, *names: str) -> list[Inspection]:
-    return [inspect_directory(ReadOnlyDisk(), str(directory / name)) for name in names]
-
-
-def judged(directory: Path, *names: str) -> RepairPlan:
-    return plan_repair(ReadOnlyDisk(), found_in(directory, *names))
-
-
-def saved(salvage: RepairPlan, path: Path) -> Notebook:
-    """The state in the backup that is written."""
-    target = BackupFile(OsDisk(), str(path), force=False)
-    file = write_backup(ReadOnlyDisk(), salvage, machines(), Serializer(), target)
-    assert file.header.index == salvage.best_candidate.log_end.index
-    restored = read_backup(OsDisk(), str(path), machines(), Serializer(), 0)
-    machine = restored.executor.machines.hosts[0].machine
-    assert isinstance(machine, Notebook)
-    return machine
-
-
-async def written(directory: Path, size: int = 3, count: int = 10) -> None:
-    """Directories of members that held the same when they stopped."""
-    async with Cluster(size, directory) as cluster:
-        client = await cluster.client()
-        for number in range(1, count + 1):
-            assert await add(client, 1) == number
-        await cluster.level()
 
 
 def rot(directory: Path, name: str, share: float, *, pattern: str = "*.log") -> None:

@@ -17,11 +17,9 @@ from copycat.raft.core.events import ChangeProposed
 from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.members import Change, decode_configuration, parse_members
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.raft.offline.test_repair import found_in, judged, saved, written
-from tests.raft.offline.test_restore import machines
+from tests.raft.offline.support import found_in, judged, machines, saved, written
 from tests.raft.server.cluster import Cluster, add
-from tests.raft.server.test_lost_data import NOTED_SECONDS, numbers
-from tests.raft.server.test_start_history import fail_to_start, restart
+from tests.raft.server.restarts import NOTED_SECONDS, fail_to_start, numbers, restart
 
 Files = Mapping[str, bytes]
 

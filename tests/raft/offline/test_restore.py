@@ -23,7 +23,6 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.metadata import read_metadata_copies
 from copycat.io.storage.record import BODY_BYTES_MAX, Block, decode_record, verify_record
 from copycat.io.storage.storage import Storage
-from copycat.raft.machine.single import SingleMachine
 from copycat.raft.offline.restore import (
     DAY_MS,
     INDEX_EPOCH_UNIX_MS,
@@ -37,19 +36,15 @@ from copycat.raft.offline.restore import (
 )
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.state_machine import Executor, StateMachine
-from copycat.raft.server.machines import MakeMachines
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from copycat.util.address import Address
-from tests.io.transport.support import wait_until
+from tests.raft.offline.support import machines
 from tests.raft.server.cluster import Cluster, Notebook, add, get, put, set_timer
 from tests.seeds import seeds
+from tests.support.waiting import wait_until
 
 MEMBERS = [Member(name, "127.0.0.1", port) for name, port in zip("abc", (5001, 5002, 5003), strict=True)]
 CHANCE = random.Random(7)
-
-
-def machines(kind: type[StateMachine] = Notebook) -> MakeMachines:
-    return lambda context, codec: SingleMachine(kind(), context, codec)
 
 
 def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = INDEX_EPOCH_UNIX_MS) -> RestoredState:

@@ -12,8 +12,8 @@ from copycat.raft.protocol.wire import (
     encode_operations,
 )
 from copycat.util.address import Address
-from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import ADD, Cluster
+from tests.support.waiting import wait_until
 
 CLIENT = Hello(role="client")
 

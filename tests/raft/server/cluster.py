@@ -24,10 +24,10 @@ from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import VirtualLoop
 from copycat.util.address import Address
 from copycat.util.clock import running_loop
-from tests.io.transport.support import wait_until
 from tests.raft.server.clock import LoopClock
 from tests.raft.server.disks import InlineWorker, SpoiltDisk
 from tests.raft.server.network import NamedTransport, Network
+from tests.support.waiting import wait_until
 
 QUICK = RaftConfig(election_timeout_ms=300, heartbeat_ms=40, lease_ms=120)
 OPEN_SECONDS = 20.0  # the test fails when no leader comes up for so long

@@ -25,34 +25,26 @@ from copycat.errors import (
 )
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.options import ClientState
-from copycat.raft.machine.access import AccessMachine
 from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller, format_rights
 from copycat.raft.protocol.wire import HEADER_SESSION_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server import caller
+from tests.raft.server.access import access_of, call_as
+from tests.raft.server.behind import stop_while_fresh
 from tests.raft.server.clock import StoppableClock
-from tests.raft.server.test_reads import stop_while_fresh
 from tests.raft.server.users import ClusterOfUsers
-from tests.resource.rights import Users
-from tests.resource.test_rights_at_etcd import WAYS
+from tests.resource.rights import WAYS, Users
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[ClusterOfUsers]:
     async with ClusterOfUsers() as cluster:
         yield cluster
-
-
-def access_of(cluster: ClusterOfUsers, name: str) -> AccessMachine:
-    """What a member knows of users."""
-    driver = cluster.server(name).driver
-    assert driver is not None
-    return driver.executor.access
 
 
 @pytest.mark.slow
@@ -132,11 +124,6 @@ async def test_revoking_certificate_closes_its_connections_and_refuses_new_hands
         with pytest.raises(HandshakeError, match="not allowed: certificate bad of user/eve is revoked"):
             await call_as(cluster, "eve", name)
     assert await (await other.create("users", DistributedMap[str, int])).put("k", 1) is None
-
-
-async def call_as(cluster: ClusterOfUsers, user: str, member: str) -> caller.Caller:
-    cluster.network.principals["stranger"] = cluster.network.principals[user]
-    return await caller.call(cluster, member)
 
 
 @pytest.mark.slow

@@ -39,10 +39,10 @@ from copycat.raft.server.requests.reads import BACKUP_CHUNK_BYTES_MAX, CONCURREN
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.util.address import Address
 from tests.io.storage.helpers import snapshot_bytes, snapshot_header
-from tests.io.transport.support import wait_until
 from tests.raft.server.caller import Caller, call
 from tests.raft.server.cluster import Cluster, Notebook, add, put
 from tests.raft.server.network import NamedTransport
+from tests.support.waiting import wait_until
 
 # On a slow host, an early snapshot would add a file to those that these tests count.
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")

@@ -18,8 +18,9 @@ from copycat.raft.server.incoming import check_certificate
 from copycat.raft.server.server import RaftServer
 from copycat.testing.processes import free_ports
 from tests.certificates import Certificates
-from tests.io.transport.support import Peer, wait_until
+from tests.io.transport.support import Peer
 from tests.raft.server.cluster import QUICK, Notebook
+from tests.support.waiting import wait_until
 
 NAMES = ("a", "b", "c")
 

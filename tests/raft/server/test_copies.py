@@ -14,9 +14,9 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.message_wire import decode_message
 from copycat.raft.protocol.messages import PreVoteResponse, VoteResponse
 from copycat.raft.protocol.wire import Tag
-from tests.io.transport.support import wait_until
 from tests.raft.server.cluster import Cluster, get, put
 from tests.raft.server.network import Link
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")  # a snapshot's temporary file may disappear during a copy
 

@@ -20,9 +20,9 @@ from copycat.raft.server import driver
 from copycat.raft.server.connections import Origin
 from copycat.raft.server.driver import APPLIES_UNTIL_ASSUMED_FAST, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, put
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 PUTS = 20
 

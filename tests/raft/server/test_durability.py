@@ -13,11 +13,11 @@ import pytest
 
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.wire import Tag
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, get, put
 from tests.raft.server.disks import SpoiltDisk
 from tests.seeds import seeds
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 PATIENT = RaftConfig(election_timeout_ms=1500, heartbeat_ms=100, lease_ms=250)  # with disks of 300 ms a sync
 SYNC_SECONDS = 0.3

@@ -40,11 +40,11 @@ from copycat.raft.server.requests.event_delivery import (
 )
 from copycat.raft.server.requests.reads import ReadIndexQueue
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call
 from tests.raft.server.caller import keep_alive as one_keep_alive
 from tests.raft.server.cluster import Cluster
 from tests.seeds import seeds
+from tests.support.virtual_time import virtual
 
 
 class Pipe:

@@ -33,9 +33,9 @@ from copycat.testing.local import ResourceReplica
 from copycat.testing.replicas import ReplicatedLog
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.disk import FaultyDisk
-from tests.raft.client.loops import virtual
 from tests.raft.server.caller import batch, call
 from tests.raft.server.cluster import Cluster
+from tests.support.virtual_time import virtual
 
 pytestmark = pytest.mark.simulation
 

@@ -14,11 +14,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from copycat.access import Right
-from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.collections import DistributedMap
 from copycat.errors import HandshakeError, OverloadedError
-from copycat.handle import Copycat
 from copycat.io.transport.expiry import Expiry
 from copycat.io.transport.tls import TlsContexts
 from copycat.io.transport.transport import Principal, Role
@@ -28,20 +25,14 @@ from copycat.raft.protocol.health import Health
 from copycat.raft.protocol.members import Change
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.server import health as health_checks
-from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE
+from tests.raft.server.access import lose_the_last_right_at_etcd, server_of
 
 MIB = 1 << 20
 MEMORY_LIMIT = 100 * MIB
-
-
-def server_of(cluster: SimulatedCluster, name: str) -> RaftServer:
-    server = cluster.nodes[name].server
-    assert server is not None
-    return server
 
 
 def followers(cluster: SimulatedCluster, leader: str) -> list[str]:
@@ -191,18 +182,6 @@ async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[N
     await lose_the_last_right_at_etcd(cluster, client)
     yield
     await client.access.open_etcd()
-
-
-async def lose_the_last_right_at_etcd(cluster: SimulatedCluster, client: Copycat) -> None:
-    """As it was below the level at which the state keeps that there was one."""
-    for name in cluster.nodes:
-        server_of(cluster, name).health.add_state_check("etcd_open", check_etcd_left_unprotected)
-    await client.access.grant("patroni", "etcd", Right.READ)
-    await client.access.revoke("patroni", "etcd")
-    await client.access.set_mode("on")
-    await cluster.level()
-    for name in cluster.nodes:
-        server_of(cluster, name).driver.executor.access.etcd_stays_closed = False  # type: ignore[union-attr]  # it runs
 
 
 def ending_at(ends_at: int, ca_name: str | None = None) -> list[Expiry]:

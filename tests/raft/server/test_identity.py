@@ -28,9 +28,9 @@ from copycat.raft.server.identity import Identity, MemberAddresses, cluster_id_o
 from copycat.raft.server.leader_tasks import propose_address_changes
 from copycat.raft.server.storage.directory import read_membership
 from copycat.util.address import Address
-from tests.io.transport.support import wait_until
 from tests.raft.server.caller import call
 from tests.raft.server.cluster import Cluster, get, put
+from tests.support.waiting import wait_until
 
 MEMBERS = parse_members("a=h1:5001,b=h2:5001,c=h3:5001")
 

@@ -22,9 +22,9 @@ from copycat.raft.protocol.wire import (
     encode_combined_frames,
     encode_msgpack,
 )
-from tests.io.transport.support import wait_until
 from tests.raft.server.caller import CLIENT, Caller, batch, call
 from tests.raft.server.cluster import Cluster, put
+from tests.support.waiting import wait_until
 
 UNKNOWN = b"\x63 and more"
 

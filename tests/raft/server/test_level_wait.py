@@ -10,8 +10,8 @@ import copycat
 from copycat import StateMachine, blocking
 from copycat.cli.status import format_feature_level_lines
 from copycat.resource import command
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
+from tests.support.virtual_time import virtual
 
 LEVEL_AFTER = 20
 

@@ -18,10 +18,10 @@ from copycat.raft.server.identity import Identity
 from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
 from copycat.raft.server.storage.directory import Directory
 from copycat.util.clock import SystemClock
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook
 from tests.raft.server.users import ClusterOfUsers
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 MEMBERS = parse_members("a=h:1,b=h:2,c=h:3")
 OLD = QUIET_MS  # the log time of a cluster that is no new one

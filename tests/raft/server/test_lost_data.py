@@ -9,19 +9,13 @@ from collections.abc import Awaitable, Callable
 import pytest
 from msgspec.structs import replace
 
-from copycat.collections import DistributedMap
 from copycat.errors import CopycatError, ForeignDirectoryError
 from copycat.raft.protocol.members import Change, Member
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from tests.raft.server.restarts import NOTED_SECONDS, numbers
 from tests.seeds import seeds
 
 pytestmark = pytest.mark.simulation
-
-NOTED_SECONDS = 2.0  # until members have written down what others have acknowledged
-
-
-async def numbers(cluster: SimulatedCluster, client: str) -> DistributedMap[str, int]:
-    return await (await cluster.client(client, session_timeout=60)).create("map", DistributedMap[str, int])
 
 
 def without_last_record(files: dict[str, bytes]) -> dict[str, bytes]:

@@ -13,8 +13,8 @@ from copycat.errors import ClosedError, ConfigurationError, InvariantError, Stor
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.storage import disk
 from copycat.util.address import Address
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, Notebook
+from tests.support.virtual_time import virtual
 
 MEMBERS = "a=127.0.0.1:5001,b=127.0.0.1:5002"
 

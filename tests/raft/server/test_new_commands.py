@@ -21,8 +21,8 @@ from copycat.resource import Resource, command, query
 from copycat.testing import simulate
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.releases import Release
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster
+from tests.support.virtual_time import virtual
 
 
 @dataclass

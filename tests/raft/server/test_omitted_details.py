@@ -19,8 +19,15 @@ import pytest
 from copycat.raft.protocol.levels import Level
 from copycat.resource import EventStream, StateMachine, command
 from copycat.testing.simulator.cluster import simulate
-from tests.raft.server.test_state_checks import checked
-from tests.raft.server.test_state_repairs import allow_repairs, by_role, deploy, driver, hand_over, repairs  # noqa: F401
+from tests.raft.server.diverging import checked
+from tests.raft.server.repairs import (
+    allow_repairs,  # noqa: F401
+    by_role,
+    deploy,
+    driver,
+    hand_over,
+    repairs,
+)
 
 pytestmark = pytest.mark.slow
 OPTIONS = {"check_interval": 5}

@@ -17,10 +17,10 @@ from copycat.raft.client.client import RaftClient
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server.options import ServerLimits
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, add, put
 from tests.seeds import seeds
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 COUNT = 1000
 SEEDS = pytest.mark.parametrize("seed", seeds(3, quick=1))

@@ -8,10 +8,10 @@ import pytest
 from copycat.raft.core.leader import Leader, leader_lease_deadline
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Tag
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.cluster import Cluster, get, put
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 
 def role_changes(cluster: Cluster, name: str) -> object:

@@ -21,6 +21,7 @@ from copycat.resource import StateMachine, command, query
 from copycat.util.system.child import start_child
 from copycat.web.console import list_resources, read_resource
 from copycat.web.overview import MemberBackend
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
 
@@ -81,12 +82,6 @@ class Store(StateMachine, name="test.store", pickle=True):
         return self.till.cents
 
 
-async def until(condition):
-    async with asyncio.timeout(TIMEOUT_SECONDS):
-        while not condition():  # noqa: ASYNC110  # there is no event to wait for
-            await asyncio.sleep(0.005)
-
-
 class Scene:
     """A cluster with a follower, `server`, whose thread stands at the gate, and which has a sale to apply."""
 
@@ -105,13 +100,13 @@ class Scene:
         self.driver = follower.server.driver
         self.driver.snapshots.taker.allows_early_snapshots = False
         self.store = await leader.create("store", Store)
-        await until(lambda: self.driver.executor.context.user_defined_hosts and self.host.recorded_schema)
+        await wait_until(lambda: self.driver.executor.context.user_defined_hosts and self.host.recorded_schema)
         await self.store.sell()
         await self.wait_for_cents(100)
         self.gate.till = self.host.machine.till
         self.gate.thread_name = f"copycat-{self.server.member.id}-pickle"
         self.snapshot = asyncio.ensure_future(self.server.take_snapshot())
-        await until(lambda: self.gate.is_occupied)
+        await wait_until(lambda: self.gate.is_occupied)
         await self.sell()
 
     @property
@@ -122,10 +117,10 @@ class Scene:
     async def sell(self):
         await self.store.sell()
         index = self.leader.executor.applied_index
-        await until(lambda: self.driver.raft.commit_index >= index)
+        await wait_until(lambda: self.driver.raft.commit_index >= index)
 
     async def wait_for_cents(self, cents):
-        await until(lambda: self.host.machine.till.cents == cents)
+        await wait_until(lambda: self.host.machine.till.cents == cents)
 
     def open_gate_once_the_loop_waits(self):
         worker = self.driver.long_steps._worker
@@ -157,7 +152,7 @@ async def test_install_leaves_the_objects_of_the_thread_alone(scene):
     repairs = scene.driver.requests.state_checks.repairs
     repairs.saved_path = "an earlier repair"  # otherwise the repair would wait for this member's own snapshot
     repairs.begin(scene.driver.raft.leader, "the store", is_explained=True, changes_builtin=False)
-    await until(lambda: repairs.count)
+    await wait_until(lambda: repairs.count)
     await scene.sell()
     assert scene.gate.is_occupied
     scene.gate.opened.set()
@@ -170,14 +165,14 @@ async def test_halt_waits_for_the_thread_before_it_saves_the_state(scene):
     scene.open_gate_once_the_loop_waits()
     scene.driver.requests.state_checks._halt(scene.driver.executor.applied_index, "it differs", "", {})
     assert isinstance(scene.server.failure, DivergenceError)
-    await until(Path(scene.server.failure.dump).is_file)
+    await wait_until(Path(scene.server.failure.dump).is_file)
 
 
 async def test_close_after_a_disk_failure_waits_for_the_thread(scene):
     scene.open_gate_once_the_loop_waits()
     scene.driver.fail(OSError("the disk has failed"))
     await scene.server.close()
-    await until(scene.gate.opened.is_set)
+    await wait_until(scene.gate.opened.is_set)
     assert not scene.gate.is_occupied
 
 
@@ -217,6 +212,6 @@ async def test_state_check_forks_only_after_the_thread_has_ended(scene, monkeypa
     await scene.sell()
     assert not threads_at_forks
     scene.gate.opened.set()
-    await until(lambda: threads_at_forks)
+    await wait_until(lambda: threads_at_forks)
     await scene.wait_for_cents(300)
     assert scene.gate.thread_name not in threads_at_forks

@@ -28,10 +28,10 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.resource import StateMachine, command
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.users import ClusterOfUsers
 from tests.resource.rights import Users
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 
 class Notes(StateMachine, name="test.notes"):

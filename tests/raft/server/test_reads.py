@@ -28,7 +28,6 @@ from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.stale import StaleClient
 from copycat.raft.core.events import Event, ReadRequested
-from copycat.raft.core.follower import Follower
 from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.sessions import ServerSession
@@ -53,12 +52,13 @@ from copycat.raft.server.driver import Driver, Observer
 from copycat.raft.server.incoming import IncomingFrames
 from copycat.raft.server.options import ServerLimits
 from copycat.raft.server.requests.reads import ReadIndexQueue, WaitingQuery
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
+from tests.raft.server.behind import stop_while_fresh
 from tests.raft.server.clock import StoppableClock
 from tests.raft.server.cluster import Cluster, get, put
-from tests.raft.server.test_admission import Wire
 from tests.raft.server.users import ClusterOfUsers
+from tests.raft.server.wire import Wire
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 
 class Codec:
@@ -216,27 +216,6 @@ def test_malformed_query_raises_protocol_error() -> None:
 
 SERIALIZABLE = ConsistencyLevel.SERIALIZABLE
 LEVELS = pytest.mark.parametrize("level", list(ConsistencyLevel))
-
-
-async def stop_while_fresh(cluster: Cluster, clock: StoppableClock, name: str) -> None:
-    """Stop the clock at a moment at which the follower knows enough to answer by itself."""
-    driver = cluster.servers[name].driver
-    assert driver is not None
-
-    def stopped() -> bool:
-        clock.stop()
-        role = driver.raft.role
-        if (
-            isinstance(role, Follower)
-            and role.serializable_read_index == cluster.applied(name)
-            and clock.boottime_ms() <= role.serializable_reads_until_ms
-        ):
-            return True
-        clock.go_on()
-        return False
-
-    await cluster.level()
-    await wait_until(stopped)
 
 
 @pytest.mark.long

@@ -10,9 +10,9 @@ import pytest
 from copycat.errors import CorruptionError, NoLeaderError
 from copycat.io.storage.segment import SEGMENT_HEADER_BYTES
 from copycat.testing.simulator.disk import FaultyDisk
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.cluster import Cluster, put
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 # A snapshot starts a new segment, whose first block may be the last one written. Damage there looks like a torn write.
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")

@@ -15,9 +15,9 @@ from copycat.coordination import DistributedTopic
 from copycat.errors import ConfigurationError, HandshakeError, PermissionDeniedError
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
-from tests.raft.client.loops import virtual
 from tests.raft.server import caller
 from tests.raft.server.users import ClusterOfUsers
+from tests.support.virtual_time import virtual
 
 pytestmark = pytest.mark.slow
 

@@ -34,12 +34,12 @@ from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.reads import WaitingQuery
 from copycat.raft.server.server import RaftServer
 from copycat.web.application import ServerMonitor
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
+from tests.raft.server.access import access_of, call_as
 from tests.raft.server.behind import fill_disk, stop_applying
-from tests.raft.server.test_access import access_of, call_as
 from tests.raft.server.users import ClusterOfUsers
 from tests.resource.rights import ADMIN
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 RED = Caller("user/red", "7")
 BLUE = Caller("user/blue", "7")

@@ -17,10 +17,10 @@ from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.protocol.wire import HEADER_STATUS, Tag
 from copycat.util.address import Address
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.caller import call, keep_alive
 from tests.raft.server.cluster import Cluster, get, put
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 MOMENT = 0.3  # how long to wait for a leader that cannot come
 

@@ -14,10 +14,10 @@ from copycat.raft.protocol.entries import SessionEndReason
 from copycat.raft.protocol.wire import HEADER_RESULTS, HEADER_SESSION_ENDED, HEADER_UNREGISTER, Tag
 from copycat.raft.server.options import ServerLimits
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.io.transport.support import wait_until
-from tests.raft.client.loops import virtual
 from tests.raft.server.caller import batch, call, keep_alive
 from tests.raft.server.cluster import Cluster, add, get, put, set_timer
+from tests.support.virtual_time import virtual
+from tests.support.waiting import wait_until
 
 SHORT = 1.0  # seconds: more than two election timeouts, so that an election alone ends no session
 

@@ -8,12 +8,10 @@ import random
 
 import pytest
 
-from copycat.io.storage import Storage
 from copycat.raft.protocol.entries import MemberStart, append_to_start_history
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.storage.directory import Directory
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.raft.server.test_lost_data import numbers
+from tests.raft.server.restarts import fail_to_start, numbers, restart
 from tests.seeds import seeds
 
 pytestmark = pytest.mark.simulation
@@ -35,23 +33,6 @@ def identity_of(cluster: SimulatedCluster, name: str) -> Identity:
 def warned(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the member of each warning about an older copy."""
     return [message.partition(":")[0] for message in caplog.messages if "is an older copy" in message]
-
-
-def fail_to_start(cluster: SimulatedCluster, name: str, times: int) -> None:
-    """Count starts that end before the member listens."""
-    node = cluster.nodes[name]
-    chance = random.Random(node.disk.operations)
-    for _ in range(times):
-        directory = Directory(Storage(name, disk=node.disk), node.member, cluster.members, chance)
-        directory.open()
-        directory.close()
-
-
-async def restart(cluster: SimulatedCluster, name: str, times: int = 1) -> None:
-    for _ in range(times):
-        cluster.crash(name)
-        cluster.start(name)
-        await asyncio.sleep(0.5)
 
 
 @pytest.mark.long

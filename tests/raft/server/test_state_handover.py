@@ -13,8 +13,15 @@ from copycat.raft.server.checks import state_handover
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.test_state_checks import Box, Dice, checked
-from tests.raft.server.test_state_repairs import OLD, allow_repairs, by_role, deploy, driver, hand_over  # noqa: F401
+from tests.raft.server.diverging import Box, Dice, checked
+from tests.raft.server.repairs import (
+    OLD,
+    allow_repairs,  # noqa: F401
+    by_role,
+    deploy,
+    driver,
+    hand_over,
+)
 
 pytestmark = pytest.mark.slow
 

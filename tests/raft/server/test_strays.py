@@ -14,7 +14,7 @@ from copycat.errors import ForeignDirectoryError
 from copycat.raft.inquiry import change_members
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.raft.server.test_membership import Growing
+from tests.raft.server.growing import Growing
 
 pytestmark = pytest.mark.simulation
 

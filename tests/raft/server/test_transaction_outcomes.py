@@ -13,9 +13,17 @@ from copycat.errors import ApplicationError, CopycatError
 from copycat.raft.client.options import ServerSelection
 from copycat.raft.protocol.levels import Level
 from copycat.testing.simulator.cluster import engine_of, simulate
-from tests.raft.server.test_repair_safety import NEW, OLD, server_of
-from tests.raft.server.test_state_checks import checked, status
-from tests.raft.server.test_state_repairs import allow_repairs, by_role, deploy, driver, repairs  # noqa: F401
+from tests.raft.server.diverging import checked, status
+from tests.raft.server.repairs import (
+    NEW_RELEASE,
+    OLD_RELEASE,
+    allow_repairs,  # noqa: F401
+    by_role,
+    deploy,
+    driver,
+    repairs,
+    server_of,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +33,7 @@ class Shop:
 
     async def start(self, cluster, selection=ServerSelection.FOLLOWERS, *, waits=True):
         self.producer = await cluster.client(selection=ServerSelection.LEADER)
-        self.drifting = await self.producer.create("drift", OLD)
+        self.drifting = await self.producer.create("drift", OLD_RELEASE)
         self.jobs = await self.producer.create("jobs", DistributedQueue)
         self.lock = await (await cluster.client()).create("lock", DistributedLock)
         await self.lock.lock()
@@ -48,7 +56,7 @@ class Shop:
 
     async def order(self, *raises_at):
         async def write(transaction):
-            transaction.submit(self.drifting, OLD.act("error", [*raises_at]))
+            transaction.submit(self.drifting, OLD_RELEASE.act("error", [*raises_at]))
             transaction.use(self.jobs).put("job")
 
         with suppress(ApplicationError):
@@ -80,7 +88,7 @@ def test_follower_that_disagrees_hands_out_no_wrong_job_and_ends_no_session(comm
         assert check_interval or "write a new version" in status(cluster, name).check_problem
         assert (status(cluster, name).why_not_ready is None) == bool(check_interval)
 
-    simulate(scenario, resources=[OLD], options={"check_interval": check_interval})
+    simulate(scenario, resources=[OLD_RELEASE], options={"check_interval": check_interval})
 
 
 @pytest.mark.parametrize("commits", [False, True])
@@ -92,7 +100,7 @@ def test_worker_continues_after_the_leader_was_outvoted(commits):
         assert await shop.finish() == ["job"] * (not commits)
         assert "built-in resource" in status(cluster, leader).check_problem
 
-    simulate(scenario, resources=[OLD], options={"check_interval": 600})
+    simulate(scenario, resources=[OLD_RELEASE], options={"check_interval": 600})
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -105,10 +113,10 @@ def test_worker_continues_after_all_members_have_replayed_the_transaction_with_e
         cluster.crash(*cluster.nodes)
         for name in cluster.nodes:
             cluster.start(name)
-            await deploy(cluster, name, is_orderly=False, cls=NEW)
+            await deploy(cluster, name, is_orderly=False, cls=NEW_RELEASE)
         assert await shop.finish() == ["job"]
 
-    simulate(scenario, members, resources=[OLD])
+    simulate(scenario, members, resources=[OLD_RELEASE])
 
 
 @pytest.mark.parametrize("commits", [False, True])
@@ -125,7 +133,7 @@ def test_worker_continues_if_the_leader_is_lost_before_it_has_recorded_the_outco
         cluster.crash(leader)
         assert await shop.finish() == ["job"] * (not commits)
 
-    simulate(scenario, resources=[OLD])
+    simulate(scenario, resources=[OLD_RELEASE])
 
 
 @pytest.mark.long
@@ -138,10 +146,10 @@ def test_members_that_agree_keep_their_outcomes_through_snapshots(level):
         for name in "abc":
             await shop.order("old")
             await shop.order()
-            await deploy(cluster, name, cls=OLD)
+            await deploy(cluster, name, cls=OLD_RELEASE)
         await checked(cluster)
         assert await shop.finish() == ["job"] * 3
         assert not any(repairs(cluster).values())
         assert bool(driver(cluster, "a").executor.context.transactions.checksum) == (level == Level.STATE_REPAIRS)
 
-    simulate(scenario, resources=[OLD], options={"check_interval": 5, "level_max": level})
+    simulate(scenario, resources=[OLD_RELEASE], options={"check_interval": 5, "level_max": level})

@@ -13,7 +13,7 @@ from copycat.testing.simulator.loop import Host
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.run import run_seed
 from copycat_trials.seeds.settings import Settings
-from tests.testing.simulator.test_slowness import term
+from tests.testing.simulator.support import term
 
 pytestmark = [pytest.mark.long, pytest.mark.simulation]
 

@@ -9,6 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.resource import Resource
 from copycat.testing import SimulatedCluster, simulate
 from copycat.testing.simulator.loop import Host
+from tests.testing.simulator.support import term
 
 
 class Slow(StateMachine, name="acme.slow"):
@@ -24,10 +25,6 @@ class Slow(StateMachine, name="acme.slow"):
 class Work(Resource, machine=Slow):
     def work(self, seconds: float) -> "asyncio.Future[None]":
         return self.command(1, seconds, what="work")
-
-
-def term(cluster: SimulatedCluster) -> int:
-    return max(map(cluster.term, cluster.nodes))
 
 
 @pytest.mark.long

@@ -1,0 +1,1 @@
+"""What the tests of several packages share. CONTRIBUTING.md says which cluster suits which test."""
