@@ -91,20 +91,23 @@ types: $(STAMP)
 contracts: $(STAMP)
 	@$(BIN)/lint-imports --no-logo --no-cache
 
-arm search soak canaries: $(STAMP)
+arm search soak: $(STAMP)
 	@$(BIN)/python -m tools.$@ $(ARGS)
+
+canaries: $(STAMP)
+	@$(BIN)/python -m tests.canaries $(ARGS)
 
 mutants: $(VENV)/.mutation
 	@$(BIN)/python -m tools.mutation.mutants $(ARGS)
 
 fuzz: $(VENV)/.fuzzing
-	@$(BIN)/python -m tools.fuzz $(ARGS)
+	@$(BIN)/python -m tests.fuzz.guided $(ARGS)
 
 judges: $(VENV)/.judges
-	@$(BIN)/python -m pytest tests/etcd/test_judges.py tests/frameworks/test_judges.py $(ARGS)
+	@$(BIN)/python -m pytest tests/etcd/test_judges.py tests/plugins/test_judges.py $(ARGS)
 
 calls: $(STAMP)
-	@$(BIN)/python -m pytest -q tests/process/test_crash_at_calls.py tests/process/test_short_of.py --every-call $(ARGS)
+	@$(BIN)/python -m pytest -q tests/process/test_crash_at_calls.py tests/process/shared/test_short_of.py --every-call $(ARGS)
 
 release: check
 	@$(BIN)/python -m tools.release.build $(ARGS)

@@ -4,8 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 import pytest
-
-from tests.releases.commits import COMMITS
+from tools.release.commits import COMMITS
 
 OLDER_COMMITS = [*COMMITS][:-1]
 

@@ -14,8 +14,8 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue
 from copycat.errors import ConfigurationError, LockLostError, UsageError
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
-from tests.resource.machines import BankAccount, Deposit
+from tests.support.machines import BankAccount, Deposit
+from tests.support.replicas import Replicas, connect
 
 KINDS = (
     *(DistributedMap, DistributedSet, DistributedCounter, DistributedQueue),

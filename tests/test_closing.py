@@ -9,7 +9,7 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedMap
 from copycat.testing.processes import free_ports
-from tests import forked
+from tests.support import forked
 
 BLOCKING = """
 import sys

@@ -19,8 +19,8 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing import local_client
-from tests.resource.harness import LocalClient, Replicas, connect
-from tests.resource.machines import Bank, BankAccount, Counter
+from tests.support.machines import Bank, BankAccount, Counter
+from tests.support.replicas import LocalClient, Replicas, connect
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from copycat.errors import AuthenticationError, ClosedError, ConfigurationError,
 from copycat.io.storage import Storage
 from copycat.io.transport import LocalRegistry, LocalTransport, TcpTransport
 from copycat.testing.processes import free_ports
-from tests.certificates import Certificates
-from tests.raft.server.cluster import QUICK
+from tests.support.certificates import Certificates
+from tests.support.loop_cluster import QUICK
 
 # -- what is opened ----------------------------------------------------------------------------------------------------
 
@@ -387,7 +387,7 @@ async def test_connect_error_lists_each_unreachable_server_with_reason() -> None
 # -- several at once ---------------------------------------------------------------------------------------------------
 
 
-class Door:
+class Component:
     """Opens, or never does, or fails to open or to close; remembers what was done to it."""
 
     def __init__(
@@ -412,28 +412,28 @@ class Door:
 
 
 async def test_open_all_opens_every_argument_and_closes_them_on_exit() -> None:
-    doors = [Door(), Door()]
-    async with copycat.open_all(*doors):
-        assert [door.events for door in doors] == [["opening", "open"]] * 2
-    assert [door.events[-1] for door in doors] == ["closed"] * 2
+    components = [Component(), Component()]
+    async with copycat.open_all(*components):
+        assert [component.events for component in components] == [["opening", "open"]] * 2
+    assert [component.events[-1] for component in components] == ["closed"] * 2
 
 
 async def test_awaited_open_all_leaves_arguments_open() -> None:
-    door = Door()
-    await copycat.open_all(door)
-    assert door.events == ["opening", "open"]
+    component = Component()
+    await copycat.open_all(component)
+    assert component.events == ["opening", "open"]
 
 
 async def test_open_all_fails_fast_and_closes_everything_when_one_open_fails() -> None:
-    doors = [Door(never=True), Door(error=ConfigurationError("port 1 is in use")), Door()]
+    components = [Component(never=True), Component(error=ConfigurationError("port 1 is in use")), Component()]
     async with asyncio.timeout(10):
         with pytest.raises(ConfigurationError, match="port 1 is in use"):
-            await copycat.open_all(*doors)
-    assert [door.events[-1] for door in doors] == ["closed"] * 3
+            await copycat.open_all(*components)
+    assert [component.events[-1] for component in components] == ["closed"] * 3
 
 
 async def test_open_all_raises_first_failure() -> None:
-    class Late(Door):
+    class Late(Component):
         async def open(self) -> None:
             try:
                 await super().open()
@@ -441,30 +441,30 @@ async def test_open_all_raises_first_failure() -> None:
                 raise NoLeaderError("too late") from None
 
     with pytest.raises(ConfigurationError, match="the cause"):
-        await copycat.open_all(Late(never=True), Door(error=ConfigurationError("the cause")))
+        await copycat.open_all(Late(never=True), Component(error=ConfigurationError("the cause")))
 
 
 async def test_cancelled_open_all_closes_everything() -> None:
-    door = Door(never=True)
+    component = Component(never=True)
 
     async def work() -> None:
-        await copycat.open_all(door)
+        await copycat.open_all(component)
 
     task = asyncio.create_task(work())
-    while not door.events:  # noqa: ASYNC110 – a turn or two
+    while not component.events:  # noqa: ASYNC110 – a turn or two
         await asyncio.sleep(0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert door.events == ["opening", "closed"]
+    assert component.events == ["opening", "closed"]
 
 
 async def test_open_all_closes_everything_before_raising_close_error() -> None:
-    doors = [Door(on_close=ClosedError("twice")), Door()]
+    components = [Component(on_close=ClosedError("twice")), Component()]
     with pytest.raises(ClosedError, match="twice"):
-        async with copycat.open_all(*doors):
+        async with copycat.open_all(*components):
             pass
-    assert [door.events[-1] for door in doors] == ["closed"] * 2
+    assert [component.events[-1] for component in components] == ["closed"] * 2
 
 
 @pytest.mark.long

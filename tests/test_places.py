@@ -1,4 +1,4 @@
-"""One text is one place, at every door where it can be written: programs, settings of frameworks, commands, servers.
+"""One text names one place, wherever it is written: in programs, frameworks' settings, commands and servers.
 
 Two places would be two locks of one name.
 """
@@ -25,9 +25,6 @@ from tests.support.places import (
 
 pytest.importorskip("copycat.celery")
 pytest.importorskip("copycat.limits")
-
-
-# -- doors -------------------------------------------------------------------------------------------------------------
 
 
 # -- directories -------------------------------------------------------------------------------------------------------
@@ -63,9 +60,9 @@ def test_directory_spellings_resolve_identically_at_every_entry_point(
         path.mkdir()
 
     for spelling, text in spellings(str(path), tmp_path).items():
-        doors = {**FOR_ALL, **(FOR_URLS if "://" in text else {})}
-        doors |= {"COPYCAT_MEMBERS": commanded} if is_there else {}
-        found = {door: read(text, monkeypatch) for door, read in doors.items()}
+        readers = {**FOR_ALL, **(FOR_URLS if "://" in text else {})}
+        readers |= {"COPYCAT_MEMBERS": commanded} if is_there else {}
+        found = {reader: read(text, monkeypatch) for reader, read in readers.items()}
         for kind, file in (("COPYCAT_DATA", None), ("copycat.toml", tmp_path / "copycat.toml")):
             found[kind] = (str(Path(set_for(DATA, text, monkeypatch, file=file))),)
         assert found == dict.fromkeys(found, (str(path),)), spelling
@@ -147,7 +144,7 @@ def test_drive_letters_have_no_meaning_on_posix() -> None:
 def test_server_url_resolves_identically_at_every_entry_point(
     text: str, expected: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    found = {door: read(text, monkeypatch) for door, read in (FOR_ALL | FOR_URLS).items()}
+    found = {reader: read(text, monkeypatch) for reader, read in (FOR_ALL | FOR_URLS).items()}
     if expected[-1][0] != "/":
         found["COPYCAT_MEMBERS"] = commanded(text, monkeypatch)
         found["COPYCAT_MEMBERS, addresses"] = commanded(
@@ -171,13 +168,13 @@ def test_server_url_resolves_identically_at_every_entry_point(
 def test_ambiguous_target_is_rejected_everywhere_with_both_interpretations(
     text: str, readings: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    doors = {**FOR_ALL, **(FOR_URLS if text.startswith("copycat:") else {}), "COPYCAT_MEMBERS": commanded}
-    for door, read in doors.items():
-        if door == "COPYCAT_MEMBERS" and text.endswith("\n"):
+    readers = {**FOR_ALL, **(FOR_URLS if text.startswith("copycat:") else {}), "COPYCAT_MEMBERS": commanded}
+    for reader, read in readers.items():
+        if reader == "COPYCAT_MEMBERS" and text.endswith("\n"):
             continue  # a command takes the line end off every setting
         with pytest.raises(ConfigurationError) as refused:
             read(text, monkeypatch)
-        assert all(each in str(refused.value) for each in readings), (door, str(refused.value))
+        assert all(each in str(refused.value) for each in readings), (reader, str(refused.value))
 
 
 @pytest.mark.parametrize(
@@ -195,10 +192,10 @@ def test_address_without_scheme_is_rejected_as_ambiguous(
     text: str, servers: str, directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for door, read in FOR_ALL.items():
+    for reader, read in FOR_ALL.items():
         with pytest.raises(ConfigurationError) as refused:
             read(text, monkeypatch)
-        assert f"write {servers!r}, for a directory {os.path.abspath(directory)!r}" in str(refused.value), door
+        assert f"write {servers!r}, for a directory {os.path.abspath(directory)!r}" in str(refused.value), reader
 
 
 def test_unescaped_semicolon_in_celery_url_is_rejected(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from copycat.io.storage.storage import Storage
 from copycat.io.transport import LocalTransport
 from copycat.raft.client.options import ClientState
 from copycat.resource import Resource, StateMachine, command
-from tests.resource.machines import Counter
+from tests.support.machines import Counter
 
 
 def alone(*, thread: bool = True, resources: Any = ()) -> CopycatReplica:

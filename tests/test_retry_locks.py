@@ -18,7 +18,7 @@ from copycat.retry_locks import (
     RetryLocks,
 )
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
 SETTLE_SECONDS = 0.5  # much less than the wait for a lock

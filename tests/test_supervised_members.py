@@ -11,7 +11,7 @@ from copycat.collections import DistributedMap
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 pytestmark = [pytest.mark.long, pytest.mark.nightly]
 

@@ -19,7 +19,7 @@ from copycat.testing.simulator.disk import FaultyDisk, SimulatedWorker
 from copycat.testing.simulator.loop import Host, RandomStreams, VirtualLoop
 from copycat.testing.simulator.network import SimulatedNetwork
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE, SmallSegmentStorage
-from tests.supervisors import ask, running, until
+from tests.support.supervisors import ask, running, until
 
 START_SECONDS_MAX = 90
 SERVE_SECONDS_MAX = 15

@@ -44,7 +44,7 @@ from copycat.resource import Command, Commit, Entry, Executor, PersistenceMode, 
 from copycat.retry_locks import ENTRY_LOCKS_PATH
 from copycat.testing import local_client
 from tests.coordination.walk import Walk
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
 

@@ -70,7 +70,7 @@ def wine_environment() -> dict[str, str]:
         # manager only adds the volume's serial number to os.stat(), and makes that call five times slower.
         "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys=",
         "WINEPATH": r"C:\python;C:\python\Library\bin",
-        "WINE_PYTHON": PYTHON,  # for tests/wine.py
+        "WINE_PYTHON": PYTHON,  # for tests/support/wine.py
     }
 
 

@@ -19,8 +19,8 @@ from copycat.errors import (
 )
 from copycat.testing import StateMachineHarness
 from copycat.testing.state_dump import dump
-from tests.coordination.support import client, handles, listening
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles, listening
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
 

@@ -12,8 +12,8 @@ from copycat.collections import DistributedSet
 from copycat.errors import ClosedError, DecodeError, PermissionDeniedError, QueryTimeoutError, UnknownResourceError
 from copycat.resource import event_stream
 from copycat.testing import SimulatedCluster, simulate
-from tests.coordination.support import client, handles
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
 LAST = 60

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from copycat.atomic import DistributedAtomicValue, ValueChange
 from copycat.resource import PersistenceMode
 from copycat.testing.state_dump import dump
-from tests.coordination.support import PATH, client, handles
-from tests.resource.harness import Replicas, connect, expiring
+from tests.support.claims import PATH, client, handles
+from tests.support.replicas import Replicas, connect, expiring
 from tests.support.waiting import turns
 
 WRITERS = 2

@@ -8,8 +8,8 @@ import pytest
 from copycat.atomic import DistributedAtomicValue
 from copycat.errors import ConfigurationError, SerializationError
 from copycat.resource import ConsistencyLevel, Entry, PersistenceMode
-from tests.coordination.support import client, handles
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles
+from tests.support.replicas import Replicas
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from copycat.testing.processes import clean_environment
-from tests import forked
+from tests.support import forked
 
 
 class ForkedClient:

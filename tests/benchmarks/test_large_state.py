@@ -8,7 +8,7 @@ from benchmarks.cases.cluster import large_state
 from benchmarks.harness.benchmark import Options, run
 
 from copycat.testing.processes import LocalCluster
-from tests import forked
+from tests.support import forked
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

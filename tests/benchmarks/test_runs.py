@@ -33,8 +33,8 @@ from benchmarks.harness.micro import time_loops
 
 from copycat.cli import bench_client
 from copycat.testing.processes import LocalCluster
-from tests import forked
 from tests.benchmarks import forked_client
+from tests.support import forked
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

@@ -29,8 +29,8 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.resource import ConsistencyLevel
-from tests.resource.machines import Counter, CounterMachine
-from tests.threads import NewThreads
+from tests.support.machines import Counter, CounterMachine
+from tests.support.threads import NewThreads
 
 
 @pytest.fixture

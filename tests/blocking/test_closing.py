@@ -12,7 +12,7 @@ from copycat import blocking
 from copycat.blocking import DistributedLeaderElection, DistributedLock
 from copycat.errors import ClosedError, LostError
 from tests.blocking.interrupts import interrupted_at
-from tests.threads import NewThreads
+from tests.support.threads import NewThreads
 
 LAST_SECONDS = 0.05  # what a thread that works takes to come to an end
 PATIENCE_SECONDS = 150

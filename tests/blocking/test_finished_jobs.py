@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from copycat import blocking
-from tests.forked import run
+from tests.support.forked import run
 from tests.support.manual import blocks
 from tests.support.repository import ROOT
 

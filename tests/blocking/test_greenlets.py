@@ -16,7 +16,7 @@ import pytest
 
 from copycat import blocking
 from copycat.testing.processes import clean_environment, free_ports
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 pytestmark = [pytest.mark.process, pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")]
 

@@ -14,7 +14,7 @@ from copycat.blocking import DistributedGroup, DistributedLeaderElection, Distri
 from copycat.errors import NoLeaderError
 from copycat.io.transport import LocalTransport
 from tests.blocking.interrupts import interrupted, interrupted_at
-from tests.threads import NewThreads
+from tests.support.threads import NewThreads
 
 
 def hold(cc: blocking.Copycat) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from copycat.testing.processes import free_ports
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
-from tests.forked import Popen
+from tests.support.forked import Popen
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long]

@@ -10,7 +10,7 @@ import pytest
 
 from copycat_trials.chaos.servers import ClockError, build_clock_library, set_clock_shift
 from copycat_trials.chaos.servers import clock_environment as environment
-from tests.cli.support import first_line
+from tests.support.command_line import first_line
 
 PROGRAM = """
 import sys, time, datetime

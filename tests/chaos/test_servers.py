@@ -13,7 +13,7 @@ from copycat.raft.server.storage.disk import EXIT_STATUS
 from copycat_trials.chaos.servers import ChaosServers
 
 
-class Doomed(ChaosServers):
+class StdinBoundServers(ChaosServers):
     """A server that ends when its stdin does."""
 
     status = EXIT_STATUS
@@ -30,15 +30,15 @@ class Doomed(ChaosServers):
 
 
 @pytest.fixture
-def servers(tmp_path: Path) -> Doomed:
-    servers = Doomed(tmp_path, 1, 0, random=Random(1))
+def servers(tmp_path: Path) -> StdinBoundServers:
+    servers = StdinBoundServers(tmp_path, 1, 0, random=Random(1))
     servers.start()
     return servers
 
 
 @pytest.mark.parametrize("status", [EXIT_STATUS, 1])
 def test_member_exit_during_a_disk_fault_is_expected(tmp_path: Path, status: int) -> None:
-    servers = Doomed(tmp_path, 1, 0, random=Random(1))
+    servers = StdinBoundServers(tmp_path, 1, 0, random=Random(1))
     servers.status = status
     servers.start()
     servers.allow_exit_from_disk_fault("a")
@@ -47,7 +47,7 @@ def test_member_exit_during_a_disk_fault_is_expected(tmp_path: Path, status: int
     assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
-def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doomed) -> None:
+def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: StdinBoundServers) -> None:
     servers.allow_exit_from_disk_fault("a")
     servers.allow_exit_from_disk_fault("a", is_over=True)
     servers.end()
@@ -55,7 +55,7 @@ def test_delayed_member_exit_after_a_disk_fault_is_still_expected(servers: Doome
     assert (servers.reap_exited(), servers.unexpected_exits, servers.disk_fault_exit_count) == (["a"], [], 1)
 
 
-def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: Doomed) -> None:
+def test_exit_of_a_restarted_member_is_reported_with_its_last_output(servers: StdinBoundServers) -> None:
     servers.allow_exit_from_disk_fault("a")
     servers.allow_exit_from_disk_fault("a", is_over=True)
     servers.take_down(["a"])

@@ -19,7 +19,7 @@ from tools.soak.run import Report, Soak
 from copycat.access import Right
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
-from tests import forked
+from tests.support import forked
 
 HOUR = Plan(seconds=3600, scale=1, seed=1)
 TINY = Plan(seconds=2, scale=0.002, seed=1)

@@ -13,7 +13,7 @@ HOUR = 3600.0
 MORNING = 1_766_210_400  # 2025-12-20 06:00:00 UTC
 
 
-class Wall:
+class WallClock:
     """A clock on the wall that goes with the loop."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class Host:
 
     def __init__(self, directory: Path, *, keep: int = 3) -> None:
         self.directory = directory
-        self.wall = Wall()
+        self.wall = WallClock()
         self.notes: list[BackupStatus] = []
         self.is_reachable = True
         self.schedule = BackupSchedule(

@@ -20,9 +20,9 @@ from copycat.errors import AuthenticationError, LostError, PermissionDeniedError
 from copycat.io.transport.transport import Role
 from copycat.testing.processes import free_ports
 from copycat.web import Console
-from tests.certificates import Certificates, serial_of
-from tests.cli.support import finish, first_line, start
 from tests.platforms import WINDOWS
+from tests.support.certificates import Certificates, serial_of
+from tests.support.command_line import finish, first_line, start
 from tests.web.support import ask
 
 Run = Callable[..., Awaitable[tuple[int, str]]]

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
-from tests.cli.support import copycat, finish, first_line, one_member, start
+from tests.support.command_line import copycat, finish, first_line, one_member, start
 
 pytestmark = pytest.mark.process
 

@@ -12,7 +12,7 @@ from copycat.errors import NoLeaderError
 from copycat.io.storage.snapshot_file import SnapshotEncoder, SnapshotHeader
 from copycat.testing.processes import free_ports
 from tests.cli.backup_host import HOUR, MORNING, Host, nothing
-from tests.cli.support import finish, start
+from tests.support.command_line import finish, start
 
 
 def content(cluster, size):

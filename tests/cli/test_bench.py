@@ -14,7 +14,7 @@ from copycat.cli.measuring import (
     server_cpu_per_operation,
     summarize_latencies,
 )
-from tests.cli.support import copycat
+from tests.support.command_line import copycat
 
 
 def test_default_cases_cover_sequential_and_pipelined_operations() -> None:

@@ -8,7 +8,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from copycat.cli.main import main
-from tests.cli.support import copycat, finish, first_line, one_member, start
+from tests.support.command_line import copycat, finish, first_line, one_member, start
 
 pytestmark = pytest.mark.process
 

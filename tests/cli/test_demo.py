@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.support import copycat, finish, servers_in, start
+from tests.support.command_line import copycat, finish, servers_in, start
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

@@ -6,7 +6,7 @@ import copycat
 from copycat.cli.shared_directory import open_shared_directory
 from copycat.collections import DistributedMap
 from copycat.io.transport import TcpTransport
-from tests.downtime import pretend_downtime
+from tests.support.downtime import pretend_downtime
 
 
 @pytest.mark.slow

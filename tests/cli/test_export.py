@@ -15,8 +15,8 @@ import copycat
 from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.portable import export_state
-from tests import forked
-from tests.cli.support import COPYCAT, finish, first_line, one_member, start
+from tests.support import forked
+from tests.support.command_line import COPYCAT, finish, first_line, one_member, start
 from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.process

@@ -14,7 +14,7 @@ import pytest
 import copycat.blocking
 from copycat.blocking import DistributedMap
 from copycat.cli import files
-from tests import forked
+from tests.support import forked
 
 pytestmark = pytest.mark.process
 

@@ -10,8 +10,8 @@ import pytest
 
 import copycat
 from copycat.cli.main import NAMES, load, main
-from tests.cli.support import copycat as run_copycat
-from tests.cli.support import one_member
+from tests.support.command_line import copycat as run_copycat
+from tests.support.command_line import one_member
 
 
 @pytest.fixture(autouse=True)

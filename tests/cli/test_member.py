@@ -8,8 +8,8 @@ import pytest
 
 from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.raft.inquiry import summary
-from tests.cli.support import copycat
-from tests.process.support import running
+from tests.support.command_line import copycat
+from tests.support.process_cluster import running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -16,8 +16,8 @@ import pytest
 from copycat.cli import output
 from copycat.cli.output import BackgroundWriter
 from copycat.raft.server.storage.disk import EXIT_STATUS
-from tests import forked
-from tests.cli.support import COPYCAT, copycat, finish, one_member
+from tests.support import forked
+from tests.support.command_line import COPYCAT, copycat, finish, one_member
 
 PRELUDE = """
 import logging, os, sys, time, warnings

@@ -10,7 +10,7 @@ from copycat.cli.main import main
 from copycat.collections import DistributedMap
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.replica import CopycatReplica
-from tests.cli.support import copycat, one_member
+from tests.support.command_line import copycat, one_member
 
 Numbers = DistributedMap[int, int]
 

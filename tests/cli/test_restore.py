@@ -28,8 +28,8 @@ from copycat.raft.protocol.operations import PersistenceMode
 from copycat.replica import CopycatReplica
 from copycat.resource.resource import Resource
 from copycat.testing.processes import free_ports
-from tests.cli.support import one_member
-from tests.resource.machines import Counter
+from tests.support.command_line import one_member
+from tests.support.machines import Counter
 
 Users = DistributedMap[str, int]
 
@@ -162,7 +162,7 @@ async def test_restoring_custom_resources_requires_the_resources_flag(
     assert main(arguments) == 1
     assert "--resources module:Class" in capsys.readouterr().err
     assert not (tmp_path / "a").exists()
-    assert main([*arguments, "--resources", "tests.resource.machines:Counter"]) == 0
+    assert main([*arguments, "--resources", "tests.support.machines:Counter"]) == 0
 
 
 @pytest.mark.slow
@@ -239,9 +239,9 @@ async def test_restore_does_not_overwrite_a_directory_restored_from_another_back
     await backed_up(tmp_path / "monday")
     await backed_up(tmp_path / "tuesday", resource=Counter)
     arguments = ["--members", three(), "--data", str(tmp_path / "a"), "--id", "a"]
-    own = ["--resources", "tests.resource.machines:Counter"]
+    own = ["--resources", "tests.support.machines:Counter"]
     assert main(["restore", str(tmp_path / "monday"), *arguments, *own]) == 0
-    assert f"--data {tmp_path / 'a'} --resources tests.resource.machines:Counter" in capsys.readouterr().out
+    assert f"--data {tmp_path / 'a'} --resources tests.support.machines:Counter" in capsys.readouterr().out
     assert main(["restore", str(tmp_path / "tuesday"), *arguments, *own]) == 1
     assert "is not empty" in capsys.readouterr().err
 
@@ -274,7 +274,7 @@ async def test_restore_check_requires_the_custom_resource_classes(
 
     assert await asyncio.to_thread(main, ["restore", str(path), "--check"]) == 1
     assert "--resources" in capfd.readouterr().err
-    own = ["--resources", "tests.resource.machines:Counter"]
+    own = ["--resources", "tests.support.machines:Counter"]
     assert await asyncio.to_thread(main, ["restore", str(path), "--check", *own]) == 0
     assert "resources 4, entries " in capfd.readouterr().out
 

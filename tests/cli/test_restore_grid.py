@@ -161,7 +161,7 @@ class Program:
                 return await call("get", 0)
 
         if self.is_script and __name__ != "__main__":
-            from tests import forked  # the script cannot import this package
+            from tests.support import forked  # the script cannot import this package
 
             name = next(name for name, each in PROGRAMS.items() if each is self)
             script = [sys.executable, __file__, name, self.members, root]

@@ -29,7 +29,7 @@ from copycat_trials.nemesis import Action
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, Report, Settings, run_seed
 from copycat_trials.seeds.script import Script, parse
 from copycat_trials.workload.ledger import LedgerMachine
-from tests.cli.support import copycat, finish, start
+from tests.support.command_line import copycat, finish, start
 from tests.support.waiting import block_until
 
 

@@ -21,7 +21,7 @@ from copycat.raft import inquiry
 from copycat.raft.inquiry import fetch_cluster_status, summary
 from copycat.raft.protocol.members import Member, parse_members
 from copycat.testing.loop import VirtualLoop
-from tests.cli.support import one_member
+from tests.support.command_line import one_member
 
 
 def answer(id: str, *, term: int, leader: str | None, role: str = "follower", why: str | None = None) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import pytest
 
 from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
-from tests.cli.support import one_member
+from tests.support.command_line import one_member
 
 ADVICE = re.compile(r"(Check the addresses, or r|R)un: copycat status .*")
 

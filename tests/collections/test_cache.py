@@ -26,7 +26,7 @@ from copycat.errors import (
 )
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.testing.state_dump import dump
-from tests.resource.harness import Replicas, connect, expiring
+from tests.support.replicas import Replicas, connect, expiring
 from tests.support.waiting import turns
 
 COST = ENTRY_OVERHEAD_BYTES + 3  # of a key of one letter and a small number

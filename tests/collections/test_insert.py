@@ -9,8 +9,8 @@ from copycat import PersistenceMode
 from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import LockLostError, Outcome
-from tests.coordination.support import handles
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import handles
+from tests.support.replicas import Replicas, connect
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from copycat.coordination import DistributedLock
 from copycat.errors import ApplicationError, ConfigurationError, NotYetSupportedError, Outcome
 from copycat.raft.protocol.levels import Level, cap_levels
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
 KINDS = DistributedMap, DistributedAtomicValue, DistributedCache, DistributedSet, DistributedCounter, DistributedLock

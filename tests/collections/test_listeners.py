@@ -12,8 +12,8 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.errors import ClosedError, UnknownResourceError
 from copycat.resource import Resource
 from copycat.testing.state_dump import dump
-from tests.coordination.support import PATH, client, handles, listening, machine
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles, listening, machine
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 KEY = "the key"
@@ -105,7 +105,7 @@ async def programs(replicas: Replicas, kind: Kind) -> list[Any]:
     return await handles(replicas, kind.resource, 2)
 
 
-class Ear:
+class EventRecorder:
     """A callback that remembers the numbers it hears."""
 
     def __init__(self, kind: Kind) -> None:
@@ -136,7 +136,7 @@ def assert_nobody_listens(replicas: Replicas, *programs: Any) -> None:
 
 @pytest.mark.long
 async def test_listener_receives_each_later_event_once_and_in_order(programs: list[Any], kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     await kind.cause(programs[1], 0)
     await kind.listen(programs[0], ear)
     for number in (1, 2, 3):
@@ -148,7 +148,7 @@ async def test_listener_receives_each_later_event_once_and_in_order(programs: li
 
 @pytest.mark.long
 async def test_listeners_on_different_clients_receive_same_events(programs: list[Any], kind: Kind) -> None:
-    ears = [Ear(kind) for _ in programs]
+    ears = [EventRecorder(kind) for _ in programs]
     for handle, ear in zip(programs, ears, strict=True):
         await kind.listen(handle, ear)
     for number in range(5):
@@ -162,7 +162,7 @@ async def test_listeners_on_different_clients_receive_same_events(programs: list
 async def test_first_listener_registers_and_closing_last_listener_deregisters(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
-    handle, ears = programs[0], [Ear(kind) for _ in range(3)]
+    handle, ears = programs[0], [EventRecorder(kind) for _ in range(3)]
     before = len(client(handle).calls)
     listeners = [await kind.listen(handle, ear) for ear in ears]
     assert len(client(handle).calls) == before + 1
@@ -185,7 +185,7 @@ async def test_first_listener_registers_and_closing_last_listener_deregisters(
 
 @pytest.mark.long
 async def test_re_added_listener_receives_only_new_events(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     (await kind.listen(programs[0], ear)).close()
     await kind.cause(programs[1], 1)
     with await kind.listen(programs[0], ear):
@@ -199,7 +199,7 @@ async def test_re_added_listener_receives_only_new_events(programs: list[Any], r
 async def test_two_handles_of_one_client_have_independent_listeners(replicas: Replicas, kind: Kind) -> None:
     cc = await connect(replicas)
     first, second = [await cc.create(PATH, kind.resource) for _ in range(2)]
-    ears = Ear(kind), Ear(kind)
+    ears = EventRecorder(kind), EventRecorder(kind)
     listeners = [await kind.listen(handle, ear) for handle, ear in zip((first, second), ears, strict=True)]
     await kind.cause(first, 1)
     listeners[0].close()
@@ -219,7 +219,7 @@ async def test_listener_exception_does_not_affect_other_listeners(
     def broken(event: Any) -> None:
         raise RuntimeError("of the listener")
 
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     await kind.listen(programs[0], broken)
     await kind.listen(programs[0], ear)
     await kind.cause(programs[1], 1)
@@ -231,7 +231,7 @@ async def test_listener_exception_does_not_affect_other_listeners(
 
 @pytest.mark.long
 async def test_a_listener_may_close_itself(programs: list[Any], replicas: Replicas, kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
 
     def once(event: Any) -> None:
         ear(event)
@@ -247,7 +247,7 @@ async def test_a_listener_may_close_itself(programs: list[Any], replicas: Replic
 
 
 async def test_a_listener_may_await_operations_of_its_own_handle(programs: list[Any], kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
 
     async def ask(event: Any) -> None:
         await (programs[0].get() if "changed" in kind.name else programs[0].size())
@@ -297,7 +297,7 @@ async def test_non_callable_listener_is_rejected_before_sending(
 async def test_session_loss_calls_on_gap_and_listener_resumes(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     await kind.listen(programs[0], ear, on_gap=ear.gap)
     await kind.cause(programs[1], 1)
     client(programs[0]).expire()
@@ -309,7 +309,7 @@ async def test_session_loss_calls_on_gap_and_listener_resumes(
 
 
 async def test_listener_added_during_session_loss_receives_events(programs: list[Any], kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     adding = kind.listen(programs[0], ear)
     client(programs[0]).expire()
     await adding
@@ -330,7 +330,7 @@ async def test_gap_is_logged_if_listener_has_no_on_gap_callback(
 
 
 async def test_on_gap_is_not_called_if_session_survives_disconnection(programs: list[Any], kind: Kind) -> None:
-    ear = Ear(kind)
+    ear = EventRecorder(kind)
     await kind.listen(programs[0], ear, on_gap=ear.gap)
     client(programs[0]).lose()
     await kind.cause(programs[1], 1)
@@ -401,7 +401,7 @@ async def test_running_callback_of_closed_listener_is_cancelled_when_handle_clos
 async def test_listener_added_via_with_timeout_belongs_to_original_handle(
     programs: list[Any], replicas: Replicas, kind: Kind
 ) -> None:
-    twin, ear = programs[0].with_timeout(3), Ear(kind)
+    twin, ear = programs[0].with_timeout(3), EventRecorder(kind)
     first, second = await kind.listen(twin, ear), await kind.listen(programs[0], ear)
     await kind.cause(programs[1], 1)
     await turns()

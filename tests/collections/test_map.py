@@ -20,7 +20,7 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, PersistenceMode
 from copycat.testing import local_client
-from tests.resource.harness import LocalClient, Replicas, connect, expiring
+from tests.support.replicas import LocalClient, Replicas, connect, expiring
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
 

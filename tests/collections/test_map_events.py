@@ -10,8 +10,8 @@ from copycat.collections.map_machine import LISTEN, UNLISTEN
 from copycat.errors import ApplicationError
 from copycat.handle import Copycat
 from copycat.resource import PersistenceMode
-from tests.coordination.support import PATH, client, handles, machine
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles, machine
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 EPHEMERAL = PersistenceMode.EPHEMERAL

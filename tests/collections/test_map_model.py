@@ -17,7 +17,7 @@ from copycat.io.serializer import encode_key
 from copycat.resource import PersistenceMode
 from copycat.testing import local_client
 from copycat.testing.state_dump import dump
-from tests.resource.harness import Replica, Replicas, connect, expiring
+from tests.support.replicas import Replica, Replicas, connect, expiring
 from tests.support.waiting import turns
 
 WRITERS = 2

@@ -9,8 +9,8 @@ from copycat.collections import DistributedMap, MapChange
 from copycat.errors import ApplicationError, ConfigurationError, NotYetSupportedError, SerializationError
 from copycat.resource.state import NUMBER_MAX
 from copycat.testing.state_dump import dump
-from tests.coordination.support import client
-from tests.resource.harness import Replicas, connect, expiring
+from tests.support.claims import client
+from tests.support.replicas import Replicas, connect, expiring
 
 
 @pytest.fixture

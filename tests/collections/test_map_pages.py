@@ -18,8 +18,8 @@ from copycat.io.keys import key_sort_order
 from copycat.io.serializer import Serializer, encode_key, encode_value
 from copycat.resource import ConsistencyLevel
 from copycat.testing import LocalClient, StateMachineHarness, local_client
-from tests.coordination.support import machine
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import machine
+from tests.support.replicas import Replicas, connect
 
 KEYS: list[Any] = ["", "a", "ab", "abc", "b", "ä", b"", b"a", b"ab", 0, 1, 255, -1, True, ("a",), ("a", 1), "zz"]
 

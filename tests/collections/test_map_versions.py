@@ -11,7 +11,7 @@ from copycat.errors import ConfigurationError, ConflictError, SerializationError
 from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, Entry, PersistenceMode
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
 

@@ -20,8 +20,8 @@ from copycat.errors import (
 )
 from copycat.resource import event_stream as watch
 from copycat.resource import state as history
-from tests.coordination.support import client, handles, machine
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles, machine
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns, wait_until
 
 

@@ -13,7 +13,7 @@ from copycat.errors import ApplicationError, ConfigurationError, NotYetSupported
 from copycat.io.keys import key_sort_order
 from copycat.io.serializer import decode_key, encode_key, encode_value
 from copycat.testing import StateMachineHarness
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 NUMBERS = (-1000, -129, -128, -1, 0, 1, 127, 128, 255, 256, 70_000)
 

@@ -16,8 +16,8 @@ from copycat.collections.set import SetMachine
 from copycat.io.serializer import encode_key
 from copycat.resource import PersistenceMode
 from copycat.testing.state_dump import dump
-from tests.coordination.support import PATH, client, handles
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 WRITERS = 2

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from copycat.collections import DistributedMap, DistributedSet
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 
 @pytest.mark.parametrize(

@@ -21,8 +21,8 @@ from copycat.resource import PersistenceMode
 from copycat.resource import event_stream as watch
 from copycat.resource import state as history
 from copycat.testing.state_dump import dump
-from tests.coordination.support import PATH, client, handles, listening, machine
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles, listening, machine
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 DAY_SECONDS = 24 * 60 * 60

@@ -3,8 +3,8 @@
 import pytest
 
 from copycat.coordination import DistributedLeaderElection, DistributedLock
-from tests.coordination.support import handles
-from tests.resource.harness import Replicas
+from tests.support.claims import handles
+from tests.support.replicas import Replicas
 
 
 @pytest.fixture

@@ -31,9 +31,9 @@ from copycat.coordination import (
 from copycat.coordination.claims import LockRequester
 from copycat.coordination.wait_queue import ExclusiveLockMachine
 from copycat.errors import IndeterminateError, SessionError
-from tests.coordination.support import PATH, client, machine
 from tests.coordination.walk import Walk
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, machine
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import TURNS, turns
 
 WAYS = ["waiting", "gone on", "twice", "after closing", "after the session"]

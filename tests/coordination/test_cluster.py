@@ -16,7 +16,7 @@ from copycat.handle import Copycat
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.resource import Resource
-from tests.raft.server.cluster import Cluster
+from tests.support.loop_cluster import LoopCluster
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
@@ -26,7 +26,7 @@ SESSION_SECONDS = 1.5  # also on a machine that is busy
 PAIRS, ROUNDS = 10, 5
 
 
-async def handle(cluster: Cluster, name: str, path: str, kind: type[R], session_timeout: float = 60.0) -> R:
+async def handle(cluster: LoopCluster, name: str, path: str, kind: type[R], session_timeout: float = 60.0) -> R:
     """A handle in a program by that name."""
     client = cluster.new_client(name, session_timeout=session_timeout)
     return await (await Copycat(client).open()).create(path, kind)
@@ -38,7 +38,7 @@ def client(of: Resource) -> RaftClient:
     return session
 
 
-def cut(cluster: Cluster, *names: str) -> None:
+def cut(cluster: LoopCluster, *names: str) -> None:
     """Nothing gets from or to these programs."""
     cluster.network.separate(names, cluster.members)
 
@@ -74,7 +74,7 @@ async def hold_next(lock: DistributedLock, diary: list[str]) -> None:
 @pytest.mark.long
 @virtual
 async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         await cluster.elected()
         for round_number in range(ROUNDS):
             diaries: list[list[str]] = [[] for _ in range(PAIRS)]
@@ -99,7 +99,7 @@ async def test_partitioned_holder_stops_before_next_holder_is_granted_lock() -> 
 @pytest.mark.long
 @virtual
 async def test_lock_considered_lost_is_released_if_session_survives() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         holding = await handle(cluster, "holder", "lock", DistributedLock, SESSION_SECONDS)
         following = await handle(cluster, "next", "lock", DistributedLock)
         session = client(holding).session_id
@@ -122,7 +122,7 @@ async def test_lock_considered_lost_is_released_if_session_survives() -> None:
 
 @virtual
 async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "holder", "lock", DistributedLock)
         async with lock.hold() as held:
             assert (held.in_doubt, held.lost) == (False, False)
@@ -142,7 +142,7 @@ async def test_lock_of_partitioned_holder_is_in_doubt_but_not_yet_lost() -> None
 @pytest.mark.long
 @virtual
 async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() -> None:
-    async with Cluster(3, faulty=True, make=make_server) as cluster:
+    async with LoopCluster(3, faulty=True, make=make_server) as cluster:
         leader = await cluster.elected()
         lock = await handle(cluster, "one", "lock", DistributedLock)
         other = await handle(cluster, "two", "lock", DistributedLock)
@@ -175,7 +175,7 @@ async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() ->
 @virtual
 async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_links(seed: int) -> None:
     """Each holder reads the last number of a topic and publishes the next, so two holders would repeat a number."""
-    async with Cluster(3, faulty=True, make=make_server) as cluster:
+    async with LoopCluster(3, faulty=True, make=make_server) as cluster:
         numbers: list[int] = []
         register = await handle(cluster, "register", "numbers", DistributedTopic)
         await register.on_message(numbers.append)
@@ -217,7 +217,7 @@ async def test_lock_ensures_mutual_exclusion_under_leader_crashes_and_broken_lin
 @pytest.mark.long
 @virtual
 async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         first = await handle(cluster, "one", "election", DistributedLeaderElection)
         second = await handle(cluster, "two", "election", DistributedLeaderElection)
         epochs: list[int] = []
@@ -235,7 +235,7 @@ async def test_next_candidate_is_elected_when_leading_client_closes() -> None:
 @pytest.mark.long
 @virtual
 async def test_closing_client_fails_all_pending_waits_with_closed_error() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         other = await handle(cluster, "two", "lock", DistributedLock)
         topic = await handle(cluster, "two", "topic", DistributedTopic)
@@ -261,7 +261,7 @@ async def test_closing_client_fails_all_pending_waits_with_closed_error() -> Non
 @pytest.mark.long
 @virtual
 async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         strict = cluster.new_client("strict", session_timeout=SESSION_SECONDS, recovery=Recovery.CLOSE)
         cc = await Copycat(strict).open()
@@ -286,7 +286,7 @@ async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> N
 
 @pytest.mark.long
 async def test_call_from_wrong_thread_raises_thread_error_and_leaks_nothing() -> None:
-    async with Cluster(3, make=make_server) as cluster:
+    async with LoopCluster(3, make=make_server) as cluster:
         lock = await handle(cluster, "one", "lock", DistributedLock)
         election = await handle(cluster, "one", "election", DistributedLeaderElection)
         topic = await handle(cluster, "one", "topic", DistributedTopic)

@@ -16,7 +16,7 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.testing.simulator.loop import VirtualLoop
-from tests.coordination.support import (
+from tests.support.claims import (
     assert_nothing_is_left,
     call_first,
     client,
@@ -26,7 +26,7 @@ from tests.coordination.support import (
     stopped,
     waiting,
 )
-from tests.resource.harness import Replicas
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
 
@@ -40,7 +40,7 @@ def election(elections: list[DistributedLeaderElection]) -> DistributedLeaderEle
     return elections[0]
 
 
-class Ear:
+class EventRecorder:
     """What the listeners of an election heard."""
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class Ear:
 async def test_on_election_campaigns_and_calls_listener_when_elected(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
-    ears = [Ear() for _ in elections]
+    ears = [EventRecorder() for _ in elections]
     listeners = [
         await election.on_election(ear.elected, on_lost=ear.lost) for election, ear in zip(elections, ears, strict=True)
     ]
@@ -81,7 +81,7 @@ async def test_on_election_campaigns_and_calls_listener_when_elected(
 async def test_listeners_of_one_handle_share_a_single_candidacy(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
-    first, second = Ear(), Ear()
+    first, second = EventRecorder(), EventRecorder()
     one, two = await asyncio.gather(election.on_election(first.elected), election.on_election(second.elected))
     await turns()
     assert first.heard == second.heard
@@ -96,7 +96,7 @@ async def test_listeners_of_one_handle_share_a_single_candidacy(
 
 
 async def test_listener_added_while_leading_is_notified_of_current_term(election: DistributedLeaderElection) -> None:
-    first, second = Ear(), Ear()
+    first, second = EventRecorder(), EventRecorder()
     await election.on_election(first.elected)
     await turns()
     await election.on_election(second.elected)
@@ -109,7 +109,7 @@ async def test_listener_added_while_leading_is_notified_of_current_term(election
 async def test_listener_is_notified_of_loss_and_campaigns_again(
     election: DistributedLeaderElection, replicas: Replicas, loss: str
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     listener = await election.on_election(ear.elected, on_lost=ear.lost)
     await turns()
     getattr(client(election), loss)()
@@ -126,7 +126,7 @@ async def test_listener_is_notified_of_loss_and_campaigns_again(
 async def test_waiting_listener_campaigns_again_after_session_expiry(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     leading = await running(elections[0])
     await elections[1].on_election(ear.elected)
     client(elections[1]).expire()
@@ -141,7 +141,7 @@ async def test_waiting_listener_campaigns_again_after_session_expiry(
 async def test_listeners_added_during_session_loss_campaign_in_next_session(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
-    ears = Ear(), Ear()
+    ears = EventRecorder(), EventRecorder()
     standing = [election.on_election(ear.elected) for ear in ears]
     client(election).expire()
     listeners = await asyncio.gather(*standing)
@@ -158,7 +158,7 @@ async def test_listeners_added_during_session_loss_campaign_in_next_session(
 async def test_resign_calls_on_lost_and_campaigns_again(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     await elections[0].on_election(ear.elected, on_lost=ear.lost)
     leading = await running(elections[1])
     assert await elections[0].resign() is True
@@ -174,7 +174,7 @@ async def test_resign_calls_on_lost_and_campaigns_again(
 async def test_later_listeners_skip_election_event_if_first_listener_resigns(
     elections: list[DistributedLeaderElection],
 ) -> None:
-    second = Ear()
+    second = EventRecorder()
     leading = await running(elections[1])
     await elections[0].on_election(elections[0].resign)
     await elections[0].on_election(second.elected, on_lost=second.lost)
@@ -206,9 +206,9 @@ async def test_replacing_listeners_inside_on_lost_leaves_a_single_candidacy(
 
     def lost(epoch: int) -> None:
         listeners[0].close()
-        added.append(election.on_election(Ear().elected))
+        added.append(election.on_election(EventRecorder().elected))
 
-    listeners.append(await election.on_election(Ear().elected, on_lost=lost))
+    listeners.append(await election.on_election(EventRecorder().elected, on_lost=lost))
     await turns()
     client(election).lose()
     client(election).resume()
@@ -223,7 +223,7 @@ async def test_replacing_listeners_inside_on_lost_leaves_a_single_candidacy(
 async def test_term_lost_before_notification_is_not_reported_to_listeners(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     adding = election.on_election(ear.elected, on_lost=ear.lost)
     claim = election._candidacy._request
     assert claim is not None
@@ -262,7 +262,7 @@ async def test_async_listener_can_await_calls_on_its_election(election: Distribu
 async def test_listener_exception_does_not_affect_other_listeners(
     election: DistributedLeaderElection, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     await asyncio.gather(
         election.on_election(broken, on_lost=broken), election.on_election(ear.elected, on_lost=ear.lost)
     )
@@ -296,7 +296,7 @@ def test_leader_resigns_and_backs_off_when_its_listener_raises(
             begun.append(loop.time())
             return callback(epoch)
 
-        ear = Ear()
+        ear = EventRecorder()
         listener = await elections[0].on_election(elected, on_lost=ear.lost)
         other = await elections[1].on_election(ear.elected)
         await turns()
@@ -316,7 +316,7 @@ def test_leader_resigns_and_backs_off_when_its_listener_raises(
 
 
 async def test_adding_a_listener_ends_backoff_early(election: DistributedLeaderElection) -> None:
-    ear = Ear()
+    ear = EventRecorder()
     await election.on_election(broken)
     await turns()
     assert await election.epoch() == 0
@@ -329,7 +329,7 @@ async def test_adding_a_listener_ends_backoff_early(election: DistributedLeaderE
 async def test_listener_exception_from_old_term_does_not_end_new_term(
     election: DistributedLeaderElection,
 ) -> None:
-    ear = Ear()
+    ear = EventRecorder()
 
     async def fail_when_over(epoch: int) -> None:
         ear.elected(epoch)
@@ -392,7 +392,7 @@ async def test_listener_survives_closing_the_with_timeout_handle_that_added_it(
     election: DistributedLeaderElection, replicas: Replicas
 ) -> None:
     twin = election.with_timeout(1)
-    listener = await twin.on_election(Ear().elected)
+    listener = await twin.on_election(EventRecorder().elected)
     await turns()
     await twin.close()
     assert holder(replicas) is not None

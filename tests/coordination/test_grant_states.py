@@ -12,8 +12,8 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.coordination.claims import BODY_EXIT_GRACE_SECONDS, GrantState, LossCause
 from copycat.coordination.wait_queue import RELEASE
 from copycat.errors import LockLostError
-from tests.coordination.support import client, handles
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles
+from tests.support.replicas import Replicas
 from tests.support.virtual_time import virtual
 from tests.support.waiting import turns
 

@@ -23,8 +23,8 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.testing import SimulatedCluster, simulate
-from tests.coordination.support import PATH, client, handles
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 SHARDS = [f"shard-{number}" for number in range(100)]

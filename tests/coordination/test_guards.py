@@ -24,8 +24,8 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.resource import Guard
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
-from tests.resource.machines import BankAccount, Receipt
+from tests.support.machines import BankAccount, Receipt
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 

@@ -18,8 +18,8 @@ from copycat.errors import (
     NotHeldError,
     Outcome,
 )
-from tests.coordination.support import PATH, assert_nothing_is_left, client, handles, holder, waiting
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting
+from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import now, virtual
 from tests.support.waiting import turns
 

@@ -14,8 +14,8 @@ from copycat.errors import (
     NotHeldError,
     UnknownResourceError,
 )
-from tests.coordination.support import PATH, assert_nothing_is_left, client, handles, holder, waiting
-from tests.resource.harness import Replicas
+from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting
+from tests.support.replicas import Replicas
 from tests.support.virtual_time import virtual
 from tests.support.waiting import turns
 

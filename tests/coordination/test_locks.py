@@ -28,7 +28,7 @@ from copycat.errors import (
     UsageError,
 )
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 KINDS = (

@@ -16,8 +16,8 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.errors import LockTimeoutError, NoAnswerError, NoLeaderError
-from tests.coordination.support import client, for_ever, handles
-from tests.resource.harness import Replicas
+from tests.support.claims import client, for_ever, handles
+from tests.support.replicas import Replicas
 from tests.support.virtual_time import now, virtual
 from tests.support.waiting import turns
 
@@ -32,7 +32,7 @@ async def entered(scope: Any) -> None:
         pass
 
 
-DOORS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[..., Awaitable[Any]]]]] = {
+OPERATIONS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[..., Awaitable[Any]]]]] = {
     "lock": (DistributedLock, lambda x: x.hold(), lambda x, **t: x.lock(**t)),
     "hold": (DistributedLock, lambda x: x.hold(), lambda x, **t: entered(x.hold(**t))),
     "hold one of many": (DistributedLocks, lambda x: x.hold(7), lambda x, **t: entered(x.hold(7, **t))),
@@ -51,10 +51,10 @@ DOORS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[..., Awa
 
 
 @pytest.mark.parametrize("timeout", [0, 0.1, 5])
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("operation", OPERATIONS)
 @virtual
-async def test_timeout_from_contention_is_not_reported_as_outage(door: str, timeout: float) -> None:
-    kind, hold, wait = DOORS[door]
+async def test_timeout_from_contention_is_not_reported_as_outage(operation: str, timeout: float) -> None:
+    kind, hold, wait = OPERATIONS[operation]
     ours, theirs = await handles(Replicas(*KINDS), kind, 2)
     held = hold(theirs) if hold is not None else None
     if held is not None:
@@ -69,10 +69,10 @@ async def test_timeout_from_contention_is_not_reported_as_outage(door: str, time
 
 
 @pytest.mark.parametrize("timeout", [0, 0.1, 5])
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("operation", OPERATIONS)
 @virtual
-async def test_outage_raises_no_answer_error_within_timeout(door: str, timeout: float) -> None:
-    kind, _, wait = DOORS[door]
+async def test_outage_raises_no_answer_error_within_timeout(operation: str, timeout: float) -> None:
+    kind, _, wait = OPERATIONS[operation]
     (ours,) = await handles(Replicas(*KINDS), kind, 1)
     ours._submit_command = silence  # type: ignore[method-assign]  # no answer comes
     client(ours).suspend()

@@ -20,8 +20,8 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.errors import LockTimeoutError
-from tests.coordination.support import handles
-from tests.resource.harness import Replicas
+from tests.support.claims import handles
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
 # -- ways to receive a result ------------------------------------------------------------------------------------------

@@ -10,8 +10,8 @@ from copycat.coordination import DistributedReadWriteLock, DistributedSemaphore
 from copycat.coordination.semaphore import LIMIT_MAX
 from copycat.errors import ConfigurationError, LockLostError, LockTimeoutError, UnknownResourceError
 from copycat.resource import Resource
-from tests.coordination.support import PATH, client, handles, machine
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles, machine
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 

@@ -15,8 +15,8 @@ from copycat.errors import (
     TooLargeError,
     UnknownResourceError,
 )
-from tests.coordination.support import PATH, client, handles, listening
-from tests.resource.harness import Replicas, connect
+from tests.support.claims import PATH, client, handles, listening
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 

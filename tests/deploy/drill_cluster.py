@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status
-from tests import forked
 from tests.deploy.drill import PAGE
-from tests.process.support import ProcessCluster
+from tests.support import forked
+from tests.support.process_cluster import ProcessCluster
 
 SERVER = """\
 import sys
@@ -23,7 +23,7 @@ sys.exit(main())
 """
 
 
-class Scene(ProcessCluster):
+class DrillCluster(ProcessCluster):
     """Three servers with their data in data/a, data/b and data/c, and somebody who types commands beside them."""
 
     def __init__(self, home: Path, options: Sequence[str] = ()) -> None:

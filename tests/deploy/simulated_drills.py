@@ -16,7 +16,7 @@ from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import status_of
 from copycat_trials.seeds.schedules.alone import StaleReadClient
 from tests.deploy.drill import Runbook
-from tests.raft.server.access import lose_the_last_right_at_etcd
+from tests.raft.server.requests.access import lose_the_last_right_at_etcd
 
 MIB = 1 << 20
 DRILLS: dict[str, Callable[[SimulatedCluster, Runbook], Awaitable[None]]] = {}

@@ -17,8 +17,8 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem
 from copycat.errors import OverloadedError
 from tests.deploy.drill import Runbook
-from tests.deploy.drill_cluster import Scene
-from tests.process.support import client_of, started
+from tests.deploy.drill_cluster import DrillCluster
+from tests.support.process_cluster import client_of, started
 
 pytest.importorskip("celery")
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.nightly]
@@ -71,7 +71,7 @@ else:
 """
 
 
-class SmallDisks(Scene):
+class SmallDisks(DrillCluster):
     """Three servers whose free space is a chosen size minus the size of their files."""
 
     def __init__(self, home: Path, reserve: int = 32, **mebibytes: int) -> None:
@@ -103,7 +103,7 @@ class SmallDisks(Scene):
 
 @asynccontextmanager
 async def backlog(
-    scene: Scene, problem: str, block_jobs: Callable[[], Awaitable[None]] | None = None
+    scene: DrillCluster, problem: str, block_jobs: Callable[[], Awaitable[None]] | None = None
 ) -> AsyncIterator[Copycat]:
     """Cause `problem` beside a Celery worker and a `queue.run`. After the block, all accepted work must finish.
 
@@ -171,12 +171,12 @@ def is_over(statuses: dict[str, Any], problem: str) -> bool:
     return all(each["name"] != problem or each.get("seems_over") for each in problems)
 
 
-async def type_all(scene: Scene, step: str) -> str:
+async def type_all(scene: DrillCluster, step: str) -> str:
     """Run each command of a step, and return their output."""
     return "".join([await scene.type(command.split()) for command in re.findall(r"(?:`|&& )copycat ([^`&]+)", step)])
 
 
-async def restart_each(scene: Scene, *options: str) -> None:
+async def restart_each(scene: DrillCluster, *options: str) -> None:
     leader = await scene.leader()
     for name in sorted(scene.members, key=lambda name: name == leader):
         scene.own[name] = [*options]
@@ -185,14 +185,14 @@ async def restart_each(scene: Scene, *options: str) -> None:
         await scene.type(["status", "--wait", "60"])
 
 
-async def add_spare_data(scene: Scene, mebibytes: int) -> None:
+async def add_spare_data(scene: DrillCluster, mebibytes: int) -> None:
     async with client_of(scene) as client:
         adverts = await client.create("adverts", DistributedQueue[bytes])
         for _ in range(2 * mebibytes):
             await adverts.put(os.urandom(MIB // 2))
 
 
-async def force_snapshots(scene: Scene, step: str) -> None:
+async def force_snapshots(scene: DrillCluster, step: str) -> None:
     """Run the commands of the last step of `low_space` for each member."""
     for name in scene.members:
         commands = step.replace("transfer a", f"transfer {name}")
@@ -202,7 +202,7 @@ async def force_snapshots(scene: Scene, step: str) -> None:
 
 async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
     runbook = Runbook("low_memory")
-    async with started(Scene(tmp_path, ["--memory-limit", "80"])) as scene, backlog(scene, "low_memory"):
+    async with started(DrillCluster(tmp_path, ["--memory-limit", "80"])) as scene, backlog(scene, "low_memory"):
         runbook.follow("with a larger `--memory-limit`, in MiB, one after another")
         await restart_each(scene, "--memory-limit", "300")
         assert "'orders/mail'" in await type_all(scene, runbook.follow("see what has grown"))
@@ -212,7 +212,7 @@ async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
 
 async def test_over_quota_lets_a_backlog_drain_and_keeps_both_limits(tmp_path: Path) -> None:
     runbook = Runbook("over_quota")
-    async with started(Scene(tmp_path)) as scene:
+    async with started(DrillCluster(tmp_path)) as scene:
         await scene.type(["quota", "set", "--path", "orders", "--entries", "60", "--bytes", "64000000"])
         async with backlog(scene, "over_quota"):
             before = await type_all(scene, runbook.follow("who uses how much"))

@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 from copycat.testing.processes import clean_environment, free_ports
-from tests import forked
-from tests.cli.support import copycat, finish
 from tests.deploy.manifests import DEPLOY, Image, answers, of_kubernetes, stateful_set
+from tests.support import forked
+from tests.support.command_line import copycat, finish
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]

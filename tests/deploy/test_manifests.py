@@ -24,9 +24,7 @@ from copycat.raft.inquiry import summary
 from copycat.raft.protocol.members import Member
 from copycat.raft.server.storage.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
-from tests import forked
-from tests.cli.server_support import listen
-from tests.cli.support import COPYCAT, copycat, finish
+from tests.cli.server.support import listen
 from tests.deploy.manifests import (
     DEPLOY,
     Image,
@@ -38,8 +36,10 @@ from tests.deploy.manifests import (
     stateful_set,
     unit,
 )
-from tests.issuers import Issued
-from tests.process.support import running
+from tests.support import forked
+from tests.support.command_line import COPYCAT, copycat, finish
+from tests.support.issuers import Issued
+from tests.support.process_cluster import running
 from tests.support.waiting import block_until
 
 OWN_VARIABLES = {"COPYCAT_CONFIG", *(setting.variable("COPYCAT_") for setting in SETTINGS)}

@@ -13,7 +13,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import OverloadedError
 from copycat.shared.keeping import KeeperSpawner
 from tests.deploy.drill import Runbook
-from tests.process.shared_support import end_of, keeper_of
+from tests.process.shared.support import end_of, keeper_of
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long]
 

@@ -15,7 +15,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
 from copycat.testing.processes import LOOPBACK, free_ports
-from tests.process.support import ProcessCluster
+from tests.support.process_cluster import ProcessCluster
 
 
 class EtcdCluster(ProcessCluster):

@@ -20,7 +20,7 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
-from tests import forked
+from tests.support import forked
 from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs" / "how-to" / "run-postgresql-with-patroni.md"

@@ -25,7 +25,7 @@ from tests.etcd.client_suites import NodeSuite, failed_in_python, python_suite
 from tests.etcd.cluster import EtcdCluster, health, post
 from tests.etcd.patroni_page import MEMBERS, Hosts, missing
 from tests.etcd.peer import Etcd
-from tests.process.support import started
+from tests.support.process_cluster import started
 from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]

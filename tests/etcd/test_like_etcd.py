@@ -13,7 +13,7 @@ from copycat.etcd.messages import EtcdError, RequestOp, ResponseOp, TxnResponse
 from copycat.etcd.store import EtcdStore
 from tests.etcd.peer import Etcd, Refused
 from tests.etcd.requests import LEASE, NO_LEASE, Requests
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

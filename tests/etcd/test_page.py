@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.processes import free_ports
-from tests.cli.support import finish
 from tests.etcd.caller import text
 from tests.etcd.cluster import post
+from tests.support.command_line import finish
 from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs" / "resources" / "etcd.md"

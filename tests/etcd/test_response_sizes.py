@@ -4,6 +4,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from tools.release.released import HERE
 
 from copycat.etcd import machine, responses
 from copycat.etcd.messages import (
@@ -18,7 +19,6 @@ from copycat.etcd.messages import (
 )
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import decode_results
-from tests.releases.released import HERE
 from tests.resource.large_results import Member
 
 KEYS = 150

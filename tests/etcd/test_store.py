@@ -26,8 +26,8 @@ from copycat.etcd.messages import (
 from copycat.etcd.store import EtcdStore
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.resource import state as history
-from tests.coordination.support import client, handles
-from tests.resource.harness import Replicas
+from tests.support.claims import client, handles
+from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
 ALL = UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END

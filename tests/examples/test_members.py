@@ -12,8 +12,8 @@ import pytest
 
 from copycat import blocking
 from copycat.testing.processes import clean_environment, free_ports
-from tests.certificates import Certificates
 from tests.examples.production import eventually, request
+from tests.support.certificates import Certificates
 from tests.support.manual import EXAMPLES_TEXT
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.nightly, pytest.mark.timeout(900)]

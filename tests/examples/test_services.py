@@ -22,7 +22,7 @@ from copycat.raft.server.server import RaftServer
 from copycat.testing.processes import free_ports
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.releases import Release
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 FIRST = flags.Flags, jobs.Jobs, ledger.Ledger
 SECOND = new_flags.Flags, new_jobs.Jobs, new_ledger.Ledger

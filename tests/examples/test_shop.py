@@ -10,7 +10,7 @@ from tools.endurance.shop import EXAMPLES, CampaignFigures, LogLine, compute_fig
 
 from copycat import blocking, function_cache
 from copycat.util.fail_fast import FailFast
-from tests.locations import close_plugin_locations
+from tests.support.locations import close_plugin_locations
 
 
 def test_example_has_at_most_a_hundred_lines() -> None:

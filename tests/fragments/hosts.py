@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from copycat.testing.processes import clean_environment
-from tests.cli.support import copycat
-from tests.process.support import ProcessCluster
+from tests.support.command_line import copycat
+from tests.support.process_cluster import ProcessCluster
 
 PROGRAMS = Path(sys.executable).parent
 PAGE_ADDRESS = re.compile(r"\b10\.0\.0\.(\d):5001")

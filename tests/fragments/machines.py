@@ -467,7 +467,7 @@ BANK_INVARIANT = "each deposit counts once, and no balance is below zero"
 LEDGER_INVARIANT = "each transfer counts once, no money is lost, and no customer is overdrawn"
 FLAGS_INVARIANT = "a follower gets each state of a flag once, in order"
 JOBS_INVARIANT = "each job is done, by one worker at a time; only an interrupted job is repeated"
-OUTPUT_OF_PYTEST = "It shows the output of pytest, which tests/test_docs.py compares with a real run."
+OUTPUT_OF_PYTEST = "It shows the output of pytest, which tests/project/test_docs.py compares with a real run."
 
 ROWS = [
     Simulated(BANK, BANK_INVARIANT, deposits_add_up, own("Bank")),
@@ -496,7 +496,7 @@ ROWS = [
         "state-machine-examples#ledger-on-sqlite/2",
         "it turns the first release into the second, and no transfer is lost in the upgrade",
         (
-            "tests/test_docs.py::test_upgrade_diffs_in_docs_match_example_releases",
+            "tests/project/test_docs.py::test_upgrade_diffs_in_docs_match_example_releases",
             "tests/examples/test_services.py::test_example_services_survive_rolling_upgrade_in_simulation",
         ),
     ),

@@ -79,7 +79,7 @@ def backups():
         Tested(
             f"{page}#resources-of-your-own/1",
             "the program continues with the next ticket",
-            ("tests/test_docs.py::test_readme_programs_run_twice_and_continue_after_documented_restore",),
+            ("tests/project/test_docs.py::test_readme_programs_run_twice_and_continue_after_documented_restore",),
         ),
         NoInvariant(f"{page}#end-scheduled-backups/1", "it removes one value, whose only writer has been stopped"),
         Tested(f"{page}#when-too-few-members-are-left/1", "it saves the data, and warns of a loss", (MAJORITY_LOST,)),
@@ -179,7 +179,7 @@ ROWS = [
         "change-members#grow-from-one-to-three/1",
         "the new members have the first member's data",
         (
-            "tests/test_docs.py::test_documented_example_keeps_data_when_growing_to_three_replicas",
+            "tests/project/test_docs.py::test_documented_example_keeps_data_when_growing_to_three_replicas",
             "tests/operations/test_incidents.py::test_growth_from_one_host_to_three_by_rolling_restarts",
         ),
     ),

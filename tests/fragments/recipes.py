@@ -299,7 +299,9 @@ while True:
 ROWS = [
     SameAs("tutorial#1-one-of-us-works/1", "examples/one_of_us.py"),
     NoInvariant("tutorial#1-one-of-us-works/2", "the output of the program before it"),
-    NoInvariant("tutorial#2-five-minutes-at-the-prompt/1", "one user's transcript, which tests/test_docs.py compares"),
+    NoInvariant(
+        "tutorial#2-five-minutes-at-the-prompt/1", "one user's transcript, which tests/project/test_docs.py compares"
+    ),
     NoInvariant("tutorial#2-five-minutes-at-the-prompt/2", "the end of that transcript"),
     Simulated("tutorial#3-a-program/1", "no number is given twice", distinct_numbers),
     Simulated(
@@ -310,7 +312,9 @@ ROWS = [
     ),
     NoInvariant("tutorial#4-three-hosts/1", "the arguments of `open`, with an empty body"),
     NoInvariant("tutorial#4-three-hosts/2", "starts examples/workers.py, which has a row"),
-    NoInvariant("tutorial#5-servers-and-clients-elsewhere/1", "starts servers; tests/test_docs.py parses the commands"),
+    NoInvariant(
+        "tutorial#5-servers-and-clients-elsewhere/1", "starts servers; tests/project/test_docs.py parses the commands"
+    ),
     NoInvariant("tutorial#5-servers-and-clients-elsewhere/2", "opens a client and a map, and neither reads nor writes"),
     Simulated("tutorial#6-when-something-is-wrong/1", "the printed outcome is true", single_writes(reported_outcome)),
     NoInvariant("recipes/1", "the imports of the recipes"),

@@ -13,7 +13,9 @@ ROWS = [
     Tested(
         "secure-a-cluster/1",
         "the files admit their holders, and nobody else",
-        ("tests/process/test_secure_page.py::test_documented_tls_commands_produce_working_and_revocable_certificates",),
+        (
+            "tests/process/pages/test_secure_page.py::test_documented_tls_commands_produce_working_and_revocable_certificates",
+        ),
     ),
     Tested("secure-a-cluster#for-other-programs/1", "a client that checks host names connects after a renewal", CURL),
     Tested("secure-a-cluster#change-the-ca/1", "that client connects at every step, and the old CA is refused", CURL),

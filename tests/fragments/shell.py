@@ -8,7 +8,9 @@ LEASES = "tests/etcd/test_lease_restarts.py::test_holder_that_keeps_renewing_thr
 
 ROWS = [
     NoInvariant("use-the-shell/1", "it sets two variables, and calls nothing"),
-    NoInvariant("use-the-shell/2", "single commands at a prompt, whose output tests/test_typed.py compares"),
+    NoInvariant(
+        "use-the-shell/2", "single commands at a prompt, whose output tests/project/test_shell_commands.py compares"
+    ),
     Tested(
         "use-the-shell#in-scripts/1",
         "the script uses the stored values, or the default for a missing key, or else fails",
@@ -23,7 +25,7 @@ ROWS = [
         "each host runs the program, and no two runs overlap",
         (
             f"{SHELL}hosts_run_the_locked_program_one_after_another",
-            "tests/cli/test_lock.py::test_program_is_terminated_before_another_host_acquires_the_lock",
+            "tests/cli/lock/test_lock.py::test_program_is_terminated_before_another_host_acquires_the_lock",
         ),
     ),
     Tested(

@@ -3,23 +3,23 @@
 from tests.fragments.rows import Tested
 
 CACHE = "tests/function_cache/test_guide.py"
-GUIDE = "tests/frameworks/test_celery_guide.py"
+GUIDE = "tests/celery/test_guide.py"
 CHORDS = (
     f"{GUIDE}::test_body_runs_once_if_the_only_worker_is_killed",
     f"{GUIDE}::test_each_chord_ends_once_while_workers_and_leaders_are_killed",
 )
-KILLED_WORKER = ("tests/frameworks/test_celery_workers.py::test_all_tasks_complete_when_a_worker_is_killed",)
+KILLED_WORKER = ("tests/celery/test_workers.py::test_all_tasks_complete_when_a_worker_is_killed",)
 
 ROWS = [
     Tested(
         "use-celery/1",
         "no queue starves, and a chord's body is sent once although its sender is killed",
-        ("tests/frameworks/test_guides.py::test_busy_queue_does_not_starve_another", *CHORDS),
+        ("tests/plugins/test_guides.py::test_busy_queue_does_not_starve_another", *CHORDS),
     ),
     Tested(
         "use-celery/2",
         "a revoked task does not run, even after a week and a restart",
-        ("tests/frameworks/test_guides.py::test_revocation_survives_a_week_and_a_restart",),
+        ("tests/plugins/test_guides.py::test_revocation_survives_a_week_and_a_restart",),
     ),
     Tested("use-celery#a-program/1", "the other workers finish every task of a killed worker", KILLED_WORKER),
     Tested("use-celery#a-program/2", "another process gets the result that the page shows", KILLED_WORKER),

@@ -9,9 +9,9 @@ import pytest
 import copycat
 from copycat.coordination import DistributedQueue
 from copycat.testing.processes import LocalCluster
-from tests.forked import Popen
 from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.queues import is_drained
+from tests.support.forked import Popen
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.nightly]

@@ -16,15 +16,15 @@ from copycat.collections import DistributedMap
 from copycat.errors import WatchGapError
 from copycat.plugins import Location
 from copycat.testing import StateMachineHarness
-from tests import forked
 from tests.fragments import blocking_program, machines
 from tests.fragments import former_machines as former
 from tests.fragments.blocking_program import LOCK, MANY_CALLS, OWN_RESOURCE, PLUG_IN, REGISTER, RESOURCE_CLASS, VIEW
 from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.machines import ANNOTATIONS, FLAGS, FOLLOW, JOBS, NEW_JOBS, class_of, names_of
 from tests.fragments.simulation import CANCELLATION, FAULTS, KILL, LOST_SESSION, NEW_LEADER, TIMEOUT, run_scenario
-from tests.locations import close_plugin_locations
-from tests.process.support import ProcessCluster, running
+from tests.support import forked
+from tests.support.locations import close_plugin_locations
+from tests.support.process_cluster import ProcessCluster, running
 from tests.support.repository import ROOT
 from tests.support.waiting import wait_until
 

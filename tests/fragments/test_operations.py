@@ -13,9 +13,9 @@ import pytest
 
 from copycat import blocking
 from copycat.testing.processes import free_ports
-from tests.cli.support import copycat
 from tests.fragments.hosts import CLUSTER_FAULTS, Hosts, running_hosts, typed_lines
 from tests.fragments.inventory import FRAGMENTS
+from tests.support.command_line import copycat
 from tests.support.repository import ROOT
 from tests.support.waiting import block_until
 

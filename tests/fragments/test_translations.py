@@ -36,7 +36,7 @@ from copycat.testing import simulate
 from tests.etcd.peer import Etcd
 from tests.fragments.hosts import running_hosts
 from tests.fragments.translations import code_for, offered_for
-from tests.frameworks.redis_server import running_redis
+from tests.support.redis_server import running_redis
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.long

@@ -16,13 +16,13 @@ import pytest
 from copycat import blocking
 from copycat.errors import LockTimeoutError
 from copycat.testing.processes import clean_environment, free_ports
-from tests import forked
-from tests.certificates import Certificates
 from tests.examples.production import eventually, request
 from tests.examples.programs import GUNICORN, UVICORN, printed
 from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.simulation import FAULTS, run_scenario
 from tests.fragments.web import FASTAPI, GUIDE, MIRROR
+from tests.support import forked
+from tests.support.certificates import Certificates
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.timeout(600)]
 

@@ -129,10 +129,10 @@ def here(*names):
 
 OUTAGES = ("tests/examples/test_production.py::test_every_program_recovers_or_says_what_to_do",)
 RELOAD = ("tests/examples/test_production.py::test_new_workers_run_the_new_job_after_sighup",)
-FAILOVER = ("tests/process/test_one_worker.py::test_job_runs_on_one_worker_and_fails_over_when_worker_is_killed",)
+FAILOVER = ("tests/process/pages/test_one_worker.py::test_job_runs_on_one_worker_and_fails_over_when_worker_is_killed",)
 SITE = here("test_site_of_the_guide_ships_every_order_through_kills_and_a_deployment")
 VISITS = here("test_workers_give_no_visit_number_twice_through_kills")
-PAUSE = ("tests/frameworks/test_guides.py::test_lock_outlasts_a_pause_of_its_holder",)
+PAUSE = ("tests/plugins/test_guides.py::test_lock_outlasts_a_pause_of_its_holder",)
 OPEN = here("test_added_django_settings_keep_the_arguments_of_open")
 LIMITS = here("test_processes_share_one_rate_limit")
 ONE_WORKER = "one worker at a time does the job, and another takes over"
@@ -173,7 +173,7 @@ ROWS = [
     Tested(
         "use-django/1",
         "an outage is not a miss",
-        ("tests/frameworks/test_guides.py::test_add_reports_an_outage_instead_of_a_duplicate",),
+        ("tests/plugins/test_guides.py::test_add_reports_an_outage_instead_of_a_duplicate",),
     ),
     Tested("use-django#a-lock-in-a-view/1", "one request at a time, even during a pause", PAUSE),
     Tested("use-django#jobs-and-commands/1", "runs do not overlap", PAUSE),
@@ -181,7 +181,7 @@ ROWS = [
     Tested(
         "use-django#locks-made-with-add/1",
         "the keys are in the site's own data, and pages do not evict them",
-        ("tests/frameworks/test_guides.py::test_cached_pages_do_not_evict_the_keys_of_add", *OPEN),
+        ("tests/plugins/test_guides.py::test_cached_pages_do_not_evict_the_keys_of_add", *OPEN),
     ),
     Tested("use-channels/1", "the chat works again after each outage", OUTAGES),
     Tested(
@@ -200,15 +200,15 @@ ROWS = [
         "change-a-state-machine#rename-or-remove/1",
         "the field keeps its data",
         (
-            "tests/machines/test_edit_table.py::test_edit_has_the_outcome_in_its_row",
-            "tests/process/test_edited_reload.py::test_reload_with_a_harmful_edit_fails_with_advice_and_keeps_the_data",
+            "tests/machines/edits/test_edit_table.py::test_edit_has_the_outcome_in_its_row",
+            "tests/process/pages/test_edited_reload.py::test_reload_with_a_harmful_edit_fails_with_advice_and_keeps_the_data",
         ),
     ),
     Tested(
         "change-a-state-machine#write-a-new-version/1",
         "no result changes while members are killed and replaced",
         (
-            "tests/machines/test_versions.py::test_guides_bank_keeps_its_data_from_version_1_to_3_and_without_the_old_code",
+            "tests/machines/edits/test_versions.py::test_guides_bank_keeps_its_data_from_version_1_to_3_and_without_the_old_code",
         ),
     ),
     NoInvariant("change-a-state-machine#test-it/1", "is a unit test without a cluster"),
@@ -223,7 +223,7 @@ ROWS = [
         "an interrupted run is repeated, and a finished run is not",
         (
             *here("test_nightly_run_is_repeated_only_if_it_was_interrupted"),
-            "tests/test_docs.py::test_nightly_job_example_runs_once_across_leader_change",
+            "tests/project/test_docs.py::test_nightly_job_example_runs_once_across_leader_change",
             *OUTAGES,
         ),
     ),
@@ -239,7 +239,10 @@ ROWS = [
     Tested(
         "examples/with_flask.py",
         "only the latest code does the job",
-        ("tests/process/test_reloaders.py::test_edited_job_runs_after_reload_and_never_in_reloader_parent", *OUTAGES),
+        (
+            "tests/process/pages/test_reloaders.py::test_edited_job_runs_after_reload_and_never_in_reloader_parent",
+            *OUTAGES,
+        ),
     ),
     Tested("examples/with_gunicorn.py", ONE_WORKER, FAILOVER + OUTAGES + RELOAD),
     Tested("examples/with_limits.py", "all processes together get ten hits", LIMITS),

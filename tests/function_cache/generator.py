@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 from random import Random
 from zoneinfo import ZoneInfo
 
-from tests.releases.released import HERE, released
+from tools.release.released import HERE, released
 
 CALLS_PER_FUNCTION = 40
 NIGHT = datetime(2030, 10, 27, 1, 30)

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from copycat.io.storage.storage import LOCK_FILE
-from tests.forked import Popen
+from tests.support.forked import Popen
 from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.posix]

@@ -50,7 +50,7 @@ def replica() -> Replica:
     return Replica(context, ResourceManager(context, Serializer(), MACHINES))
 
 
-class Stage:
+class Harness:
     """Two replicas, one resource of each shipped type, and a session to talk to them."""
 
     def __init__(self) -> None:
@@ -92,34 +92,34 @@ STRANGE_BATCHES = BATCHES | st.tuples(damaged(BATCHES.map(lambda each: each[0]))
 @given(batches=st.lists(STRANGE_BATCHES, min_size=1, max_size=5), seconds=st.sampled_from([0, 1, 1e9]))
 @example(batches=[(encode_msgpack([[CATALOG, 0, CREATE, {None: Ext(1, b"")}, 0, 0, 0]]), 1)], seconds=0)
 def test_arbitrary_client_commands_cannot_halt_a_member(batches: list[tuple[bytes, int]], seconds: float) -> None:
-    stage = Stage()
+    harness = Harness()
     for blob, count in batches:
-        stage.say(blob, count)
-        stage.log.advance(seconds)
-    stage.log.end(stage.session, expired=True)
-    other = stage.log.register()
+        harness.say(blob, count)
+        harness.log.advance(seconds)
+    harness.log.end(harness.session, expired=True)
+    other = harness.log.register()
 
-    stage.session, stage.sequence = other, 0
+    harness.session, harness.sequence = other, 0
     for target, machine in enumerate(MACHINES, FIRST_RESOURCE):
-        (found,) = stage.say(encode_msgpack([[target, 0, 999]]))
+        (found,) = harness.say(encode_msgpack([[target, 0, 999]]))
         assert isinstance(found, OperationFailure), machine
-    (created,) = stage.say(encode_msgpack([[CATALOG, 0, CREATE, "after/all", MACHINES[0].type_name, 1, 1]]))
+    (created,) = harness.say(encode_msgpack([[CATALOG, 0, CREATE, "after/all", MACHINES[0].type_name, 1, 1]]))
     assert not isinstance(created, OperationFailure)
-    for each in stage.log.replicas:
+    for each in harness.log.replicas:
         assert each.executor.query(None, encode_msgpack([[CATALOG, 0, EXISTS, "after/all"]]), 1) == b"\x91\xc3"
 
 
 @fuzz
 @given(queries=STRANGE_BATCHES)
 def test_arbitrary_queries_give_identical_results_on_replicas_and_change_nothing(queries: tuple[bytes, int]) -> None:
-    stage = Stage()
-    first, second = stage.log.replicas
+    harness = Harness()
+    first, second = harness.log.replicas
 
     found = first.executor.query(None, *queries)
 
     assert found == second.executor.query(None, *queries)
     assert found is None or len(decode_results(found)) == queries[1]
-    assert first.executor.applied_index == stage.log.index
+    assert first.executor.applied_index == harness.log.index
 
 
 ADMIN = ("user/admin", "1")
@@ -130,8 +130,8 @@ ACTS = st.tuples(
 )
 
 
-def administer(stage: Stage, act: str, arguments: list[str | int]) -> None:
-    stage.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([act, *ADMIN, arguments]))
+def administer(harness: Harness, act: str, arguments: list[str | int]) -> None:
+    harness.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([act, *ADMIN, arguments]))
 
 
 @fuzz
@@ -139,19 +139,21 @@ def administer(stage: Stage, act: str, arguments: list[str | int]) -> None:
 def test_arbitrary_permission_commands_cannot_halt_a_member_or_break_snapshots(
     acts: list[tuple[AdminCommand, list[str | int]]], batches: list[tuple[bytes, int]]
 ) -> None:
-    stage = Stage()
-    stage.log.append(ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([SET_SESSION_OWNER, "user/ann", "2", [stage.session]]))
-    administer(stage, AdminCommand.GRANT, ["ann", "copycat.map", 2])
-    administer(stage, AdminCommand.MODE, ["on"])
+    harness = Harness()
+    harness.log.append(
+        ItemKind.ACCESS, 0, 0, 0, 1, encode_msgpack([SET_SESSION_OWNER, "user/ann", "2", [harness.session]])
+    )
+    administer(harness, AdminCommand.GRANT, ["ann", "copycat.map", 2])
+    administer(harness, AdminCommand.MODE, ["on"])
     for act, arguments in acts:
-        administer(stage, act, arguments)
+        administer(harness, act, arguments)
     for blob, count in batches:
-        stage.say(blob, count)
+        harness.say(blob, count)
 
-    records = list(capture(stage.log.replicas[0].executor))
+    records = list(capture(harness.log.replicas[0].executor))
     copy = replica()
     restore(copy.executor, iter(records))
     assert list(capture(copy.executor)) == records
-    stage.log.replicas.append(copy)
+    harness.log.replicas.append(copy)
     for blob, count in batches:
-        stage.say(blob, count)
+        harness.say(blob, count)

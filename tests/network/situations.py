@@ -21,7 +21,7 @@ from copycat.coordination import DistributedLock
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 MEGABIT = 1_000_000 / 8
 SLOW_NAME = "slow.test"

@@ -11,9 +11,10 @@ from http.client import HTTPConnection
 from pathlib import Path
 from subprocess import PIPE
 
+from tools.release.released import HERE
+
 from copycat.testing.processes import free_ports
-from tests.forked import ROOT, Popen, run
-from tests.releases.released import HERE
+from tests.support.forked import ROOT, Popen, run
 
 WAYS = ["one process", "shared directory", "embedded members", "servers"]
 RESOURCES = "--resources shop:Accounts"

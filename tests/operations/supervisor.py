@@ -5,7 +5,7 @@ import subprocess
 import sys
 import threading
 
-from tests.releases.released import HERE
+from tools.release.released import HERE
 
 
 class Supervisor:

@@ -1,9 +1,9 @@
 """Each procedure of the manual, in each way to run Copycat, on a state machine, a non-durable map and etcd's keys."""
 
 import pytest
+from tools.release.released import HERE, released
 
 from tests.operations.deployment import ALL_KEYS, RESOURCES, WAYS, Deployment, documented
-from tests.releases.released import HERE, released
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]

@@ -24,7 +24,7 @@ from copycat.portable import export_state, import_state
 from copycat.resource import Resource
 from copycat.retry_locks import ENTRY_LOCKS_PATH, TRANSACTION_LOCK_PATH
 from copycat.testing.processes import free_ports
-from tests.cli.support import finish, first_line, start
+from tests.support.command_line import finish, first_line, start
 from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.long

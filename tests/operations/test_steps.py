@@ -10,6 +10,8 @@ import traceback
 from fnmatch import fnmatch
 
 import pytest
+from tools.release.commits import COMMITS
+from tools.release.released import released
 
 import copycat
 from copycat import blocking
@@ -25,9 +27,7 @@ from copycat.raft import RaftConfig
 from copycat.raft.protocol.levels import NEWEST_LEVEL, cap_levels, non_default_levels
 from copycat.resource import EventStream, StateMachine, command
 from copycat.util.tasks import TaskOwner
-from tests.forked import run
-from tests.releases.commits import COMMITS
-from tests.releases.released import released
+from tests.support.forked import run
 
 EXPORT = [
     b'{"copycat":"export","format":1.0,"index":7.0,"levels":{"copycat":22.0}}',

@@ -5,8 +5,8 @@ from typing import Any
 
 from copycat.cli.writers import CHAINED_PUTS_KEY, AckTracker, Writer, key_for_number
 from copycat.collections import DistributedMap
-from tests.cli.support import copycat
-from tests.process.support import ProcessCluster, client_of
+from tests.support.command_line import copycat
+from tests.support.process_cluster import ProcessCluster, client_of
 
 
 async def command(*arguments: str) -> str:

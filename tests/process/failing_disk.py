@@ -10,10 +10,10 @@ import sys
 from copycat.builtin_resources import make_server
 from copycat.errors import CopycatError
 from copycat.io.storage.storage import Storage
-from tests.raft.server.disks import SpoiltDisk
+from tests.support.disks import FaultInjectingDisk
 
 
-class WearingDisk(SpoiltDisk):
+class FailingDisk(FaultInjectingDisk):
     """Fails once it has synced `syncs_max` times."""
 
     def __init__(self, syncs_max: float) -> None:
@@ -27,7 +27,7 @@ class WearingDisk(SpoiltDisk):
 
 
 async def serve(member: str, members: str, directory: str, syncs: str) -> None:
-    disk = WearingDisk(float("inf") if syncs == "never" else int(syncs))
+    disk = FailingDisk(float("inf") if syncs == "never" else int(syncs))
     async with make_server(member, members, storage=Storage(directory, disk=disk)):
         say("open")
         await asyncio.to_thread(sys.stdin.readline)

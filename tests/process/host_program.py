@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from textwrap import dedent
 
-from tests import forked
+from tests.support import forked
 
 HEAD = """
 import asyncio, atexit, os, shutil, sys, threading

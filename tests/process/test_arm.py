@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from copycat import blocking
-from tests.cli.support import copycat
-from tests.process.support import Numbers, ProcessCluster, client_of, started
+from tests.support.command_line import copycat
+from tests.support.process_cluster import Numbers, ProcessCluster, client_of, started
 
 ARM_PYTHON = os.environ.get("ARM_PYTHON", "")
 

@@ -10,7 +10,7 @@ from copycat.cli.writers import AckTracker, WriteRate, open_writers
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from tests.process.backups import acknowledged, check, command
-from tests.process.support import SESSION_SECONDS, ProcessCluster, client_of, running
+from tests.support.process_cluster import SESSION_SECONDS, ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

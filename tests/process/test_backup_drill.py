@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from copycat.cli.writers import AckTracker, WriteRate, open_writers
-from tests.cli.support import complaints, finish, first_line, start
 from tests.process.backups import acknowledged, check, command
-from tests.process.support import ProcessCluster, running
+from tests.support.command_line import complaints, finish, first_line, start
+from tests.support.process_cluster import ProcessCluster, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

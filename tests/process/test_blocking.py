@@ -18,7 +18,7 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedCounter, DistributedLock
 from copycat.io.storage.locks import LOCK_FILE, find_lock_holder
-from tests.cli.support import complaints
+from tests.support.command_line import complaints
 
 pytestmark = pytest.mark.process
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.history import read
-from tests.cli.support import copycat, finish, servers_in, start
+from tests.support.command_line import copycat, finish, servers_in, start
 from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow, pytest.mark.long]

@@ -16,12 +16,12 @@ from copycat.raft.protocol.message_wire import decode_message
 from copycat.raft.protocol.wire import Tag
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import LOOPBACK, free_ports
-from tests.process.support import QUICK, Numbers, ProcessCluster, client_of, started
+from tests.support.process_cluster import QUICK, Numbers, ProcessCluster, client_of, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
-class Tapped(ProcessCluster):
+class VoteRecordingCluster(ProcessCluster):
     """What is said to b goes through a tap, which has b's address: the answers to polls and votes are kept."""
 
     def __init__(self, directory: Path, size: int = 3, **more: Any) -> None:
@@ -81,9 +81,9 @@ async def _pump(source: asyncio.StreamReader, sink: asyncio.StreamWriter, watch:
 
 
 @asynccontextmanager
-async def tapped(directory: Path) -> AsyncIterator[Tapped]:
+async def tapped(directory: Path) -> AsyncIterator[VoteRecordingCluster]:
     """A cluster that has a leader, with the tap there before the servers are."""
-    cluster = Tapped(directory, options=QUICK)
+    cluster = VoteRecordingCluster(directory, options=QUICK)
     async with await cluster.tap(), started(cluster):
         yield cluster
 

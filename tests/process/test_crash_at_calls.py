@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from copycat.raft.server.storage.disk import EXIT_STATUS
-from tests.process.support import Numbers, ProcessCluster, client_of
+from tests.support.process_cluster import Numbers, ProcessCluster, client_of
 
 
 def why_no_strace() -> str:

@@ -15,7 +15,7 @@ from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedTopic
 from copycat.handle import Copycat
-from tests.process.support import ProcessCluster, client_at, client_of, running
+from tests.support.process_cluster import ProcessCluster, client_at, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

@@ -8,9 +8,9 @@ import pytest
 
 from copycat.errors import CommandTimeoutError
 from copycat.raft.server.storage.disk import EXIT_STATUS
-from tests import forked
-from tests.cli.support import finish, first_line
-from tests.process.support import Numbers, ProcessCluster, client_at, client_of
+from tests.support import forked
+from tests.support.command_line import finish, first_line
+from tests.support.process_cluster import Numbers, ProcessCluster, client_at, client_of
 from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import Numbers, client_at, running, turns
+from tests.support.process_cluster import Numbers, client_at, running, turns
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from copycat.collections import DistributedMap, MapMirror
-from tests.process.support import client_of, running
+from tests.support.process_cluster import client_of, running
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]

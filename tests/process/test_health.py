@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from copycat.testing.processes import free_ports
-from tests.process.support import Numbers, ProcessCluster, client_of, started
+from tests.support.process_cluster import Numbers, ProcessCluster, client_of, started
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 

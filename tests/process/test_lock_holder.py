@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from copycat.coordination import DistributedLock
-from tests.process.support import client_of, running
+from tests.support.process_cluster import client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from copycat.errors import CommandTimeoutError, NoLeaderError, Outcome, QueryTimeoutError
-from tests.process.support import Numbers, client_at, client_of, running
+from tests.support.process_cluster import Numbers, client_at, client_of, running
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]

@@ -12,9 +12,9 @@ import pytest
 from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import clean_environment, free_ports
-from tests import forked
-from tests.process.load import writing
-from tests.process.support import ProcessCluster, Replaced, running
+from tests.support import forked
+from tests.support.load import writing
+from tests.support.process_cluster import ChangingCluster, ProcessCluster, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -28,8 +28,8 @@ async def member(cluster: ProcessCluster, *arguments: str) -> dict[str, Any]:
 
 
 async def test_replacing_all_members_under_load_loses_and_duplicates_no_writes(tmp_path: Path) -> None:
-    async with running(tmp_path, kind=Replaced) as cluster, writing(cluster) as load:
-        assert isinstance(cluster, Replaced)
+    async with running(tmp_path, kind=ChangingCluster) as cluster, writing(cluster) as load:
+        assert isinstance(cluster, ChangingCluster)
         for old, new, port in zip("abc", "def", free_ports(3), strict=True):
             await load.wait_for_writes()
             cluster.join(new, port)

@@ -8,7 +8,7 @@ import pytest
 
 from copycat.collections import DistributedMap
 from copycat.errors import Outcome, OverloadedError
-from tests.process.support import ProcessCluster, client_of, running
+from tests.support.process_cluster import ProcessCluster, client_of, running
 
 pytestmark = [
     pytest.mark.process,

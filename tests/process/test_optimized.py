@@ -13,7 +13,7 @@ from copycat.raft.protocol.members import Hello, Member, decode_hello, encode_he
 from copycat.raft.protocol.message_wire import encode_append
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.util.address import Address
-from tests.process.support import Numbers, ProcessCluster, client_of, running
+from tests.support.process_cluster import Numbers, ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

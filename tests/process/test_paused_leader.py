@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.support import QUICK, Numbers, client_at, running, turns
+from tests.support.process_cluster import QUICK, Numbers, client_at, running, turns
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

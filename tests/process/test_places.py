@@ -8,7 +8,7 @@ import pytest
 from copycat.raft.inquiry import fetch_member_status
 from copycat.raft.protocol.members import Member
 from copycat.testing.processes import LOOPBACK, free_ports
-from tests.process.support import Numbers, ProcessCluster, client_at, running
+from tests.support.process_cluster import Numbers, ProcessCluster, client_at, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

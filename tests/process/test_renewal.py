@@ -9,8 +9,8 @@ import pytest
 
 from copycat.collections import DistributedMap
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
-from tests.cli.support import copycat
-from tests.process.support import ProcessCluster, client_of, running
+from tests.support.command_line import copycat
+from tests.support.process_cluster import ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

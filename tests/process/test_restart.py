@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.load import writing
-from tests.process.support import running
+from tests.support.load import writing
+from tests.support.process_cluster import running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -1,7 +1,7 @@
 """Tests that a server that cannot start or continue exits with a message that gives the cause, place and remedy.
 
-`tests/cli/test_server.py` covers the cases that need only one process: a port in use, a directory that is in use or
-belongs to another member, and listening beyond this host.
+`tests/cli/server/test_server.py` covers the cases that need only one process: a port in use, a directory that is in
+use or belongs to another member, and listening beyond this host.
 """
 
 import os
@@ -17,8 +17,8 @@ import pytest
 
 from copycat.raft.server.storage.disk import HALTED_EXIT_STATUS
 from copycat.testing.processes import free_ports
-from tests.cli.support import copycat, finish, first_line, one_member, start
-from tests.process.support import ProcessCluster, running
+from tests.support.command_line import copycat, finish, first_line, one_member, start
+from tests.support.process_cluster import ProcessCluster, running
 
 pytestmark = pytest.mark.process
 

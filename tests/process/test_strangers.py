@@ -11,8 +11,8 @@ import pytest
 
 from copycat.io.transport.frame import HANDSHAKE_BYTES_MAX, HEADER, MAGIC, PREAMBLE, encode_frame
 from copycat.raft.protocol.members import Hello, Member, encode_hello
-from tests.cli.support import copycat
-from tests.process.support import HAS_PROC, Numbers, ProcessCluster, client_at, resident_bytes, running
+from tests.support.command_line import copycat
+from tests.support.process_cluster import HAS_PROC, Numbers, ProcessCluster, client_at, resident_bytes, running
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
@@ -138,7 +138,7 @@ async def test_connection_flood_beyond_file_descriptor_limit_does_not_crash_memb
         survivor, other = (name for name in cluster.members if name != leader)
         async with client_at(cluster, survivor) as client, asyncio.TaskGroup() as tasks:
             numbers = await client.create("numbers", Numbers)
-            floods = [Flood(cluster.members[name]) for name in (survivor, other)]
+            floods = [SilentConnections(cluster.members[name]) for name in (survivor, other)]
             running_floods = [tasks.create_task(flood.run()) for flood in floods]
             await wait_until(lambda: all(flood.count > 2 * openable for flood in floods))
 
@@ -152,7 +152,7 @@ async def test_connection_flood_beyond_file_descriptor_limit_does_not_crash_memb
         assert await cluster.leader() in (survivor, other)
 
 
-class Flood:
+class SilentConnections:
     """Connections that say nothing, one after another, each kept until the server hangs up."""
 
     def __init__(self, member: Member) -> None:

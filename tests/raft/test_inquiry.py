@@ -42,13 +42,13 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
-from tests.raft.client.loops import Cluster, turn
+from tests.raft.client.loops import ModelCluster, turn
 from tests.support.virtual_time import now, virtual
 
 
 @virtual
 async def test_status_falls_back_to_another_server_if_the_connected_server_is_silent() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         here = cluster.host_of(client)
         assert await client.status() == {"member": here.address}
@@ -61,7 +61,7 @@ async def test_status_falls_back_to_another_server_if_the_connected_server_is_si
 
 @virtual
 async def test_status_error_lists_each_server_and_its_failure() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         gone, mute = cluster.hosts["a"], cluster.hosts["b"]
         await gone.close()
@@ -74,7 +74,7 @@ async def test_status_error_lists_each_server_and_its_failure() -> None:
 
 @virtual
 async def test_status_needs_an_open_client_but_querying_by_address_does_not() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = cluster.new_client()
         with pytest.raises(ClosedError, match="the client is not open"):
             await client.status()
@@ -86,7 +86,7 @@ async def test_status_needs_an_open_client_but_querying_by_address_does_not() ->
 
 @virtual
 async def test_status_request_failures_raise_specific_errors() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = cluster.new_client()
         with pytest.raises(ConfigurationError, match="'a' is not of the form"):
             await client.status_of("a")
@@ -132,12 +132,12 @@ async def test_connection_closed_during_the_handshake_fails_immediately(
             await turn()
             return connection
 
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         with pytest.raises(ConnectError, match="a:1: closed the connection"):
             await ask(Hasty(cluster.registry), Address("a", 1))
 
 
-class Unwelcoming(TcpTransport):
+class CertificateRequiringTransport(TcpTransport):
     """Finds only servers that take nobody without a certificate."""
 
     async def connect(self, *_arguments: Any, **_more: Any) -> Connection:
@@ -161,7 +161,7 @@ async def test_authentication_failure_is_raised_immediately(
 ) -> None:
     started = now()
     with pytest.raises(AuthenticationError, match="takes nobody without a certificate"):
-        await asked(Unwelcoming(), tmp_path)
+        await asked(CertificateRequiringTransport(), tmp_path)
     assert now() == started
 
 

@@ -1,10 +1,9 @@
 """Fixtures that run a test once per release. All releases but the latest are marked `long`."""
 
 import pytest
+from tools.release.commits import COMMITS
 from tools.release.keep import ReleaseArchive
-
-from tests.releases.commits import COMMITS
-from tests.releases.released import Release, released
+from tools.release.released import Release, released
 
 RELEASE_PARAMS = [
     pytest.param(each, id=name, marks=[pytest.mark.long] * (each != [*COMMITS][-1])) for each, name in COMMITS.items()

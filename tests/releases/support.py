@@ -6,18 +6,19 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from tools.release.released import HERE, Release
+
 from copycat.cli.writers import AckTracker, ResultRow, Writer, WriteRate
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, summary
 from copycat.testing.processes import WAIT_TIMEOUT_S
 from copycat.util.address import Address
-from tests.process.support import SESSION_SECONDS, Replaced
-from tests.releases.released import HERE, Release
+from tests.support.process_cluster import SESSION_SECONDS, ChangingCluster
 
 OPTIONS = ("--check-interval", "1", "--snapshot-log-size", "1")
 """Server flags for frequent state checks and early snapshots."""
 
 
-class MixedCluster(Replaced):
+class MixedCluster(ChangingCluster):
     """A cluster with one member per given release. A change to `releases` applies when the member next starts."""
 
     def __init__(self, directory: Path, releases: Sequence[Release]) -> None:

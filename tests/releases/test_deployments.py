@@ -11,13 +11,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from tools.release.released import HERE, released
 
 from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.testing.processes import free_ports
-from tests import forked
-from tests.process.support import started
-from tests.releases.released import HERE, released
 from tests.releases.support import MixedCluster
+from tests.support import forked
+from tests.support.process_cluster import started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.nightly]
 

@@ -1,13 +1,13 @@
 """A directory of 0.10 begins to count downtime when its level rises, and can go back until then."""
 
 import pytest
+from tools.release.released import released
 
 import copycat
 from copycat.collections import DistributedMap
 from copycat.plugins import NO_EXPIRY_TTL_SECONDS
 from copycat.util.clock import SystemClock
-from tests.downtime import pretend_downtime
-from tests.releases.released import released
+from tests.support.downtime import pretend_downtime
 
 
 @pytest.mark.long

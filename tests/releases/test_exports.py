@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.commits import COMMITS
 from tools.release.keep import ARCHIVE_DIRECTORY
+from tools.release.released import HERE, Release
 
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
@@ -14,11 +16,9 @@ from copycat.portable import export_state, import_state
 from copycat.portable.exporting import write_export
 from copycat.testing import connect
 from tests.portable.support import cluster, export
-from tests.process.support import client_of, started
-from tests.releases.commits import COMMITS
 from tests.releases.program import KEYS, VALUES, Tally, serializer
-from tests.releases.released import HERE, Release
 from tests.releases.support import MixedCluster
+from tests.support.process_cluster import client_of, started
 
 
 @pytest.mark.long

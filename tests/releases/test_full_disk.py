@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
+from tools.release.released import Release
 
 from copycat.testing.simulator.loop import VirtualLoop
 from tests.raft.client.full_disks import FREE_SPACE_MIN, resent_writes_wait_for_space
-from tests.releases.released import Release
 from tests.releases.simulated import MixedCluster
 
 

@@ -4,11 +4,11 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from tools.release.released import Release
 
 import copycat
 from copycat.collections import DistributedMap
 from copycat.io.storage.storage import GITIGNORE
-from tests.releases.released import Release
 
 
 @pytest.mark.long

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from tools.host_simulator.machine import DIRECTORY, SharedMachine, simulate_machine
 from tools.release.keep import PROGRAM, ReleaseArchive, read_without_downtime
+from tools.release.released import released
 
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.disk import FaultyDisk
 from tests.releases.program import Tally, read, serializer
-from tests.releases.released import released
 
 pytestmark = pytest.mark.simulation
 

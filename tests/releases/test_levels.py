@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from tools.release.released import HERE, Release, released
 
 from copycat.collections import DistributedMap, MapChange
 from copycat.errors import ForeignDirectoryError, InvariantError
@@ -20,7 +21,6 @@ from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import VirtualLoop
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.releases import Release as Runs
-from tests.releases.released import HERE, Release, released
 from tests.releases.simulated import MixedCluster
 
 LEVEL_2 = pack_types([(CORE_LEVEL_NAME, 2)])

@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.released import HERE, Release, released
 
 from copycat.testing.history import UNSTATED, Event, History
 from copycat.testing.linearizability import WHOLE, check
 from copycat.testing.models import MapModel
 from copycat.util import system
-from tests import forked
-from tests.releases.released import HERE, Release, released
+from tests.support import forked
 
 pytestmark = [
     pytest.mark.process,

@@ -4,13 +4,13 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from tools.release.released import Release
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.raft.machine.sessions import EventQueue
 from copycat.testing.simulator.loop import VirtualLoop
 from copycat_trials.faults import start_long_scan
-from tests.releases.released import Release
 from tests.releases.simulated import MixedCluster
 
 

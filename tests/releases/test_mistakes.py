@@ -5,9 +5,9 @@ from functools import cache
 
 import pytest
 from tools.release.keep import run_python
+from tools.release.released import HERE, ROOT
 
 from tests.releases import mistakes
-from tests.releases.released import HERE, ROOT
 
 
 @cache

@@ -4,12 +4,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.released import HERE, Release
 
 from copycat.errors import AuthenticationError
-from tests.certificates import Certificates
-from tests.process.support import client_of, started
-from tests.releases.released import HERE, Release
 from tests.releases.support import MovingCluster, writing
+from tests.support.certificates import Certificates
+from tests.support.process_cluster import client_of, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

@@ -7,15 +7,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.commits import COMMITS
+from tools.release.released import HERE, Release
 
 from copycat.collections import DistributedMap
 from copycat.raft.inquiry import summary
 from copycat.testing.processes import free_ports
-from tests import forked
-from tests.process.support import client_at, started
-from tests.releases.commits import COMMITS
-from tests.releases.released import HERE, Release
 from tests.releases.support import MixedCluster, writing
+from tests.support import forked
+from tests.support.process_cluster import client_at, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

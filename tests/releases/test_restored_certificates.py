@@ -5,13 +5,13 @@ import shutil
 from pathlib import Path
 
 import pytest
+from tools.release.released import HERE, released
 
 from copycat.errors import AuthenticationError
-from tests.certificates import Certificates
-from tests.cli.support import copycat
-from tests.process.support import Numbers, client_of, started
-from tests.releases.released import HERE, released
 from tests.releases.support import MovingCluster
+from tests.support.certificates import Certificates
+from tests.support.command_line import copycat
+from tests.support.process_cluster import Numbers, client_of, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

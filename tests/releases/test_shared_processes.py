@@ -6,9 +6,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-
-from tests.releases.commits import COMMITS
-from tests.releases.released import HERE, Release, released
+from tools.release.commits import COMMITS
+from tools.release.released import HERE, Release, released
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

@@ -5,13 +5,13 @@ from functools import partial
 from random import Random
 
 import pytest
+from tools.release.commits import COMMITS
+from tools.release.released import Release, released
 
 from copycat.testing.simulator import cluster
 from copycat_trials.seeds import run
 from copycat_trials.seeds.run import Settings
 from copycat_trials.workload.workload import STANDARD_WORKLOADS
-from tests.releases.commits import COMMITS
-from tests.releases.released import Release, released
 from tests.releases.simulated import MixedCluster
 
 pytestmark = pytest.mark.simulation

@@ -4,11 +4,11 @@ import asyncio
 from functools import partial
 
 import pytest
+from tools.release.released import released
 
 from copycat.coordination import DistributedLock
 from copycat.raft.protocol.members import Change
 from copycat.testing.simulator import cluster as simulator
-from tests.releases.released import released
 from tests.releases.simulated import MixedCluster
 
 pytestmark = [pytest.mark.long, pytest.mark.simulation]

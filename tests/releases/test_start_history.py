@@ -5,9 +5,9 @@ import random
 from functools import partial
 
 import pytest
+from tools.release.released import Release
 
 from copycat.testing.simulator import cluster as simulator
-from tests.releases.released import Release
 from tests.releases.simulated import MixedCluster
 
 pytestmark = [pytest.mark.simulation, pytest.mark.long]

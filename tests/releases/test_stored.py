@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.commits import COMMITS
 from tools.release.keep import (
     PICKLED_PROGRAM,
     PROGRAM,
@@ -19,6 +20,7 @@ from tools.release.keep import (
     last_used_ms,
     read_without_downtime,
 )
+from tools.release.released import released
 
 import copycat
 from copycat.cli.main import main
@@ -30,9 +32,7 @@ from copycat.opening import STANDALONE_MEMBER
 from copycat.portable import export_state, import_state
 from tests.releases import pickled, threaded
 from tests.releases.clocks import set_clock
-from tests.releases.commits import COMMITS
 from tests.releases.program import MOVED, alone, read, replica
-from tests.releases.released import released
 from tests.support.stored_names import PICKLE_LOADERS
 
 

@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.released import HERE, released
 
 from copycat.resource import Resource, StateMachine
-from tests.process.support import client_at, started
-from tests.releases.released import HERE, released
 from tests.releases.support import MixedCluster
+from tests.support.process_cluster import client_at, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 

@@ -37,8 +37,8 @@ from copycat.etcd.store import EtcdStore
 from copycat.raft.protocol.entries import KEEP_ALIVE, ItemKind
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource.operations import CATALOG, CREATE, DELETE, GET, TOGETHER
-from tests.resource.harness import Replicas
-from tests.resource.machines import ADD, REMEMBER, SET_TIMER, BankAccount, Counter
+from tests.support.machines import ADD, REMEMBER, SET_TIMER, BankAccount, Counter
+from tests.support.replicas import Replicas
 
 SESSIONS_MAX = 3
 

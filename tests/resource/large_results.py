@@ -4,6 +4,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+from tools.release.released import Release
+
 from copycat.collections import map_machine
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import PutRequest, RequestOp, encode_message
@@ -12,7 +14,6 @@ from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
 from copycat.raft.protocol.wire import encode_operations
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.replicas import Block
-from tests.releases.released import Release
 
 MIB = 1 << 20
 

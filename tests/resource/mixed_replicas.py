@@ -23,7 +23,7 @@ class Second(StateMachine, name="test.till"):
         self.cents = 0
 
 
-class Cluster:
+class MixedReplicas:
     """Members of one release each, and a leader who records what all have."""
 
     def __init__(self, *releases: type[StateMachine]) -> None:

@@ -20,7 +20,7 @@ from copycat.resource import EventStream, Resource, StateMachine, command, query
 from copycat.resource import state as history
 from copycat.testing import Replicas, StateMachineHarness, connect, local_client
 from copycat.testing.local import ResourceReplica
-from tests.resource.mixed_replicas import Cluster
+from tests.resource.mixed_replicas import MixedReplicas
 
 T = TypeVar("T")
 
@@ -204,7 +204,7 @@ async def test_watcher_reads_events_of_an_older_member_when_newer_event_class_ad
             for name in names:
                 self.turned.publish(NewFlag(name, False))
 
-    cluster = Cluster(Flags, NewFlags)
+    cluster = MixedReplicas(Flags, NewFlags)
     flags: Any = await (await connect(cluster.replicas)).create("flags", NewFlags)
     await flags.turn_off([str(number) for number in range(50)])
 
@@ -212,7 +212,7 @@ async def test_watcher_reads_events_of_an_older_member_when_newer_event_class_ad
 
 
 async def test_events_are_not_published_until_every_member_supports_the_stream() -> None:
-    cluster = Cluster(FlagsBefore, Flags)
+    cluster = MixedReplicas(FlagsBefore, Flags)
     flags: Any = await (await connect(cluster.replicas)).create("flags", Flags)
     await flags.turn(name="a")
 

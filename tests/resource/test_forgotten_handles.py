@@ -21,7 +21,7 @@ from copycat.coordination import (
 from copycat.etcd.store import EtcdStore
 from copycat.resource import Resource
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 KINDS: list[type[Resource]] = [

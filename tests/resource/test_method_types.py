@@ -12,7 +12,7 @@ import pytest
 from copycat.errors import SerializationError
 from copycat.resource import Command, Executor, OperationMethod, Query, Resource, StateMachine, command, query
 from copycat.testing import Replicas, StateMachineHarness, connect
-from tests.resource.machines import Counter
+from tests.support.machines import Counter
 
 P = ParamSpec("P")
 R = TypeVar("R")

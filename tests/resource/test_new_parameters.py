@@ -7,7 +7,7 @@ from copycat.raft.machine.failures import MissingCommandError
 from copycat.raft.protocol.entries import ItemKind, is_argument_count_capability, pack_types
 from copycat.resource import StateMachine, command
 from copycat.resource.manager import MissingTypeError
-from tests.resource.mixed_replicas import Cluster, Second
+from tests.resource.mixed_replicas import MixedReplicas, Second
 
 
 class First(StateMachine, name="test.till"):
@@ -30,7 +30,7 @@ class Till(StateMachine):
 
 
 async def test_call_with_new_parameter_is_refused_until_all_members_are_upgraded() -> None:
-    cluster = Cluster(First, First)
+    cluster = MixedReplicas(First, First)
     old, new = await cluster.handle(First), await cluster.handle(Second)
     assert await old.deposit(1) == 1
 
@@ -47,7 +47,7 @@ async def test_call_with_new_parameter_is_refused_until_all_members_are_upgraded
 
 
 async def test_new_command_is_refused_until_all_members_report_support() -> None:
-    cluster = Cluster(First)
+    cluster = MixedReplicas(First)
     handle = await cluster.handle(Second)
     cluster.replicas.replicas[0] = cluster._started(Second)
 
@@ -58,7 +58,7 @@ async def test_new_command_is_refused_until_all_members_report_support() -> None
 
 
 async def test_downgraded_member_halts_at_call_with_new_parameter() -> None:
-    cluster = Cluster(Second, Second)
+    cluster = MixedReplicas(Second, Second)
     new = await cluster.handle(Second)
     await new.deposit(10, tip=1)
 
@@ -67,7 +67,7 @@ async def test_downgraded_member_halts_at_call_with_new_parameter() -> None:
 
 
 async def test_calls_are_not_checked_until_log_records_parameter_counts() -> None:
-    cluster = Cluster(Second, Second)
+    cluster = MixedReplicas(Second, Second)
     first = cluster.replicas.replicas[0].manager
     recorded = [each for each in [*first.types, *first.commands] if not is_argument_count_capability(each)]
     cluster.replicas.append(ItemKind.TYPES, 0, 0, 0, 1, pack_types(recorded))
@@ -76,7 +76,7 @@ async def test_calls_are_not_checked_until_log_records_parameter_counts() -> Non
 
 
 async def test_renamed_class_raises_missing_type_error_suggesting_old_name() -> None:
-    cluster = Cluster(First)
+    cluster = MixedReplicas(First)
     await cluster.handle(First)
 
     with pytest.raises(MissingTypeError, match=r"give it name='test\.till'") as caught:

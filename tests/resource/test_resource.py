@@ -19,8 +19,7 @@ from copycat.handle import Copycat
 from copycat.resource import ConsistencyLevel, Query, Resource, StateMachine
 from copycat.resource.resource import split_resource_type
 from copycat.testing import local_client
-from tests.resource.harness import Replicas, connect
-from tests.resource.machines import (
+from tests.support.machines import (
     Balance,
     Bank,
     BankAccount,
@@ -32,6 +31,7 @@ from tests.resource.machines import (
     Receipt,
     Unnumbered,
 )
+from tests.support.replicas import Replicas, connect
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from copycat.coordination import (
 )
 from copycat.errors import ConfigurationError, LockTimeoutError, QueryTimeoutError
 from copycat.resource import Resource
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
 KINDS = (

@@ -8,7 +8,7 @@ import pytest
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLocks
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
 PROCESSES, TASKS = 5, 40

@@ -9,7 +9,7 @@ from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedTopic
 from copycat.errors import SerializationError
-from tests.resource.harness import Replicas, connect
+from tests.support.replicas import Replicas, connect
 
 WRITES: dict[str, tuple[Any, Callable[[Any, Any], Any]]] = {
     "put": (DistributedMap[str, float], lambda numbers, new: numbers.put("a", new)),

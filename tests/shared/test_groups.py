@@ -1,6 +1,6 @@
 """Tests of file permissions in a directory that a Unix group shares.
 
-`tests/process/test_users.py` tests this with several real users.
+`tests/process/shared/test_users.py` tests this with several real users.
 """
 
 import os

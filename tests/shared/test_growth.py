@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from subprocess import PIPE
 
 import pytest
+from tools.release.released import released
 
 import copycat
 from copycat.atomic import DistributedCounter
@@ -16,10 +17,9 @@ from copycat.io.storage.disk import OsDisk
 from copycat.raft.protocol.members import parse_members
 from copycat.shared.holder import ServingPriority, TakeoverPolicy, why_address_is_needed
 from copycat.testing.processes import free_ports
-from tests.cli.support import finish, first_line, start
-from tests.forked import Popen
-from tests.releases.released import released
 from tests.shared.support import Ledger, Old
+from tests.support.command_line import finish, first_line, start
+from tests.support.forked import Popen
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]

@@ -18,7 +18,7 @@ from copycat.io.storage.snapshot_file import SnapshotFile
 from copycat.shared.holder import CLASS_DIGESTS_MAX, ServingPriority, TakeoverPolicy, lacks_class
 from copycat.testing.processes import free_ports
 from copycat.util.gate import close_descriptor
-from tests.resource.machines import Counter
+from tests.support.machines import Counter
 
 
 def warnings_in(caplog: pytest.LogCaptureFixture) -> list[list[str]]:

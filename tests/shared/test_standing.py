@@ -217,7 +217,7 @@ def test_last_will_file_in_a_moved_directory_does_not_confirm_the_session(client
     assert client.certain_until(1000) == -inf
 
 
-class Told:
+class RecordingPublisher:
     """A SessionLivenessPublisher that remembers what it was told."""
 
     def __init__(self) -> None:
@@ -241,7 +241,7 @@ async def test_server_stops_vouching_for_sessions_when_a_second_member_joins() -
     def server(name: str, members: str, **options: Any) -> RaftServer:
         return make_server(name, members, transport=LocalTransport(registry), **options)
 
-    first, witness = server("a", "a=127.0.0.1:1"), Told()
+    first, witness = server("a", "a=127.0.0.1:1"), RecordingPublisher()
     first.session_publisher = witness
     await first.open()
     try:

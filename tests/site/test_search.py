@@ -9,10 +9,10 @@ import subprocess
 from typing import Final
 
 import pytest
+from tools.site.browser import ENTER, MISSING, Browser
 from tools.site.search import filter_and_sort
 
 from tests.site.built import HERE, SITE, needs_site
-from tests.web.browser import ENTER, MISSING, Browser
 
 NODE: Final = shutil.which("node")
 FIRST: Final = 3

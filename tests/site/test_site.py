@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 from tools.site import look
+from tools.site.browser import MISSING, Browser
 from tools.site.build import LINK, ROOT, SiteSources, unescape_pipes_in_tables
 from tools.site.menu import MENU, MOVED_PAGES
 
 from tests.site.built import needs_site
 from tests.support.repository import anchors
-from tests.web.browser import MISSING, Browser
 
 needs_browser = pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
 

@@ -73,18 +73,18 @@ def set_for(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, fil
 
 DATA: Final = next(each for each in server.SETTINGS if each.name == "data")
 
-Door = Callable[[str, Any], Place]
+Reader = Callable[[str, Any], Place]
 
-FOR_ALL: dict[str, Door] = {
+FOR_ALL: dict[str, Reader] = {
     "copycat.open": lambda text, _: opened(text),
     "Django's LOCATION": lambda text, _: located(django_settings.cache_location("default", {"LOCATION": text})),
     "Django's COPYCAT": in_django,
     "Channels": lambda text, _: located(channels.Layer(text)._location),
     "Celery's beat": lambda text, _: scheduled(text),
 }
-"""Doors that take paths and URLs."""
+"""Readers that take paths and URLs."""
 
-FOR_URLS: dict[str, Door] = {
+FOR_URLS: dict[str, Reader] = {
     "Celery's broker": lambda text, _: located(application(text).connection().transport.location),
     "Celery's results": lambda text, _: located(application(text).backend._location),
     "limits": lambda text, _: located(limits.storage.storage_from_string(text)._location),

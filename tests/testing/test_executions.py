@@ -26,8 +26,8 @@ from copycat.testing.models import LockModel, MapModel
 from copycat.testing.recorder import Caller, Recorder
 from copycat.testing.simulator.disk import FaultyDisk, SimulatedWorker
 from copycat.testing.simulator.loop import Host, SimulatedClock
-from tests.raft.server.cluster import Cluster
-from tests.seeds import seeds
+from tests.support.loop_cluster import LoopCluster
+from tests.support.seeds import seeds
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
@@ -44,10 +44,10 @@ LAST = "the last message"
 Work = Callable[[], Awaitable[object]]
 
 
-class Scene:
+class Harness:
     """A cluster with clients, what they do, and what goes wrong meanwhile."""
 
-    def __init__(self, cluster: Cluster, seed: int, *, calls_behind: int = CALLS_BEHIND) -> None:
+    def __init__(self, cluster: LoopCluster, seed: int, *, calls_behind: int = CALLS_BEHIND) -> None:
         self.cluster = cluster
         self.calls_behind = calls_behind
         self.recorder = Recorder(seed=seed)
@@ -122,14 +122,14 @@ class Scene:
                 await cluster.rounds(leader, 20)
 
 
-def new_cluster() -> Cluster:
+def new_cluster() -> LoopCluster:
     loop = asyncio.get_running_loop()
 
     def new_worker(name, _loop):
         return SimulatedWorker(Host(loop, name), FaultyDisk(), lambda: 0.001, lambda: None)
 
     clock = SimulatedClock(loop.time)
-    return Cluster(3, faulty=True, make=make_server, clock=clock, worker=new_worker, random=random.Random(0))
+    return LoopCluster(3, faulty=True, make=make_server, clock=clock, worker=new_worker, random=random.Random(0))
 
 
 # -- what is linearizable ----------------------------------------------------------------------------------------------
@@ -169,15 +169,15 @@ async def read_map(caller: Caller, users: DistributedMap[str, int], chooser: ran
 @virtual
 async def test_map_is_linearizable_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
-        scene = Scene(cluster, seed)
-        users = [await scene.handle(DistributedMap[str, int]) for _ in range(CLIENTS)]
-        readers = [await scene.handle(DistributedMap[str, int], to=[name]) for name in cluster.members]
-        await scene.play(
-            *(MapUser(scene.recorder.caller(), each, scene.chooser).act for each in users),
-            *(partial(read_map, scene.recorder.caller(), each, scene.chooser) for each in readers),
+        harness = Harness(cluster, seed)
+        users = [await harness.handle(DistributedMap[str, int]) for _ in range(CLIENTS)]
+        readers = [await harness.handle(DistributedMap[str, int], to=[name]) for name in cluster.members]
+        await harness.play(
+            *(MapUser(harness.recorder.caller(), each, harness.chooser).act for each in users),
+            *(partial(read_map, harness.recorder.caller(), each, harness.chooser) for each in readers),
         )
 
-    history = scene.recorder.history
+    history = harness.recorder.history
     verdict = check(history, MapModel())
     assert verdict, verdict.explanation
     assert verdict.parts == len(KEYS)
@@ -198,26 +198,26 @@ async def use_lock(caller: Caller, lock: DistributedLock) -> None:
 @virtual
 async def test_lock_is_exclusive_with_increasing_tokens_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster:
-        scene = Scene(cluster, seed, calls_behind=0)  # one that is cut off may hold it
-        locks = [await scene.handle(DistributedLock) for _ in range(CLIENTS)]
-        await scene.play(*(partial(use_lock, scene.recorder.caller(), each) for each in locks))
+        harness = Harness(cluster, seed, calls_behind=0)  # one that is cut off may hold it
+        locks = [await harness.handle(DistributedLock) for _ in range(CLIENTS)]
+        await harness.play(*(partial(use_lock, harness.recorder.caller(), each) for each in locks))
 
-    verdict = check(scene.recorder.history, LockModel())
+    verdict = check(harness.recorder.history, LockModel())
     assert verdict, verdict.explanation
-    assert scene.recorder.history.counts()[OK] >= CALLS_BETWEEN * len(FAULTS)
+    assert harness.recorder.history.counts()[OK] >= CALLS_BETWEEN * len(FAULTS)
 
 
 @pytest.mark.long
 @virtual
 async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
     async with new_cluster() as cluster:
-        scene = Scene(cluster, seed=0)
+        harness = Harness(cluster, seed=0)
         old = (await cluster.elected(), *cluster.others(await cluster.elected()))[-1]
-        writer = await scene.handle(DistributedMap[str, int], to=cluster.others(old))
-        reader = (await scene.handle(DistributedMap[str, int], to=[old])).with_consistency(
+        writer = await harness.handle(DistributedMap[str, int], to=cluster.others(old))
+        reader = (await harness.handle(DistributedMap[str, int], to=[old])).with_consistency(
             ConsistencyLevel.SERIALIZABLE
         )
-        writing, reading = scene.recorder.caller(), scene.recorder.caller()
+        writing, reading = harness.recorder.caller(), harness.recorder.caller()
         await writing.record("put", partial(writer.put, "x", 1), key="x", value=1)
         while await reader.get("x") is None:  # noqa: ASYNC110 – virtual time
             await asyncio.sleep(0.001)  # a follower hears of a commit a little later
@@ -227,7 +227,7 @@ async def test_checker_detects_a_stale_read_from_a_partitioned_member() -> None:
         await writing.record("put", partial(writer.put, "x", 2), key="x", value=2)
         await reading.record("get", partial(reader.get, "x"), key="x")
 
-    verdict = check(scene.recorder.history, MapModel())
+    verdict = check(harness.recorder.history, MapModel())
     assert not verdict
     assert "process 1: get('x') → 1: it would have to answer 2" in verdict.explanation
 
@@ -258,18 +258,18 @@ async def listen(caller: Caller, topic: DistributedTopic[str], is_ready: asyncio
 @virtual
 async def test_topic_delivers_exactly_once_in_order_under_leader_stops_and_partitions(seed: int) -> None:
     async with new_cluster() as cluster, asyncio.TaskGroup() as listeners:
-        scene = Scene(cluster, seed)
+        harness = Harness(cluster, seed)
         for _ in range(2):
             is_ready = asyncio.Event()
-            topic = await scene.handle(DistributedTopic[str])
-            listeners.create_task(listen(scene.recorder.caller(), topic, is_ready))
+            topic = await harness.handle(DistributedTopic[str])
+            listeners.create_task(listen(harness.recorder.caller(), topic, is_ready))
             await is_ready.wait()
-        topics = [await scene.handle(DistributedTopic[str]) for _ in range(2)]
+        topics = [await harness.handle(DistributedTopic[str]) for _ in range(2)]
         numbers = count()
-        await scene.play(*(partial(publish, scene.recorder.caller(), each, numbers) for each in topics))
+        await harness.play(*(partial(publish, harness.recorder.caller(), each, numbers) for each in topics))
         last = partial(topics[0].publish, LAST, timeout=None)
-        await scene.recorder.caller().record("publish", last, value=LAST)
+        await harness.recorder.caller().record("publish", last, value=LAST)
 
-    violations = check_delivery(scene.recorder.history)
+    violations = check_delivery(harness.recorder.history)
     assert not violations, "\n".join(violations)
-    assert scene.recorder.history.counts()[OK] >= 3 * CALLS_BETWEEN * len(FAULTS)
+    assert harness.recorder.history.counts()[OK] >= 3 * CALLS_BETWEEN * len(FAULTS)

@@ -16,7 +16,7 @@ from copycat.io.serializer import Serializer
 from copycat.resource import Audience, Command, Commit, Derived, Executor, Query, Session, StateMachine
 from copycat.testing import Event, StateMachineHarness
 from copycat.testing.state_dump import differences, dump
-from tests.resource.machines import ADD, TELL, Balance, Bank, Broken, CounterMachine, Deposit, Receipt
+from tests.support.machines import ADD, TELL, Balance, Bank, Broken, CounterMachine, Deposit, Receipt
 
 
 @dataclass

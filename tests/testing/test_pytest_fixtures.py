@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.processes import free_ports
-from tests.forked import run
+from tests.support.forked import run
 
 ASYNC_TESTS = """
 import asyncio

@@ -20,7 +20,7 @@ from copycat.util import open_files
 from copycat.util import open_files as forks
 from copycat.util.collector import paused_collector
 from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
-from tests import forked
+from tests.support import forked
 from tests.support.children import child
 
 pytestmark = pytest.mark.posix

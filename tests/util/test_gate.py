@@ -7,7 +7,7 @@ from queue import Empty
 import pytest
 
 from copycat.util.gate import Gate, Mailbox
-from tests.forked import run
+from tests.support.forked import run
 
 PROGRAM = """
 import signal, sys, threading, time

@@ -28,7 +28,7 @@ from copycat.io.http import (
 )
 from copycat.web import connections
 from copycat.web.serving import HttpServer
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.support.waiting import wait_until
 
 GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"

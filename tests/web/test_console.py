@@ -32,7 +32,7 @@ from copycat.raft.server.status import KINDS
 from copycat.resource import StateMachine, command
 from copycat.web.console import CONTENT_SECURITY_POLICY, Console
 from copycat.web.overview import PROBLEM_TITLES
-from tests.raft.server.users import ClusterOfUsers
+from tests.support.users import ClusterOfUsers
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 from tests.web.support import HOST, Response, ask

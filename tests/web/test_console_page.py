@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.site.browser import DOWN, ENTER, ESCAPE, MISSING, TAB, Browser
 
 import copycat
 from copycat import CopycatReplica, open_all
@@ -32,7 +33,6 @@ from copycat.resource.operations import LIST
 from copycat.testing.processes import free_ports
 from copycat.web import console as waits
 from copycat.web.overview import RUNBOOK_OVERRIDES, QuerySpec
-from tests.web.browser import DOWN, ENTER, ESCAPE, MISSING, TAB, Browser
 from tests.web.console_site import MARKUP, Site, serve
 
 pytestmark = [

@@ -14,7 +14,7 @@ from copycat.errors import ConfigurationError
 from copycat.io.http import Message, Receive, Scope, Send, send_response
 from copycat.testing.processes import free_ports
 from copycat.web.serving import HttpServer
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.support.waiting import wait_until
 
 ANY_PORT = "127.0.0.1:0"

@@ -6,14 +6,14 @@ import sys
 from contextlib import contextmanager
 
 import pytest
+from tools.release.released import released
 
 import copycat
 from copycat import blocking
 from copycat.coordination import DistributedQueue
 from copycat.testing.processes import clean_environment
 from copycat.web import Collector
-from tests.forked import Popen, run
-from tests.releases.released import released
+from tests.support.forked import Popen, run
 
 pytest.importorskip("prometheus_client")
 pytestmark = pytest.mark.long

@@ -18,7 +18,7 @@ import copycat.blocking
 from copycat.blocking import DistributedMap
 from copycat.cli.main import main
 from copycat.testing.processes import free_ports
-from tests.cli.support import COPYCAT
+from tests.support.command_line import COPYCAT
 
 pytestmark = [pytest.mark.windows, pytest.mark.process]
 

@@ -14,7 +14,7 @@ from copycat import blocking
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.testing.processes import free_ports
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 from tests.windows.programs import Program
 
 pytestmark = pytest.mark.windows

@@ -22,7 +22,7 @@ from copycat.plugins import Location
 from copycat.testing.processes import clean_environment, free_ports
 from copycat.util.place import DataDirectory, Servers, parse_directory, parse_location
 from copycat.util.waiting import Backoff
-from tests.frameworks.django_support import configure_django
+from tests.django.support import configure_django
 from tests.support.places import DATA, FOR_ALL, FOR_URLS, application, commanded, set_for
 from tests.support.repository import ROOT
 
@@ -46,9 +46,9 @@ def test_path_with_drive_names_one_directory_in_every_setting(
     urls = [f"copycat://{slash}{write(each)}" for slash in ("", "/") for each in paths for write in (str, quote)]
 
     for text in [*paths, *urls, f"{urls[0]}\r\n", f"{path}\\", f"~\\shop\\{name}"]:
-        doors = FOR_ALL | (FOR_URLS if "://" in text else {})
-        doors |= {"COPYCAT_MEMBERS": commanded} if exists else {}  # commands refuse a missing directory, as on Linux
-        found = {door: read(text, monkeypatch) for door, read in doors.items()}
+        readers = FOR_ALL | (FOR_URLS if "://" in text else {})
+        readers |= {"COPYCAT_MEMBERS": commanded} if exists else {}  # commands refuse a missing directory, as on Linux
+        found = {reader: read(text, monkeypatch) for reader, read in readers.items()}
         found["COPYCAT_DATA"] = (str(Path(set_for(DATA, text, monkeypatch))),)
         assert found == dict.fromkeys(found, (str(path),)), text
 

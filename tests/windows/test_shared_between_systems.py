@@ -8,7 +8,7 @@ import pytest
 
 from copycat import blocking
 from copycat.errors import DirectoryInUseError
-from tests.wine import Wine
+from tests.support.wine import Wine
 
 pytestmark = pytest.mark.wine
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from copycat.testing.processes import free_ports
-from tests.wine import Wine
+from tests.support.wine import Wine
 
 pytestmark = pytest.mark.wine
 

@@ -18,16 +18,16 @@ from threading import Timer
 from typing import Final
 
 from hatch_build import strip_relative_links
-from tests.releases.released import ROOT
 
 from copycat.util.release import RELEASE
+from tools.release.released import ROOT
 
 DIST: Final = ROOT / "dist"
 DISTRIBUTION_NAME: Final = f"copycat_raft-{RELEASE}"
 WHEEL: Final = DIST / f"{DISTRIBUTION_NAME}-py3-none-any.whl"
 SOURCE_ARCHIVE: Final = DIST / f"{DISTRIBUTION_NAME}.tar.gz"
 NOTES_FILE: Final = DIST / f"{DISTRIBUTION_NAME}.md"
-RELEASE_TESTS: Final = ("tests/test_package.py", "tests/releases")
+RELEASE_TESTS: Final = ("tests/project/test_package.py", "tests/releases")
 """The tests of the package and of compatibility. Their `long` cases are left to CI and the nightly run."""
 EXAMPLE_TIMEOUT_SECONDS: Final = 60
 

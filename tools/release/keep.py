@@ -18,12 +18,11 @@ import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-from tests.releases.commits import COMMITS
-from tests.releases.released import ROOT, Release, released
-
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.metadata import read_metadata_copies
 from copycat.util.clock import SystemClock
+from tools.release.commits import COMMITS
+from tools.release.released import ROOT, Release, released
 
 ARCHIVE_DIRECTORY: Final = ROOT / "tests" / "releases" / "stored"
 PROGRAM: Final = ROOT / "tests" / "releases" / "program.py"

@@ -12,8 +12,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from tests.web.browser import Browser
-
+from tools.site.browser import Browser
 from tools.site.menu import MOVED_PAGES
 
 SITE: Final = Path(__file__).parents[2] / "dist" / "manual" / "site"

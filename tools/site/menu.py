@@ -1,6 +1,6 @@
 """The site's navigation menu, in the order in which a new user needs the pages.
 
-`tests/test_project.py` fails if a page is missing from the menu.
+`tests/project/test_project.py` fails if a page is missing from the menu.
 """
 
 from collections.abc import Iterator

@@ -10,10 +10,10 @@ from typing import Any
 from copycat.io.transport.connection import FramedConnection
 from copycat.io.transport.group import ConnectionGroup, Limits
 from copycat.io.transport.tls import Credentials, HandshakeLimiter, ServerTlsLayer
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 
-class Told(asyncio.Transport):
+class RecordingTransport(asyncio.Transport):
     """Keeps what it is given."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Listener:
         return self._loop.run_until_complete(self._answer(data))
 
     async def _answer(self, data: bytes) -> bytes | None:
-        told = Told()
+        told = RecordingTransport()
         above = FramedConnection(self._group, lambda *_: None, accept=lambda hello, _: b"it is a")
         layer = ServerTlsLayer(above, lambda: self._contexts.server_context, HandshakeLimiter(), uses_principals=True)
         layer.connection_made(told)

@@ -13,8 +13,8 @@ from copycat.io.transport.loopback import LoopbackTransport
 from copycat.io.transport.unix import UnixTransport
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
-from tests.certificates import Certificates
 from tests.io.transport.support import Peer
+from tests.support.certificates import Certificates
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.asyncio

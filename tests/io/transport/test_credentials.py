@@ -22,7 +22,7 @@ from copycat.io.transport.expiry import DAY_SECONDS
 from copycat.io.transport.tls import RELOAD_INTERVAL_SECONDS, Credentials, ThirdPartyServerCredentials
 from copycat.io.transport.transport import Principal, Role, principal_from_certificate, principal_uri
 from copycat.testing.simulator.loop import SIMULATION_START_WALL_MS, SimulatedClock, VirtualLoop
-from tests.certificates import Certificates
+from tests.support.certificates import Certificates
 
 
 @pytest.fixture

@@ -19,8 +19,8 @@ from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util import system
 from copycat.util.address import Address
 from copycat.util.open_files import is_short_of_descriptors
-from tests.certificates import Certificates
 from tests.io.transport.support import Peer
+from tests.support.certificates import Certificates
 
 ANY = Address("127.0.0.1", 0)
 

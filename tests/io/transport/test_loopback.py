@@ -29,7 +29,7 @@ PATIENCE_SECONDS = 600.0
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Stage:
+class Harness:
     """A transport, and raw sockets that talk to it or pose as its listener."""
 
     def __init__(self, path: Path, cleanup: AsyncExitStack) -> None:
@@ -84,9 +84,9 @@ class Stage:
 
 
 @pytest.fixture
-async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
+async def harness(tmp_path: Path) -> AsyncIterator[Harness]:
     async with AsyncExitStack() as cleanup:
-        yield Stage(tmp_path / "socket.port", cleanup)
+        yield Harness(tmp_path / "socket.port", cleanup)
 
 
 def proof(secret: bytes, role: bytes, port: int, earlier: bytes = b"") -> bytes:
@@ -102,40 +102,40 @@ async def read_to_end(reader: asyncio.StreamReader) -> bytes:
     return data
 
 
-async def test_client_that_knows_the_secret_is_accepted_and_its_proofs_cannot_be_replayed(stage: Stage) -> None:
-    port, secret = await stage.listen()
+async def test_client_that_knows_the_secret_is_accepted_and_its_proofs_cannot_be_replayed(harness: Harness) -> None:
+    port, secret = await harness.listen()
     first = proof(secret, b"client", port)
-    reader, writer = await stage.dial(port, first[:10])
+    reader, writer = await harness.dial(port, first[:10])
     await asyncio.sleep(0.001)
     writer.write(first[10:])
     last = proof(secret, b"client", port, first + await reader.readexactly(PROOF_BYTES))
     writer.write(last + HELLO)
     assert await reader.readexactly(len(PREAMBLE)) == PREAMBLE
 
-    reader, writer = await stage.dial(port, first)
+    reader, writer = await harness.dial(port, first)
     await reader.readexactly(PROOF_BYTES)
     writer.write(last + HELLO)
     assert await read_to_end(reader) == b""
-    assert stage.peer.hellos == [b"hello"]
+    assert harness.peer.hellos == [b"hello"]
 
 
 @pytest.mark.parametrize("mistake", ["no proof", "another secret", "another port", "the server's role"])
-async def test_server_sends_nothing_to_a_client_without_a_valid_proof(stage: Stage, mistake: str) -> None:
-    port, secret = await stage.listen()
+async def test_server_sends_nothing_to_a_client_without_a_valid_proof(harness: Harness, mistake: str) -> None:
+    port, secret = await harness.listen()
     sent = {
         "no proof": HELLO * 10,
         "another secret": proof(bytes(32), b"client", port),
         "another port": proof(secret, b"client", port ^ 1),
         "the server's role": proof(secret, b"server", port),
     }[mistake]
-    reader, _ = await stage.dial(port, sent + HELLO)
+    reader, _ = await harness.dial(port, sent + HELLO)
     assert await read_to_end(reader) == b""
-    assert stage.peer.hellos == []
+    assert harness.peer.hellos == []
 
 
 @pytest.mark.parametrize("mistake", ["an echo", "another secret", "another port", "another connection"])
 async def test_client_sends_only_its_first_proof_to_a_listener_without_a_valid_proof(
-    stage: Stage, mistake: str
+    harness: Harness, mistake: str
 ) -> None:
     secret = os.urandom(32)
 
@@ -147,68 +147,68 @@ async def test_client_sends_only_its_first_proof_to_a_listener_without_a_valid_p
             "another connection": proof(secret, b"server", port, proof(secret, b"client", port)),
         }[mistake]
 
-    heard = await stage.pose(secret, answer)
+    heard = await harness.pose(secret, answer)
     with pytest.raises(DialError, match="did not prove that it knows the secret"):
-        await stage.connect()
+        await harness.connect()
     assert len(await heard) == PROOF_BYTES
     assert secret not in await heard
 
 
-async def test_listener_on_a_stale_port_cannot_relay_even_to_a_server_with_the_same_secret(stage: Stage) -> None:
-    port, secret = await stage.listen()
+async def test_listener_on_a_stale_port_cannot_relay_even_to_a_server_with_the_same_secret(harness: Harness) -> None:
+    port, secret = await harness.listen()
 
     async def relay(_port: int, first: bytes) -> bytes:
-        reader, _ = await stage.dial(port, first)
+        reader, _ = await harness.dial(port, first)
         return await read_to_end(reader) or bytes(PROOF_BYTES)
 
-    heard = await stage.pose(secret, relay)
+    heard = await harness.pose(secret, relay)
     with pytest.raises(DialError, match="did not prove"):
-        await stage.connect()
+        await harness.connect()
     await heard
-    assert stage.peer.hellos == []
+    assert harness.peer.hellos == []
 
 
-async def test_silent_client_is_dropped_after_the_handshake_timeout(stage: Stage) -> None:
-    port, _ = await stage.listen(stage.new_transport(handshake_timeout=0.01))
+async def test_silent_client_is_dropped_after_the_handshake_timeout(harness: Harness) -> None:
+    port, _ = await harness.listen(harness.new_transport(handshake_timeout=0.01))
     with suppress(ConnectionError):  # it may be dropped before it has noticed that it is connected
-        reader, _ = await stage.dial(port)
+        reader, _ = await harness.dial(port)
         assert await read_to_end(reader) == b""
 
 
 async def test_strangers_displace_each_other_but_no_client_that_knows_the_secret(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loopback, "UNPROVEN_CLIENTS_MAX", 4)
-    port, secret = await stage.listen()
+    port, secret = await harness.listen()
     first = proof(secret, b"client", port)
-    slow_reader, slow_writer = await stage.dial(port, first)
+    slow_reader, slow_writer = await harness.dial(port, first)
     second = await slow_reader.readexactly(PROOF_BYTES)
-    strangers = [await stage.dial(port) for _ in range(10)]
+    strangers = [await harness.dial(port) for _ in range(10)]
     for reader, _ in strangers[:7]:
         assert await read_to_end(reader) == b""
 
-    await stage.connect()
+    await harness.connect()
     slow_writer.write(proof(secret, b"client", port, first + second) + HELLO)
-    await wait_until(lambda: stage.peer.hellos == [b"private", b"hello"])
+    await wait_until(lambda: harness.peer.hellos == [b"private", b"hello"])
 
-    await stage.transport.close()
+    await harness.transport.close()
     assert await read_to_end(strangers[-1][0]) == b""
 
 
-async def test_each_listener_has_a_new_secret_and_a_private_file_on_loopback(stage: Stage) -> None:
-    stage.path.write_bytes(b"left by another user")
-    stage.path.chmod(0o666)
-    _, secret = await stage.listen()
-    await stage.connect()
-    assert stage.peer.connections[0].asyncio_transport.get_extra_info("sockname")[0] == "127.0.0.1"
-    assert (await stage.listen())[1] != secret
+async def test_each_listener_has_a_new_secret_and_a_private_file_on_loopback(harness: Harness) -> None:
+    harness.path.write_bytes(b"left by another user")
+    harness.path.chmod(0o666)
+    _, secret = await harness.listen()
+    await harness.connect()
+    assert harness.peer.connections[0].asyncio_transport.get_extra_info("sockname")[0] == "127.0.0.1"
+    assert (await harness.listen())[1] != secret
 
 
 async def test_listener_closes_its_port_file_before_it_replaces_it(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On Windows, a deleted file may keep its name, and deny all access, until it is closed."""
-    server = await stage.transport.listen(HERE, stage.peer.accept, stage.peer.handle)
+    server = await harness.transport.listen(HERE, harness.peer.accept, harness.peer.handle)
     remove = system.remove
 
     def remove_if_closed(path: str) -> None:
@@ -219,28 +219,28 @@ async def test_listener_closes_its_port_file_before_it_replaces_it(
     with monkeypatch.context() as patch:
         patch.setattr(system, "remove", remove_if_closed)
         await server.rebind_socket()
-    await stage.connect()
-    assert stage.peer.hellos == [b"private"]
+    await harness.connect()
+    assert harness.peer.hellos == [b"private"]
 
 
 @pytest.mark.parametrize("left", ["nothing", "an empty file", "an unlocked file"])
-async def test_client_does_not_dial_unless_the_port_file_is_locked(stage: Stage, left: str) -> None:
-    port, secret = await stage.listen()
-    system.remove(str(stage.path))
+async def test_client_does_not_dial_unless_the_port_file_is_locked(harness: Harness, left: str) -> None:
+    port, secret = await harness.listen()
+    system.remove(str(harness.path))
     if left != "nothing":
         with ExitStack() as lock:
-            loopback._write_port_file(str(stage.path), PORT_FILE.pack(port, secret) * (left != "an empty file"), lock)
+            loopback._write_port_file(str(harness.path), PORT_FILE.pack(port, secret) * (left != "an empty file"), lock)
     with pytest.raises(DialError) as caught:
-        await stage.connect()
+        await harness.connect()
     assert caught.value.refused
 
 
 @pytest.mark.posix  # tests/windows/test_sockets.py tests access control lists
-async def test_client_does_not_trust_a_port_file_that_others_can_open(stage: Stage) -> None:
-    await stage.listen()
-    stage.path.chmod(0o602)
+async def test_client_does_not_trust_a_port_file_that_others_can_open(harness: Harness) -> None:
+    await harness.listen()
+    harness.path.chmod(0o602)
     with pytest.raises(DialError, match="is not private to this user"):
-        await stage.connect()
+        await harness.connect()
 
 
 async def test_listen_error_names_the_port_file(tmp_path: Path) -> None:

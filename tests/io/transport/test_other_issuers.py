@@ -10,7 +10,7 @@ import pytest
 from copycat.errors import ConfigurationError
 from copycat.io.transport.expiry import DAY_SECONDS, due_expiry
 from copycat.io.transport.tls import CertificateReloader, Credentials, ThirdPartyServerCredentials, load_tls_contexts
-from tests.issuers import ADMIN, MEMBER, Issued
+from tests.support.issuers import ADMIN, MEMBER, Issued
 
 pytestmark = pytest.mark.slow
 

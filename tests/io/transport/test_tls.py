@@ -21,8 +21,8 @@ from copycat.io.transport.tls import HANDSHAKE_STEPS_PER_ITERATION_MAX, Handshak
 from copycat.io.transport.transport import Role, principal_uri
 from copycat.util.address import Address
 from copycat.util.loop_thread import new_event_loop
-from tests.certificates import Certificates
 from tests.io.transport.support import Peer
+from tests.support.certificates import Certificates
 from tests.support.waiting import wait_until
 
 ANY = Address("127.0.0.1", 0)

@@ -82,7 +82,7 @@ class Host:
             connection.abort(error)
 
 
-class Cluster:
+class ModelCluster:
     """Servers "a:1", "b:1", … of one model, and clients of theirs."""
 
     def __init__(self, names: str = "a") -> None:
@@ -91,7 +91,7 @@ class Cluster:
         self.hosts = {name: Host(self.model, self.registry, f"{name}:1") for name in names}
         self.clients: list[RaftClient] = []
 
-    async def __aenter__(self) -> "Cluster":
+    async def __aenter__(self) -> "ModelCluster":
         for host in self.hosts.values():
             await host.open()
         return self

@@ -10,14 +10,14 @@ from copycat.raft.client.engine import CLOSE_TIMEOUT_SECONDS
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.wire import Tag
-from tests.raft.client.loops import Cluster, reach, say
+from tests.raft.client.loops import ModelCluster, reach, say
 from tests.support.virtual_time import now, virtual
 
 
 @pytest.mark.long
 @virtual
 async def test_close_sends_commands_queued_beyond_the_session_window() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         called = [say(client, str(number)) for number in range(SESSION_WINDOW + 10)]
         await client.close()
@@ -29,7 +29,7 @@ async def test_close_sends_commands_queued_beyond_the_session_window() -> None:
 @virtual
 async def test_close_keeps_sending_the_backlog_while_results_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "SESSION_WINDOW", 1)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         (connection,) = cluster.a.connections
         send = connection.send_many
@@ -43,7 +43,7 @@ async def test_close_keeps_sending_the_backlog_while_results_arrive(monkeypatch:
 
 @virtual
 async def test_close_sends_commands_submitted_during_a_reconnect() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.hang_up()
         await reach(client, ClientState.SUSPENDED)
@@ -57,7 +57,7 @@ async def test_close_sends_commands_submitted_during_a_reconnect() -> None:
 @virtual
 async def test_close_abandons_the_backlog_if_no_server_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(session, "SESSION_WINDOW", 1)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         say(client, "a").add_done_callback(asyncio.Future.exception)
@@ -72,7 +72,7 @@ async def test_close_abandons_the_backlog_if_no_server_responds(monkeypatch: pyt
 
 @virtual
 async def test_close_retries_a_command_rejected_by_an_overloaded_leader() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.is_overloaded = True
         asyncio.get_running_loop().call_later(0.05, setattr, cluster.model, "is_overloaded", False)
@@ -84,7 +84,7 @@ async def test_close_retries_a_command_rejected_by_an_overloaded_leader() -> Non
 
 @virtual
 async def test_close_sends_unregister_to_an_unresponsive_server() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         say(client, "a").add_done_callback(asyncio.Future.exception)

@@ -35,11 +35,11 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.address import Address
-from tests.raft.client.loops import Cluster, ask, reach, say, turn
+from tests.raft.client.loops import ModelCluster, ask, reach, say, turn
 from tests.support.virtual_time import now, virtual
 
 
-async def beside(cluster: Cluster, count: int, **options: Any) -> list[RaftClient]:
+async def beside(cluster: ModelCluster, count: int, **options: Any) -> list[RaftClient]:
     """So many clients with one transport."""
     transport = LocalTransport(cluster.registry)
     return [await cluster.client(transport=transport, seed=seed, **options) for seed in range(1, count + 1)]
@@ -55,7 +55,7 @@ def all_say(clients: list[RaftClient], word: str) -> list[asyncio.Future[Any]]:
 
 @virtual
 async def test_clients_sharing_a_connection_each_receive_their_own_responses() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 5)
         assert cluster.a.callers == 1
         assert len({client._engine.session.id for client in clients}) == 5  # type: ignore[union-attr]  # they are open
@@ -67,7 +67,7 @@ async def test_clients_sharing_a_connection_each_receive_their_own_responses() -
 
 @virtual
 async def test_clients_with_the_same_random_seed_get_distinct_sessions() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         shared = LocalTransport(cluster.registry)
         transports = (LocalTransport(cluster.registry), LocalTransport(cluster.registry), shared, shared)
         clients = [await cluster.client(seed=7, transport=each) for each in transports]
@@ -82,7 +82,7 @@ async def test_clients_with_the_same_random_seed_get_distinct_sessions() -> None
 
 @virtual
 async def test_clients_with_separate_transports_use_separate_connections() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         for _ in range(3):
             await cluster.client()
         assert cluster.a.callers == 3
@@ -90,7 +90,7 @@ async def test_clients_with_separate_transports_use_separate_connections() -> No
 
 @virtual
 async def test_small_writes_of_several_clients_are_coalesced_and_large_writes_are_not() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 3)
         connection = clients[0]._engine.connector.connection.shared.connection  # type: ignore[union-attr]  # open
         flushed: list[int] = []
@@ -109,7 +109,7 @@ async def test_small_writes_of_several_clients_are_coalesced_and_large_writes_ar
 
 @virtual
 async def test_client_joining_a_shared_connection_learns_the_leader_immediately() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         transport = LocalTransport(cluster.registry)
         await cluster.client(transport=transport, seed=1)
         began = now()
@@ -126,7 +126,7 @@ async def test_leader_notice_may_arrive_before_connect_returns(caplog: pytest.Lo
             await asyncio.sleep(0.1)
             return connection
 
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(transport=Slow(cluster.registry))
         assert client.leader is not None
         await say(client, "a")
@@ -135,7 +135,7 @@ async def test_leader_notice_may_arrive_before_connect_returns(caplog: pytest.Lo
 
 @virtual
 async def test_shared_connection_closes_only_with_its_last_client() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         first, second = await beside(cluster, 2)
         await first.close()
         await turn()
@@ -148,7 +148,7 @@ async def test_shared_connection_closes_only_with_its_last_client() -> None:
 
 @virtual
 async def test_frames_for_a_closed_client_are_ignored() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         first, second, third = await beside(cluster, 3)
         assert first._engine is not None
         gone = first._engine.session.id
@@ -160,7 +160,7 @@ async def test_frames_for_a_closed_client_are_ignored() -> None:
 
 @virtual
 async def test_batched_keep_alive_response_reaches_each_listed_session() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 3)
         sessions = [client._engine.session for client in clients]  # type: ignore[union-attr]  # they are open
         for session in sessions:
@@ -173,7 +173,7 @@ async def test_batched_keep_alive_response_reaches_each_listed_session() -> None
 
 @virtual
 async def test_keep_alives_of_idle_clients_are_batched() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 5)
         await asyncio.sleep(10)
         said = [frame for frame in cluster.a.frames if frame[0] == Tag.KEEP_ALIVE]
@@ -186,7 +186,7 @@ async def test_keep_alives_of_idle_clients_are_batched() -> None:
 
 @virtual
 async def test_later_frames_do_not_overtake_a_deferred_keep_alive() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         first = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
         second = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
@@ -215,7 +215,7 @@ async def test_later_frames_do_not_overtake_a_deferred_keep_alive() -> None:
 # -- a connection without room for all ---------------------------------------------------------------------------------
 
 
-async def full(cluster: Cluster, count: int, **options: Any) -> tuple[list[RaftClient], Any]:
+async def full(cluster: ModelCluster, count: int, **options: Any) -> tuple[list[RaftClient], Any]:
     """So many clients, and their connection: the server reads nothing, and the first of them has much to say."""
     clients = await beside(cluster, count, **options)
     for connection in cluster.a.connections:
@@ -227,7 +227,7 @@ async def full(cluster: Cluster, count: int, **options: Any) -> tuple[list[RaftC
     return clients, clients[0]._engine.connector.connection.shared  # type: ignore[union-attr]  # they are open
 
 
-def words(cluster: Cluster) -> list[int]:
+def words(cluster: ModelCluster) -> list[int]:
     """The sessions of the batches that arrived, in order."""
     return [HEADER_BATCH.unpack_from(frame)[1] for frame in cluster.a.frames if frame[0] == Tag.BATCH]
 
@@ -235,7 +235,7 @@ def words(cluster: Cluster) -> list[int]:
 @pytest.mark.long
 @virtual
 async def test_congested_connection_is_shared_fairly_between_clients() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients, shared = await full(cluster, 3, timeout=None)
         assert not shared.connection.writable
         held = shared.connection.buffered_bytes
@@ -257,7 +257,7 @@ async def test_congested_connection_is_shared_fairly_between_clients() -> None:
 
 @virtual
 async def test_keep_alives_are_sent_on_a_congested_connection() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients, shared = await full(cluster, 3, timeout=None)
         cluster.a.frames.clear()
         sent: list[bytes] = []
@@ -275,7 +275,7 @@ async def test_keep_alives_are_sent_on_a_congested_connection() -> None:
 
 @virtual
 async def test_client_closing_with_queued_frames_unregisters_without_blocking_other_clients() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients, shared = await full(cluster, 2)
         session = clients[0].session_id
         await clients[0].close()
@@ -290,7 +290,7 @@ async def test_client_closing_with_queued_frames_unregisters_without_blocking_ot
 @pytest.mark.slow
 @virtual
 async def test_queued_commands_are_executed_once_after_a_leader_notice() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients, shared = await full(cluster, 2, timeout=None)
         said = [say(clients[number % 2], f"{number} " + "e" * 100_000) for number in range(40)]
         await turn()
@@ -308,7 +308,7 @@ async def test_queued_commands_are_executed_once_after_a_leader_notice() -> None
 
 @virtual
 async def test_all_clients_reconnect_without_losing_calls_when_the_shared_connection_drops() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 4)
         cluster.a.drop = lambda frame: frame[0] in (Tag.RESULTS, Tag.ANSWER)
         said, asked = all_say(clients, "a"), [ask(client) for client in clients]
@@ -323,7 +323,7 @@ async def test_all_clients_reconnect_without_losing_calls_when_the_shared_connec
 
 @virtual
 async def test_malformed_frame_drops_the_shared_connection_but_no_session() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 3)
         for word, nonsense in {"a": b"\xff?", "b": b"", "c": bytes([Tag.RESULTS]), "d": bytes([Tag.KEPT, 9])}.items():
             cluster.a.tell(nonsense)
@@ -334,7 +334,7 @@ async def test_malformed_frame_drops_the_shared_connection_but_no_session() -> N
 
 @virtual
 async def test_client_that_times_out_reconnects_without_disturbing_other_clients() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         first, second = await beside(cluster, 2)
         cluster.a.is_mute = True
         said = say(first, "a")
@@ -350,7 +350,7 @@ async def test_client_that_times_out_reconnects_without_disturbing_other_clients
 
 @virtual
 async def test_concurrent_connects_share_one_dial_and_its_error() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         await cluster.a.close()
         transport = LocalTransport(cluster.registry)
         dials = 0
@@ -376,7 +376,7 @@ async def test_concurrent_connects_share_one_dial_and_its_error() -> None:
 
 @virtual
 async def test_another_caller_takes_over_a_cancelled_dial() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         dials = [asyncio.create_task(pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)) for _ in range(3)]
         await asyncio.sleep(0)
@@ -392,7 +392,7 @@ def _ignore(_frames: list[bytes]) -> None:
 
 @virtual
 async def test_pool_does_not_reuse_a_connection_that_closed_while_dialling() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         transport = LocalTransport(cluster.registry)
         connect = transport.connect
 
@@ -417,7 +417,7 @@ async def test_pool_opens_a_new_connection_at_the_channel_limit(
 ) -> None:
     assert (channels.CHANNELS_MAX << REQUEST_BITS) - 1 < 1 << 63
     monkeypatch.setattr(channels, "CHANNELS_MAX", 2)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         clients = await beside(cluster, 3)
         assert cluster.a.callers == 2
         assert len(await asyncio.gather(*all_say(clients, "a"))) == 3
@@ -425,7 +425,7 @@ async def test_pool_opens_a_new_connection_at_the_channel_limit(
 
 @virtual
 async def test_channel_of_a_lost_connection_reports_close_once_and_ignores_sends() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         pool = ConnectionPool(LocalTransport(cluster.registry))
         channel = await pool.connect(Address.parse("a:1"), _ignore, timeout=2.0)
         ends: list[Exception | None] = []
@@ -440,7 +440,7 @@ async def test_channel_of_a_lost_connection_reports_close_once_and_ignores_sends
 
 @virtual
 async def test_shared_connection_forgets_ended_sessions() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         first, second = await beside(cluster, 2)
         assert first._engine is not None
         shared = first._engine.connector.connection.shared  # type: ignore[union-attr]  # it is open
@@ -475,7 +475,7 @@ async def test_default_pool_is_shared_until_its_last_client_closes() -> None:
 
 @virtual
 async def test_caller_supplied_transport_stays_open_after_its_last_client_closes() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         transport = LocalTransport(cluster.registry)
         await (await cluster.client(transport=transport)).close()
         await (await cluster.client(transport=transport)).close()
@@ -524,7 +524,7 @@ async def test_losing_and_regaining_cluster_contact_each_log_one_line(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         transport = LocalTransport(cluster.registry)
         clients = [await cluster.client(seed=seed, transport=transport) for seed in range(3)]
         for host in cluster.hosts.values():
@@ -544,7 +544,7 @@ async def test_losing_and_regaining_cluster_contact_each_log_one_line(
 
 @virtual
 async def test_brief_reconnect_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         cluster.host_of(client).hang_up()
         await reach(client, ClientState.SUSPENDED)
@@ -555,7 +555,7 @@ async def test_brief_reconnect_is_not_logged(caplog: pytest.LogCaptureFixture) -
 
 @virtual
 async def test_command_timeout_error_lists_each_server_and_its_failure() -> None:
-    async with Cluster("a") as cluster:
+    async with ModelCluster("a") as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         called = say(client, "a", timeout=3)
@@ -567,7 +567,7 @@ async def test_command_timeout_error_lists_each_server_and_its_failure() -> None
 
 @virtual
 async def test_idle_client_detects_a_dead_connection_despite_a_long_session_timeout() -> None:
-    async with Cluster("a") as cluster:
+    async with ModelCluster("a") as cluster:
         cluster.model.timeout_ms = 600_000
         client: RaftClient = await cluster.client(session_timeout=600)
         assert client._engine is not None

@@ -27,14 +27,14 @@ from copycat.raft.client.options import (
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.util.address import Address
 from copycat.util.tasks import HEAD_START_SECONDS
-from tests.raft.client.loops import Cluster, Host, reach, say, turn
+from tests.raft.client.loops import Host, ModelCluster, reach, say, turn
 from tests.support.virtual_time import now, virtual
 
 
 class Line:
     """A connector that runs, and what it reported."""
 
-    def __init__(self, cluster: Cluster, addresses: list[str], *, seed: int = 1) -> None:
+    def __init__(self, cluster: ModelCluster, addresses: list[str], *, seed: int = 1) -> None:
         self.events: list[str] = []
         self.frames: list[bytes] = []
         self.connector = Connector(
@@ -68,7 +68,7 @@ async def running(line: Line) -> AsyncIterator[Connector]:
 @pytest.mark.slow
 @virtual
 async def test_clients_spread_over_the_servers() -> None:
-    async with Cluster("abc") as cluster:
+    async with ModelCluster("abc") as cluster:
         for seed in range(60):
             await cluster.client(seed=seed)
         callers = Counter({name: host.callers for name, host in cluster.hosts.items()})
@@ -77,7 +77,7 @@ async def test_clients_spread_over_the_servers() -> None:
 
 @virtual
 async def test_unreachable_server_is_skipped_without_delay() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         await cluster.a.close()
         for seed in range(8):
             line = Line(cluster, ["a:1", "b:1"], seed=seed)
@@ -90,7 +90,7 @@ async def test_unreachable_server_is_skipped_without_delay() -> None:
 
 @virtual
 async def test_connector_tries_another_server_first_after_losing_a_connection() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         async with running(line) as connector:
             await line.until(1)
@@ -104,7 +104,7 @@ async def test_connector_tries_another_server_first_after_losing_a_connection() 
 
 @virtual
 async def test_leaving_a_server_closes_the_connection_and_drops_late_frames() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         async with running(line) as connector:
             await line.until(1)
@@ -125,7 +125,7 @@ async def test_leaving_a_server_closes_the_connection_and_drops_late_frames() ->
 
 @virtual
 async def test_dial_backoff_grows_while_no_server_is_reachable() -> None:
-    async with Cluster("") as cluster:
+    async with ModelCluster("") as cluster:
         line = Line(cluster, ["x:1"])
         dials: list[float] = []
         registry_find = cluster.registry.find
@@ -144,7 +144,7 @@ async def test_dial_backoff_grows_while_no_server_is_reachable() -> None:
 
 @virtual
 async def test_discovered_addresses_are_deduplicated_and_tried() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
@@ -158,7 +158,7 @@ async def test_discovered_addresses_are_deduplicated_and_tried() -> None:
 
 @virtual
 async def test_connector_raises_closed_error_when_its_transport_is_closed() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         line = Line(cluster, ["a:1"])
         await line.connector._pool.transport.close()
         with pytest.raises(ClosedError, match="the transport is closed"):
@@ -168,7 +168,7 @@ async def test_connector_raises_closed_error_when_its_transport_is_closed() -> N
 class Map(LocalTransport):
     """A network in which some addresses are silent; `dialled` has when each was dialled."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: ModelCluster) -> None:
         super().__init__(cluster.registry)
         self.silent: set[str] = set()
         self.dialled: dict[str, list[float]] = {}
@@ -185,7 +185,7 @@ class Map(LocalTransport):
 
 @virtual
 async def test_connector_quickly_finds_the_only_reachable_server() -> None:
-    async with Cluster("abc") as cluster:
+    async with ModelCluster("abc") as cluster:
         for seed in range(5):
             line = Line(cluster, ["a:1", "b:1", "c:1"], seed=seed)
             line.connector._pool.transport = net = Map(cluster)
@@ -199,7 +199,7 @@ async def test_connector_quickly_finds_the_only_reachable_server() -> None:
 
 @virtual
 async def test_connector_returns_to_the_seed_address_when_discovered_addresses_are_unreachable() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         line.connector._pool.transport = net = Map(cluster)
         net.silent = {"x:1", "y:1", "z:1"}
@@ -217,7 +217,7 @@ async def test_connector_returns_to_the_seed_address_when_discovered_addresses_a
 
 @virtual
 async def test_connector_leaves_a_leaderless_server_for_a_previously_unreachable_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1", "b:1"])
         line.connector._pool.transport = net = Map(cluster)
         net.silent = {"b:1"}
@@ -234,7 +234,7 @@ async def test_connector_leaves_a_leaderless_server_for_a_previously_unreachable
 
 @virtual
 async def test_addresses_of_former_members_are_forgotten_once_they_fail() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
@@ -252,7 +252,7 @@ async def test_addresses_of_former_members_are_forgotten_once_they_fail() -> Non
 
 @virtual
 async def test_describe_reports_the_last_outcome_for_each_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         await cluster.hosts["b"].close()
         line = Line(cluster, ["a:1", "b:1"])
         connector = line.connector
@@ -274,7 +274,7 @@ async def test_describe_reports_the_last_outcome_for_each_server() -> None:
 
 @virtual
 async def test_connector_records_why_a_connection_was_lost() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         line = Line(cluster, ["a:1"])
         async with running(line) as connector:
             await line.until(1)
@@ -285,7 +285,7 @@ async def test_connector_records_why_a_connection_was_lost() -> None:
 
 @virtual
 async def test_connect_error_lists_every_address_tried_and_its_failure() -> None:
-    async with Cluster("") as cluster:
+    async with ModelCluster("") as cluster:
         client = cluster.new_client(["x:1", "y:1"])
         started = now()
         with pytest.raises(ConnectError) as caught:
@@ -301,7 +301,7 @@ async def test_connect_error_lists_every_address_tried_and_its_failure() -> None
 
 @virtual
 async def test_no_leader_error_reports_the_state_of_each_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.leader = ""
         client = cluster.new_client()
         with pytest.raises(NoLeaderError) as caught:
@@ -354,7 +354,7 @@ async def test_connect_error_identifies_an_http_server() -> None:
 )
 @virtual
 async def test_incompatible_server_is_skipped_and_the_reason_reported(hello: bytes, reason: str) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.a.hello = hello
         await cluster.a.close()
         await cluster.a.open()
@@ -369,7 +369,7 @@ async def test_incompatible_server_is_skipped_and_the_reason_reported(hello: byt
 
 @virtual
 async def test_client_with_a_session_rejects_servers_of_another_cluster() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.hosts["b"].cluster = b"o" * 16
         client = await cluster.client(["a:1"], discover=False)
         assert client._engine is not None
@@ -389,7 +389,7 @@ async def test_client_with_a_session_rejects_servers_of_another_cluster() -> Non
 
 @virtual
 async def test_client_without_a_session_accepts_a_server_of_any_cluster() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.a.knows_leader = False
         cluster.hosts["b"].cluster = b"o" * 16
         for seed in range(4):
@@ -399,7 +399,7 @@ async def test_client_without_a_session_accepts_a_server_of_any_cluster() -> Non
 
 @virtual
 async def test_client_accepts_a_server_that_has_no_cluster_id_yet() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client(["a:1", "b:1"])
         first = cluster.host_of(client)
         other: Host = cluster.hosts["b" if first is cluster.a else "a"]
@@ -427,7 +427,7 @@ async def test_refused_tcp_connection_error_names_the_address() -> None:
 NAMES = {name: f"{name}:1" for name in "abc"}
 
 
-def lead(cluster: Cluster, name: str, term: int = 1) -> None:
+def lead(cluster: ModelCluster, name: str, term: int = 1) -> None:
     """From now on the servers name `name` as leader, and say so."""
     cluster.model.leader, cluster.model.term, cluster.model.members = name, term, NAMES
     for host in cluster.hosts.values():
@@ -436,7 +436,7 @@ def lead(cluster: Cluster, name: str, term: int = 1) -> None:
 
 @virtual
 async def test_leader_selection_connects_to_the_leader_and_follows_leader_changes() -> None:
-    async with Cluster("abc") as cluster:
+    async with ModelCluster("abc") as cluster:
         lead(cluster, "b")
         for seed in range(6):
             client = await cluster.client(seed=seed, selection=ServerSelection.LEADER)
@@ -453,7 +453,7 @@ async def test_leader_selection_connects_to_the_leader_and_follows_leader_change
 
 @virtual
 async def test_followers_selection_avoids_the_leader() -> None:
-    async with Cluster("abc") as cluster:
+    async with ModelCluster("abc") as cluster:
         lead(cluster, "a")
         for seed in range(6):
             client = await cluster.client(seed=seed, selection=ServerSelection.FOLLOWERS)
@@ -465,7 +465,7 @@ async def test_followers_selection_avoids_the_leader() -> None:
 @virtual
 @pytest.mark.parametrize("selection", [ServerSelection.LEADER, ServerSelection.FOLLOWERS])
 async def test_client_switches_to_a_preferred_server_that_starts_later(selection: ServerSelection) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         late = cluster.hosts["b"]
         await late.close()
         clients = [await cluster.client(seed=seed, selection=selection) for seed in range(6)]  # some try it first
@@ -479,7 +479,7 @@ async def test_client_switches_to_a_preferred_server_that_starts_later(selection
 
 @virtual
 async def test_client_stays_on_any_server_when_its_preferred_server_is_down() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         await cluster.hosts["b"].close()
         lead(cluster, "b")
         client = await cluster.client(selection=ServerSelection.LEADER)
@@ -492,7 +492,7 @@ async def test_client_stays_on_any_server_when_its_preferred_server_is_down() ->
 
 @virtual
 async def test_once_strategy_fails_after_trying_each_server_once() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         for host in cluster.hosts.values():
             await host.close()
         client = cluster.new_client(strategy=ConnectionStrategy.ONCE)
@@ -504,7 +504,7 @@ async def test_once_strategy_fails_after_trying_each_server_once() -> None:
 
 @virtual
 async def test_once_strategy_closes_the_client_when_reconnecting_fails() -> None:
-    async with Cluster("a") as cluster:
+    async with ModelCluster("a") as cluster:
         client = await cluster.client(strategy=ConnectionStrategy.ONCE)
         await say(client, "x")
         await cluster.a.close()
@@ -520,7 +520,7 @@ async def test_fibonacci_backoff_delays_follow_the_fibonacci_sequence_up_to_a_ca
     assert [delays.next_delay() for _ in range(9)] == [1, 1, 2, 3, 5, 8, 13, 13, 13]
     delays.reset()
     assert delays.next_delay() == 1
-    async with Cluster("a") as cluster:
+    async with ModelCluster("a") as cluster:
         await cluster.a.close()
         client = cluster.new_client(strategy=ConnectionStrategy.FIBONACCI_BACKOFF)
         started = now()

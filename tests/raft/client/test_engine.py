@@ -26,7 +26,7 @@ from copycat.raft.client.engine import (
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.raft.protocol.wire import Tag, encode_events, encode_msgpack
 from tests.raft.client.frames import names
-from tests.raft.client.loops import Cluster, ask, reach, say, turn
+from tests.raft.client.loops import ModelCluster, ask, reach, say, turn
 from tests.support.virtual_time import now, virtual
 
 CONNECTED, SUSPENDED, EXPIRED, CLOSED = ClientState
@@ -44,7 +44,7 @@ def states_of(client: RaftClient) -> list[ClientState]:
 
 @virtual
 async def test_client_state_goes_from_suspended_to_connected_to_closed() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = cluster.new_client()
         heard = states_of(client)
         assert client.state is CLOSED
@@ -56,7 +56,7 @@ async def test_client_state_goes_from_suspended_to_connected_to_closed() -> None
 
 @virtual
 async def test_client_is_suspended_on_disconnect_and_resumes_the_same_session() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         heard, session = states_of(client), client.session_id
         cluster.host_of(client).hang_up()
@@ -69,7 +69,7 @@ async def test_client_is_suspended_on_disconnect_and_resumes_the_same_session() 
 
 @virtual
 async def test_client_is_suspended_while_its_server_has_no_leader() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
         cluster.a.announce()
@@ -83,7 +83,7 @@ async def test_client_is_suspended_while_its_server_has_no_leader() -> None:
 
 @virtual
 async def test_closed_state_listener_receives_no_more_changes() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = cluster.new_client()
         heard: list[ClientState] = []
         listener = client.on_state_change(heard.append)
@@ -98,7 +98,7 @@ async def test_closed_state_listener_receives_no_more_changes() -> None:
 
 @virtual
 async def test_client_registers_a_new_session_after_expiry(caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await say(client, "a")
         heard, before, floor = states_of(client), client.session_id, client.floor
@@ -114,7 +114,7 @@ async def test_client_registers_a_new_session_after_expiry(caplog: pytest.LogCap
 
 @virtual
 async def test_session_that_expired_while_disconnected_is_replaced() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         heard, before = states_of(client), client.session_id
         cluster.host_of(client).hang_up()
@@ -128,7 +128,7 @@ async def test_session_that_expired_while_disconnected_is_replaced() -> None:
 @virtual
 async def test_events_are_delivered_before_a_session_end_read_at_the_same_time() -> None:
     """After a pause, the process reads both frames at once. The events do not belong to the next session."""
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         heard: list[str] = []
         client.listen(0, 0, lambda *_: heard.append("event"))
@@ -142,7 +142,7 @@ async def test_events_are_delivered_before_a_session_end_read_at_the_same_time()
 
 @virtual
 async def test_recovery_close_fails_pending_calls_and_closes_the_client_on_expiry() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(recovery=Recovery.CLOSE)
         heard = states_of(client)
         cluster.a.drop = lambda frame: frame[0] in (Tag.RESULTS, Tag.ANSWER)
@@ -165,7 +165,7 @@ async def test_recovery_close_fails_pending_calls_and_closes_the_client_on_expir
 
 @virtual
 async def test_open_raises_configuration_error_when_registration_is_refused() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         cluster.model.registration_refusal = "5000 ms is outside this server's limits"
         client = cluster.new_client()
         with pytest.raises(ConfigurationError, match="the servers refuse the session: 5000 ms is outside this"):
@@ -175,7 +175,7 @@ async def test_open_raises_configuration_error_when_registration_is_refused() ->
 
 @virtual
 async def test_client_closes_when_its_replacement_session_is_refused(caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.registration_refusal = "the limits are others now"
         cluster.a.tell(cluster.model.end(client.session_id))
@@ -192,7 +192,7 @@ async def test_client_closes_when_its_replacement_session_is_refused(caplog: pyt
 
 @virtual
 async def test_client_fails_over_from_an_unresponsive_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         mute = cluster.host_of(client)
         mute.is_mute = True
@@ -209,7 +209,7 @@ async def test_client_fails_over_from_an_unresponsive_server() -> None:
 async def test_client_leaves_a_silent_server_before_its_session_expires(
     session_timeout: float,
 ) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.timeout_ms = round(session_timeout * 1000)
         client = await cluster.client(session_timeout=session_timeout)
         for _ in range(5):
@@ -224,7 +224,7 @@ async def test_client_leaves_a_silent_server_before_its_session_expires(
             assert now() - silent_since < session_timeout
 
 
-def delay_responses(cluster: Cluster, seconds: Callable[[], float]) -> None:
+def delay_responses(cluster: ModelCluster, seconds: Callable[[], float]) -> None:
     """Delay all responses, as a follower does that is far from its leader."""
     for host in cluster.hosts.values():
 
@@ -249,7 +249,7 @@ def send_if_open(connection: Any, frame: bytes) -> None:
 )
 @virtual
 async def test_client_stays_with_a_server_whose_responses_always_take_over_a_second(latency: float, call: Any) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.timeout_ms = 5000
         client = await cluster.client(session_timeout=5)
         delay_responses(cluster, lambda: latency)
@@ -270,7 +270,7 @@ async def test_client_stays_with_a_server_whose_responses_always_take_over_a_sec
 async def test_response_timeout_is_longer_only_after_two_slow_keep_alives_in_a_row(
     latencies: list[float], is_longer: bool
 ) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         cluster.model.timeout_ms = 6000
         client = await cluster.client(session_timeout=6)
         pending = iter(latencies)
@@ -281,7 +281,7 @@ async def test_response_timeout_is_longer_only_after_two_slow_keep_alives_in_a_r
 
 @virtual
 async def test_client_leaves_a_server_that_answers_keep_alives_but_not_commands() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         lossy = cluster.host_of(client)
         lossy.drop = lambda frame: frame[0] == Tag.RESULTS
@@ -294,7 +294,7 @@ async def test_client_leaves_a_server_that_answers_keep_alives_but_not_commands(
 @virtual
 @pytest.mark.parametrize("call", [say, ask])
 async def test_response_timeout_starts_at_the_unanswered_call(call: Any) -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
         await call(client, "a")
@@ -307,7 +307,7 @@ async def test_response_timeout_starts_at_the_unanswered_call(call: Any) -> None
 
 @virtual
 async def test_client_stays_with_a_responsive_or_idle_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
         host = cluster.host_of(client)
@@ -320,7 +320,7 @@ async def test_client_stays_with_a_responsive_or_idle_server() -> None:
 
 @virtual
 async def test_idle_client_gives_its_server_time_to_find_a_new_leader() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.timeout_ms = 60_000
         client = await cluster.client()
         host = cluster.host_of(client)
@@ -339,7 +339,7 @@ async def test_idle_client_gives_its_server_time_to_find_a_new_leader() -> None:
 
 @virtual
 async def test_response_timeout_doubles_while_no_server_responds() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         for host in cluster.hosts.values():
             host.is_mute = True
@@ -367,7 +367,7 @@ async def test_response_timeout_doubles_while_no_server_responds() -> None:
 @virtual
 async def test_client_redials_its_only_server_after_a_long_time_without_a_leader() -> None:
     """The connection may be half-open, and the client sends nothing that would reveal this."""
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
         cluster.a.announce()
@@ -381,7 +381,7 @@ async def test_client_redials_its_only_server_after_a_long_time_without_a_leader
 
 @virtual
 async def test_client_leaves_a_leaderless_server_for_another_server() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         lonely = cluster.host_of(client)
         lonely.knows_leader = False
@@ -395,7 +395,7 @@ async def test_client_leaves_a_leaderless_server_for_another_server() -> None:
 
 @virtual
 async def test_client_fails_over_without_losing_calls_after_a_malformed_frame() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         broken = cluster.host_of(client)
         broken.is_mute = True
@@ -410,7 +410,7 @@ async def test_client_fails_over_without_losing_calls_after_a_malformed_frame() 
 
 @virtual
 async def test_an_idle_session_is_kept_alive() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         await cluster.client()
         cluster.a.frames.clear()
         await asyncio.sleep(10.5)
@@ -419,7 +419,7 @@ async def test_an_idle_session_is_kept_alive() -> None:
 
 @virtual
 async def test_client_holds_back_commands_while_the_connection_is_not_writable() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         (connection,) = cluster.a.connections
         connection.pause_reading()
@@ -439,7 +439,7 @@ async def test_client_holds_back_commands_while_the_connection_is_not_writable()
 
 @virtual
 async def test_client_discovers_other_servers_unless_discovery_is_disabled() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         cluster.model.members = {"a": "a:1", "b": "b:1"}
         free, bound = await cluster.client(["a:1"]), await cluster.client(["a:1"], discover=False)
         await cluster.a.close()
@@ -451,7 +451,7 @@ async def test_client_discovers_other_servers_unless_discovery_is_disabled() -> 
 # -- what leaves, and when ---------------------------------------------------------------------------------------------
 
 
-class Drowsy:
+class SuspendedClock:
     """The clock of a machine that has slept for so many seconds."""
 
     slept = 0.0
@@ -481,8 +481,8 @@ class Batch:
 
 async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
     """Call much, in bad times. `thorough`: look through all that may be due whenever a turn ends."""
-    random, clock, event = Random(seed), Drowsy(), 0
-    async with Cluster() as cluster:
+    random, clock, event = Random(seed), SuspendedClock(), 0
+    async with ModelCluster() as cluster:
         model, host = cluster.model, cluster.a
         client = await cluster.client(clock=clock, nonces=Random(seed).randbytes, session_timeout=3.0, timeout=20.0)
         engine = client._engine
@@ -541,7 +541,7 @@ def is_done(future: "asyncio.Future[Any]") -> bool:
 
 @virtual
 async def test_close_sends_and_completes_earlier_calls() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         session = client.session_id
         called = say(client, "a")
@@ -554,7 +554,7 @@ async def test_close_sends_and_completes_earlier_calls() -> None:
 
 @virtual
 async def test_close_without_a_quorum_times_out_and_fails_pending_calls() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         sent, asked = say(client, "a"), ask(client, "q")
@@ -570,7 +570,7 @@ async def test_close_without_a_quorum_times_out_and_fails_pending_calls() -> Non
 
 @virtual
 async def test_close_without_a_leader_is_immediate_and_fails_unsent_commands() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
         cluster.a.announce()
@@ -585,7 +585,7 @@ async def test_close_without_a_leader_is_immediate_and_fails_unsent_commands() -
 
 @virtual
 async def test_close_is_idempotent_and_concurrent_callers_all_wait() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         say(client, "a").cancel()
@@ -599,7 +599,7 @@ async def test_close_is_idempotent_and_concurrent_callers_all_wait() -> None:
 
 @virtual
 async def test_cancelled_close_still_fails_pending_calls_and_disconnects() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         sent = say(client, "a")
@@ -617,7 +617,7 @@ async def test_cancelled_close_still_fails_pending_calls_and_disconnects() -> No
 
 @virtual
 async def test_client_stops_and_logs_when_its_transport_is_closed(caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         called = say(client, "a")
         await called
@@ -630,7 +630,7 @@ async def test_client_stops_and_logs_when_its_transport_is_closed(caplog: pytest
 
 @virtual
 async def test_open_with_a_closed_transport_raises_closed_error() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = cluster.new_client()
         await client._user_transport.close()  # type: ignore[union-attr]  # one was given
         with pytest.raises(ClosedError, match="the transport is closed"):
@@ -639,7 +639,7 @@ async def test_open_with_a_closed_transport_raises_closed_error() -> None:
 
 @virtual
 async def test_client_reports_pending_results_and_whether_unregistration_was_confirmed() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         heard, unheard = await cluster.client(), await cluster.client()
         assert (heard.has_left, heard.is_owed) == (False, False)
         await heard.close()
@@ -656,7 +656,7 @@ async def test_client_reports_pending_results_and_whether_unregistration_was_con
 
 @virtual
 async def test_close_session_frame_works_from_another_clients_connection() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         gone, other = await cluster.client(), await cluster.client()
         assert gone.session_id in cluster.model.sessions
         cluster.model.serve(gone.farewell, cluster.a.connections[1])
@@ -667,7 +667,7 @@ async def test_close_session_frame_works_from_another_clients_connection() -> No
 
 @virtual
 async def test_close_returns_early_when_the_transport_closes() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         transport = LocalTransport(cluster.registry)
         client = await cluster.client(transport=transport)
         cluster.a.is_mute = True

@@ -13,7 +13,7 @@ from copycat.raft.client.options import ClientState, Loss, Recovery
 from copycat.raft.client.session import SESSION_LOST_AFTER_FRACTION
 from copycat.raft.protocol.wire import Tag
 from tests.raft.client.frames import ended
-from tests.raft.client.loops import TIMEOUT, Cluster, jump, reach, say, turn
+from tests.raft.client.loops import TIMEOUT, ModelCluster, jump, reach, say, turn
 from tests.support.virtual_time import now, virtual
 
 
@@ -34,7 +34,7 @@ class Watch:
 
 @virtual
 async def test_loss_is_reported_once_after_95_percent_of_the_session_timeout() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         begun = now()
@@ -49,7 +49,7 @@ async def test_loss_is_reported_once_after_95_percent_of_the_session_timeout() -
 
 @virtual
 async def test_answered_command_extends_the_session_deadline_from_its_send_time() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         await asyncio.sleep(1.5)
@@ -63,7 +63,7 @@ async def test_answered_command_extends_the_session_deadline_from_its_send_time(
 
 @virtual
 async def test_a_session_kept_alive_is_not_lost() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         await asyncio.sleep(10 * TIMEOUT)
@@ -73,7 +73,7 @@ async def test_a_session_kept_alive_is_not_lost() -> None:
 
 @virtual
 async def test_suspected_loss_clears_when_the_session_is_confirmed_and_can_recur() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         for _ in range(2):
@@ -91,7 +91,7 @@ async def test_suspected_loss_clears_when_the_session_is_confirmed_and_can_recur
 
 @virtual
 async def test_session_expiry_reports_a_loss_and_the_new_session_a_recovery() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         first = client.session_id
@@ -109,7 +109,7 @@ async def test_session_expiry_reports_a_loss_and_the_new_session_a_recovery() ->
 
 @virtual
 async def test_suspected_loss_is_followed_by_a_definite_loss_when_the_session_ends() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         first = client.session_id
@@ -124,7 +124,7 @@ async def test_suspected_loss_is_followed_by_a_definite_loss_when_the_session_en
 
 @virtual
 async def test_closing_the_client_reports_a_final_loss() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         watch = Watch(client)
         await client.close()
@@ -135,7 +135,7 @@ async def test_closing_the_client_reports_a_final_loss() -> None:
 
 @virtual
 async def test_loss_is_final_when_the_client_uses_recovery_close() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT, recovery=Recovery.CLOSE)
         watch = Watch(client)
         cluster.a.tell(ended(session=client.session_id))
@@ -151,7 +151,7 @@ async def test_loss_is_final_when_the_client_uses_recovery_close() -> None:
 async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_session(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         await cluster.client(session_timeout=TIMEOUT)  # sees it, too
         watch = Watch(client)
@@ -177,7 +177,7 @@ async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_sess
 
 @virtual
 async def test_keep_alive_response_confirms_the_session_as_of_its_send_time() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=TIMEOUT)
         engine = client._engine
         assert engine is not None

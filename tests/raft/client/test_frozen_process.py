@@ -9,7 +9,7 @@ from copycat.errors import IndeterminateError, SessionExpiredError
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import Recovery
 from copycat.raft.protocol.wire import Tag
-from tests.raft.client.loops import TIMEOUT, Cluster, ask, jump, say, turn
+from tests.raft.client.loops import TIMEOUT, ModelCluster, ask, jump, say, turn
 from tests.support.virtual_time import now, virtual
 
 PAUSE = 3 * TIMEOUT
@@ -48,7 +48,7 @@ Freeze = Callable[[Clock], None]
 freezes = pytest.mark.parametrize("freeze", [stop_process, suspend_machine, restore_snapshot])
 
 
-def expire(cluster: Cluster, client: RaftClient) -> None:
+def expire(cluster: ModelCluster, client: RaftClient) -> None:
     """End the session. The client learns of it from the answer to its next frame."""
     cluster.model.end(client.session_id)
 
@@ -56,7 +56,7 @@ def expire(cluster: Cluster, client: RaftClient) -> None:
 @freezes
 @virtual
 async def test_calls_after_a_process_pause_succeed_in_order_in_the_next_session(freeze: Freeze) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         first = client.session_id
         await say(client, "before")
@@ -72,7 +72,7 @@ async def test_calls_after_a_process_pause_succeed_in_order_in_the_next_session(
 
 @virtual
 async def test_query_waits_for_commands_carried_over_to_the_next_session() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
         expire(cluster, client)
@@ -90,7 +90,7 @@ async def test_query_waits_for_commands_carried_over_to_the_next_session() -> No
 @freezes
 @virtual
 async def test_call_after_a_freeze_uses_the_old_session_if_it_survived(freeze: Freeze) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         first = client.session_id
         freeze(clock)
@@ -104,7 +104,7 @@ async def test_call_after_a_freeze_uses_the_old_session_if_it_survived(freeze: F
 
 @virtual
 async def test_wall_clock_jump_does_not_report_a_session_loss() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         losses: list[object] = []
         client.on_loss(losses.append)
@@ -118,7 +118,7 @@ async def test_wall_clock_jump_does_not_report_a_session_loss() -> None:
 @freezes
 @virtual
 async def test_a_command_in_flight_stays_indeterminate_and_is_not_repeated(freeze: Freeze) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         in_flight = say(client, "in flight")
@@ -135,7 +135,7 @@ async def test_a_command_in_flight_stays_indeterminate_and_is_not_repeated(freez
 
 @virtual
 async def test_only_commands_called_after_the_loss_carry_over_to_the_next_session() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await cluster.a.close()
         await turn()
@@ -156,7 +156,7 @@ async def test_only_commands_called_after_the_loss_carry_over_to_the_next_sessio
 
 @virtual
 async def test_call_cancelled_by_a_loss_callback_is_not_sent_in_the_next_session() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
         expire(cluster, client)
@@ -170,7 +170,7 @@ async def test_call_cancelled_by_a_loss_callback_is_not_sent_in_the_next_session
 
 @virtual
 async def test_call_after_a_freeze_fails_when_the_client_uses_recovery_close() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(recovery=Recovery.CLOSE)
         jump(PAUSE)
         expire(cluster, client)
@@ -185,7 +185,7 @@ async def test_call_after_a_freeze_fails_when_the_client_uses_recovery_close() -
 @pytest.mark.parametrize("has_expired", [False, True])
 @virtual
 async def test_close_sends_a_call_that_is_waiting_for_session_confirmation(has_expired: bool) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         jump(PAUSE)
         if has_expired:
@@ -201,7 +201,7 @@ async def test_close_sends_a_call_that_is_waiting_for_session_confirmation(has_e
 @freezes
 @virtual
 async def test_call_queued_behind_a_disk_full_write_carries_over_to_the_next_session(freeze: Freeze) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(clock=(clock := Clock()))
         cluster.model.is_full = True
         refused = say(client, "refused", timeout=None)

@@ -15,7 +15,7 @@ from copycat.resource.subscription import Subscription
 from copycat.util.fail_fast import FailFast
 from copycat.util.waiting import check_timeout
 from tests.raft.client.frames import rejected
-from tests.raft.client.loops import Cluster, ask, reach, say
+from tests.raft.client.loops import ModelCluster, ask, reach, say
 from tests.support.virtual_time import now, virtual
 
 FAST = FailFast.create(1.5, 30.0)
@@ -30,7 +30,7 @@ async def failure(call: Awaitable[Any], kind: type[CopycatError], cause: str) ->
     return now() - began
 
 
-def refuse_writes(cluster: Cluster, refused: set[bytes], reason: Reason = Reason.NO_SPACE) -> None:
+def refuse_writes(cluster: ModelCluster, refused: set[bytes], reason: Reason = Reason.NO_SPACE) -> None:
     """Refuse each batch that has one of these words, as a leader with a full disk does."""
     serve = cluster.model.serve
 
@@ -45,7 +45,7 @@ def refuse_writes(cluster: Cluster, refused: set[bytes], reason: Reason = Reason
 
 @virtual
 async def test_fail_fast_calls_fail_immediately_after_one_wait_for_an_unreachable_server() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         await cluster.a.close()
         await reach(client, ClientState.SUSPENDED)
@@ -64,7 +64,7 @@ async def test_fail_fast_calls_fail_immediately_after_one_wait_for_an_unreachabl
 @virtual
 async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_server(patience: float) -> None:
     timeout = FailFast.create(patience, 30.0)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         await asyncio.sleep(3)  # an idle server owes nothing
         cluster.a.is_mute = True
@@ -89,7 +89,7 @@ async def test_fail_fast_calls_fail_immediately_after_one_wait_for_a_silent_serv
 @virtual
 async def test_fail_fast_call_waits_for_a_slow_server_up_to_its_limit(patience: float) -> None:
     timeout = FailFast.create(patience, 30.0)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         until = now() + 6
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS and now() < until
@@ -103,7 +103,7 @@ async def test_fail_fast_call_waits_for_a_slow_server_up_to_its_limit(patience: 
 
 @virtual
 async def test_fail_fast_call_keeps_waiting_while_a_large_frame_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         began = now()
         flow = property(lambda _: TrafficCounters(received_bytes=int(1000 * min(now() - began, 4)), is_receiving=True))
@@ -115,7 +115,7 @@ async def test_fail_fast_call_keeps_waiting_while_a_large_frame_arrives(monkeypa
 
 @virtual
 async def test_fail_fast_calls_fail_while_an_earlier_write_waits_for_disk_space() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         refused = {b"patient"}
         refuse_writes(cluster, refused)
@@ -131,7 +131,7 @@ async def test_fail_fast_calls_fail_while_an_earlier_write_waits_for_disk_space(
 
 @virtual
 async def test_refused_fail_fast_write_does_not_block_later_calls() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         refused = {b"put"}
         refuse_writes(cluster, refused)
@@ -155,7 +155,7 @@ async def test_refused_fail_fast_write_does_not_block_later_calls() -> None:
 @pytest.mark.slow
 @virtual
 async def test_many_refused_fail_fast_writes_end_within_the_fail_fast_timeout() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         refuse_writes(cluster, {b"put"}, Reason.NO_MEMORY)
         serve = cluster.model.serve
@@ -175,7 +175,7 @@ async def test_many_refused_fail_fast_writes_end_within_the_fail_fast_timeout() 
 
 @virtual
 async def test_listener_backs_off_between_registrations_that_fail_fast() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60)
         attempts: list[asyncio.Future[Any]] = []
 
@@ -211,7 +211,7 @@ async def test_call_waits_for_a_successor_within_its_limits(
     has_successor: bool, limit: float, takeover_seconds: float, expected: float
 ) -> None:
     timeout = FailFast.create(1.5, limit, takeover_seconds)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60, has_successor=lambda: has_successor)
         await cluster.a.close()
         await reach(client, ClientState.SUSPENDED)
@@ -225,7 +225,7 @@ async def test_call_waits_for_a_successor_within_its_limits(
 @virtual
 async def test_each_takeover_is_awaited_anew() -> None:
     timeout = FailFast.create(1.5, 30, 10).with_remaining(0.01)
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(session_timeout=60, has_successor=lambda: True)
         for count in (1, 2):
             await cluster.a.close()

@@ -40,12 +40,12 @@ from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
 from tests.raft.client.frames import answer, query_refused, read, rejected, results
-from tests.raft.client.loops import Cluster, ask, say, turn
+from tests.raft.client.loops import ModelCluster, ask, say, turn
 from tests.raft.client.model import HUGE, ODD
 from tests.support.virtual_time import now, virtual
 
 
-async def mute(cluster: Cluster, client: RaftClient) -> None:
+async def mute(cluster: ModelCluster, client: RaftClient) -> None:
     """From now on the servers take what is sent and say nothing."""
     for host in cluster.hosts.values():
         host.is_mute = True
@@ -57,7 +57,7 @@ async def mute(cluster: Cluster, client: RaftClient) -> None:
 
 @virtual
 async def test_calls_in_one_loop_iteration_are_batched_into_one_frame_per_type() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.frames.clear()
         calls = [say(client, "a"), ask(client, "q"), say(client, "b"), ask(client, "r")]
@@ -71,7 +71,7 @@ async def test_calls_in_one_loop_iteration_are_batched_into_one_frame_per_type()
 
 @virtual
 async def test_long_burst_of_calls_is_flushed_before_the_loop_iteration_ends() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         connection = client._engine.connector.connection.shared.connection  # type: ignore[union-attr]  # it is open
         called: list[str] = []
@@ -103,7 +103,7 @@ async def test_long_burst_of_calls_is_flushed_before_the_loop_iteration_ends() -
 
 @virtual
 async def test_arguments_are_serialized_at_call_time() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         words = ["before"]
         called: Future[int] = client.command(0, 0, 1, words)
@@ -117,7 +117,7 @@ async def test_arguments_are_serialized_at_call_time() -> None:
 
 @virtual
 async def test_timed_out_command_has_unknown_outcome_and_can_still_be_awaited() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
         started = now()
@@ -138,7 +138,7 @@ async def test_timed_out_command_has_unknown_outcome_and_can_still_be_awaited() 
 @pytest.mark.long
 @virtual
 async def test_handled_command_timeout_is_not_logged_as_unawaited(caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
         with pytest.raises(CommandTimeoutError):
@@ -150,7 +150,7 @@ async def test_handled_command_timeout_is_not_logged_as_unawaited(caplog: pytest
 
 @virtual
 async def test_command_refused_after_its_timeout_fails_without_blocking_queries() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
         with pytest.raises(CommandTimeoutError) as caught:
@@ -166,7 +166,7 @@ async def test_command_refused_after_its_timeout_fails_without_blocking_queries(
 
 @virtual
 async def test_timeout_fails_only_the_overdue_command_of_a_batch() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(timeout=None)
         await mute(cluster, client)
         patient, hurried, calm = say(client, "a"), say(client, "b", timeout=0.5), say(client, "c", timeout=60)
@@ -180,7 +180,7 @@ async def test_timeout_fails_only_the_overdue_command_of_a_batch() -> None:
 
 @virtual
 async def test_timed_out_query_is_safe_to_retry_and_does_not_block_later_queries() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.ANSWER
         overdue = ask(client, "q", timeout=0.5)
@@ -196,7 +196,7 @@ async def test_timed_out_query_is_safe_to_retry_and_does_not_block_later_queries
 
 @virtual
 async def test_unsent_command_is_withdrawn_at_its_deadline_and_never_executed() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.model.leader = ""
         cluster.a.announce()
@@ -216,7 +216,7 @@ async def test_unsent_command_is_withdrawn_at_its_deadline_and_never_executed() 
 
 @virtual
 async def test_error_of_an_unsent_command_explains_why_servers_are_unreachable() -> None:
-    async with Cluster("ab") as cluster:
+    async with ModelCluster("ab") as cluster:
         client = await cluster.client()
         for host in cluster.hosts.values():
             await host.close()
@@ -227,7 +227,7 @@ async def test_error_of_an_unsent_command_explains_why_servers_are_unreachable()
 
 @virtual
 async def test_command_raises_connect_error_if_no_server_ever_responded() -> None:
-    async with Cluster("") as cluster:
+    async with ModelCluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
         with pytest.raises(ConnectError, match=r"'a': not sent: no server answered\. x:1: connection refu") as caught:
@@ -239,7 +239,7 @@ async def test_command_raises_connect_error_if_no_server_ever_responded() -> Non
 @pytest.mark.parametrize("call", [say, ask])
 @virtual
 async def test_cancelled_calls_are_dropped_from_the_queue_at_their_deadline(call: Callable[..., Any]) -> None:
-    async with Cluster("") as cluster:
+    async with ModelCluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
         calls = [call(client, "a", timeout=5) for _ in range(10)]
@@ -259,7 +259,7 @@ async def test_calls_raise_overloaded_error_when_the_offline_queue_is_full(
     call: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("copycat.raft.client.submitter.WAITING_BYTES_MAX", 100 * CALL_OVERHEAD_BYTES)
-    async with Cluster("") as cluster:
+    async with ModelCluster("") as cluster:
         client = cluster.new_client(["x:1"])
         client._start()
         first: list[Future[Any]] = []
@@ -278,7 +278,7 @@ async def test_calls_raise_overloaded_error_when_the_offline_queue_is_full(
 @pytest.mark.long
 @virtual
 async def test_command_beyond_the_session_window_raises_overloaded_error_at_its_deadline() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client(timeout=None)
         await mute(cluster, client)
         sent = [say(client, f"a{number}") for number in range(SESSION_WINDOW)]
@@ -295,7 +295,7 @@ async def test_command_beyond_the_session_window_raises_overloaded_error_at_its_
 
 @virtual
 async def test_error_of_a_command_awaiting_registration_names_the_silent_leader() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         cluster.model.is_overloaded = True
         client = cluster.new_client()
         client._start()
@@ -306,7 +306,7 @@ async def test_error_of_a_command_awaiting_registration_names_the_silent_leader(
 
 @virtual
 async def test_operation_without_a_timeout_waits_indefinitely() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         await mute(cluster, client)
         called, asked = say(client, "a", timeout=None), ask(client, timeout=None)
@@ -320,7 +320,7 @@ async def test_operation_without_a_timeout_waits_indefinitely() -> None:
 @pytest.mark.parametrize("timeout", [0, -1, float("nan")])
 @virtual
 async def test_non_positive_timeout_is_rejected_immediately(timeout: float) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         for call in (say, ask):
             with pytest.raises(ConfigurationError, match="a positive number of seconds, or None for no limit, not"):
@@ -332,7 +332,7 @@ async def test_non_positive_timeout_is_rejected_immediately(timeout: float) -> N
 # -- results that are errors -------------------------------------------------------------------------------------------
 
 
-class Answering(Cluster):
+class Answering(ModelCluster):
     """Its one server answers everything with `result`."""
 
     def __init__(self, result: Any) -> None:
@@ -425,7 +425,7 @@ def raise_decode_error(_value: Any) -> Any:
 @virtual
 async def test_decode_error_reports_whether_the_operation_was_applied() -> None:
     for call, outcome in ((say, Outcome.APPLIED), (ask, Outcome.NOT_APPLIED)):
-        async with Cluster() as cluster:
+        async with ModelCluster() as cluster:
             client = await cluster.client()
             with pytest.raises(DecodeError, match=r"(say|ask) 'a': the result cannot be decoded: ZeroD") as caught:
                 await call(client, "a", decode=lambda value: 1 // 0)
@@ -443,7 +443,7 @@ def refuse(_value: Any) -> Any:
 
 @virtual
 async def test_refusal_raised_by_the_decoder_keeps_its_not_applied_outcome() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         with pytest.raises(OverloadedError, match="full") as caught:
             await say(client, "a", decode=refuse)
@@ -452,7 +452,7 @@ async def test_refusal_raised_by_the_decoder_keeps_its_not_applied_outcome() -> 
 
 @virtual
 async def test_decoder_can_read_the_log_index_of_its_result() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
 
         def decode(value: int) -> tuple[int, int]:
@@ -468,7 +468,7 @@ async def test_decoder_can_read_the_log_index_of_its_result() -> None:
 
 @virtual
 async def test_decode_failure_does_not_affect_other_calls() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         wrong, right = say(client, "a", decode=lambda value: 1 // 0), say(client, "b")
         assert await right == 3
@@ -479,7 +479,7 @@ async def test_decode_failure_does_not_affect_other_calls() -> None:
 @pytest.mark.parametrize("fails", [True, False])
 @virtual
 async def test_cancelling_a_call_during_decoding_does_not_affect_other_calls(fails: bool) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
 
         def decode(value: int) -> int:
@@ -498,7 +498,7 @@ async def test_cancelling_a_call_during_decoding_does_not_affect_other_calls(fai
 @pytest.mark.parametrize(("kind", "error"), [(HUGE, TooLargeError), (ODD, ProtocolError)])
 @virtual
 async def test_rejected_command_is_not_applied_and_a_new_session_starts(kind: str, error: type[CopycatError]) -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         before = say(client, "before")
@@ -517,7 +517,7 @@ async def test_rejected_command_is_not_applied_and_a_new_session_starts(kind: st
 
 @virtual
 async def test_refused_query_fails_with_the_servers_message_and_later_queries_work() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         for reason, error in ((Reason.MALFORMED, ProtocolError), (Reason.TOO_LARGE, TooLargeError)):
             cluster.a.is_mute = True
@@ -533,7 +533,7 @@ async def test_refused_query_fails_with_the_servers_message_and_later_queries_wo
 
 @virtual
 async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         sent = say(client, "sent")
@@ -565,7 +565,7 @@ async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries
 @virtual
 async def test_lock_release_is_resent_when_refused_together_with_another_command() -> None:
     """Otherwise, the lock would stay held because another command in the batch was refused for low memory."""
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
         put, release = say(client, "put"), say(client, "remove")
@@ -684,7 +684,7 @@ async def test_retrieved_successful_and_cancelled_futures_log_nothing(
 
 @virtual
 async def test_operation_starts_without_being_awaited() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         say(client, "unawaited")
         await turn()
@@ -693,7 +693,7 @@ async def test_operation_starts_without_being_awaited() -> None:
 
 @virtual
 async def test_cancelled_command_is_still_executed() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         before, cancelled, after = say(client, "a"), say(client, "b"), say(client, "c")
         question = ask(client)
@@ -706,7 +706,7 @@ async def test_cancelled_command_is_still_executed() -> None:
 
 @virtual
 async def test_cancelling_a_task_does_not_withdraw_its_sent_command() -> None:
-    async with Cluster() as cluster:
+    async with ModelCluster() as cluster:
         client = await cluster.client()
         cluster.a.is_mute = True
 

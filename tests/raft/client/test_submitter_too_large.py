@@ -65,7 +65,7 @@ class Cell(StateMachine, name="test.too-large.cell", version=1):
         return command.count
 
 
-class Stage:
+class Harness:
     """A server, a client without limits, and two that share a connection on which frames are small at one end."""
 
     def __init__(self, small_end: str, level_max: int | None = None) -> None:
@@ -79,7 +79,7 @@ class Stage:
         self.asker, self.other = (RaftClient("a:1", transport=shared) for _ in range(2))
         self.states: list[ClientState] = []
 
-    async def __aenter__(self) -> "Stage":
+    async def __aenter__(self) -> "Harness":
         for each in (self.server, self.writer, self.asker, self.other):
             await each.open()
         self.other.on_state_change(self.states.append)
@@ -97,49 +97,49 @@ class Stage:
 
 
 async def test_oversized_command_fails_immediately_and_later_commands_succeed() -> None:
-    async with Stage("client") as stage:
+    async with Harness("client") as harness:
         with pytest.raises(TooLargeError, match=r"exceeds the limit of \d+: .* max_frame="):
-            await stage.asker.submit(Swap(bytes(FRAME)))
-        calls = [stage.asker.submit(Swap(bytes(FRAME // 3))) for _ in range(10)]  # too large together
+            await harness.asker.submit(Swap(bytes(FRAME)))
+        calls = [harness.asker.submit(Swap(bytes(FRAME // 3))) for _ in range(10)]  # too large together
         await asyncio.gather(*calls)
-        assert await stage.asker.submit(Count()) == FRAME // 3
+        assert await harness.asker.submit(Count()) == FRAME // 3
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
 async def test_oversized_query_result_fails_without_affecting_its_batch(end: str) -> None:
-    async with Stage(end) as stage:
-        await stage.fill(LARGE)
-        small, large, last = (stage.asker.submit(each) for each in (Count(), Get(), Count()))
+    async with Harness(end) as harness:
+        await harness.fill(LARGE)
+        small, large, last = (harness.asker.submit(each) for each in (Count(), Get(), Count()))
         with pytest.raises(TooLargeError, match="max_frame="):
             await large
         assert (await small, await last) == (LARGE, LARGE)
-        assert await stage.other.submit(Count()) == LARGE
+        assert await harness.other.submit(Count()) == LARGE
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
 async def test_oversized_command_result_reports_outcome_applied(end: str) -> None:
-    async with Stage(end) as stage:
-        await stage.fill(LARGE)
+    async with Harness(end) as harness:
+        await harness.fill(LARGE)
         with pytest.raises(TooLargeError, match="max_frame=") as caught:
-            await stage.asker.submit(Swap(b"x"))
+            await harness.asker.submit(Swap(b"x"))
         assert caught.value.outcome is Outcome.APPLIED
-        assert await stage.asker.submit(Swap(b"y")) == b"x"
+        assert await harness.asker.submit(Swap(b"y")) == b"x"
 
 
 @pytest.mark.parametrize("end", ["client", "server"])
 async def test_oversized_event_ends_the_session_but_many_small_events_do_not(end: str) -> None:
-    async with Stage(end) as stage:
+    async with Harness(end) as harness:
         heard: list[int] = []
-        stage.asker.listen(0, 7, lambda index, event, arguments: heard.append(len(arguments[0])))
+        harness.asker.listen(0, 7, lambda index, event, arguments: heard.append(len(arguments[0])))
         losses: list[str] = []
-        stage.asker.on_loss(lambda loss: losses.append(loss.why))
-        await stage.asker.submit(Tell(50, FRAME // 10))
+        harness.asker.on_loss(lambda loss: losses.append(loss.why))
+        await harness.asker.submit(Tell(50, FRAME // 10))
         await wait_until(lambda: len(heard) == 50)
         assert losses == []
-        stage.asker.submit(Tell(1, LARGE)).add_done_callback(lambda call: call.exception())
-        await wait_until(lambda: bool(losses) and stage.asker.state is ClientState.CONNECTED)
+        harness.asker.submit(Tell(1, LARGE)).add_done_callback(lambda call: call.exception())
+        await wait_until(lambda: bool(losses) and harness.asker.state is ClientState.CONNECTED)
         assert "max_frame=" in losses[0]
-        assert await stage.asker.submit(Tell(1, 1)) == 1
+        assert await harness.asker.submit(Tell(1, 1)) == 1
 
 
 @pytest.mark.parametrize("tag", [Tag.ANSWER, Tag.RESULTS, Tag.EVENTS])
@@ -152,9 +152,9 @@ def test_oversized_frame_that_cannot_be_parsed_gets_no_substitute_frame(tag: Tag
 @pytest.mark.long
 @pytest.mark.parametrize("small_end", ["client", "server"])
 async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_end: str) -> None:
-    async with Stage(small_end) as stage:
-        await stage.fill(LARGE)
-        large, small = stage.asker.submit(Swap(b"")), stage.asker.submit(Tell(0, 0))
+    async with Harness(small_end) as harness:
+        await harness.fill(LARGE)
+        large, small = harness.asker.submit(Swap(b"")), harness.asker.submit(Tell(0, 0))
         with pytest.raises(TooLargeError, match="max_frame=") as caught:
             await large
         assert (caught.value.outcome, await small) == (Outcome.APPLIED, 0)
@@ -163,9 +163,9 @@ async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_
 @pytest.mark.parametrize("small_end", ["client", "server"])
 async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature_level(small_end: str) -> None:
     """At this level, results cannot be split. Any of the commands may have been refused, so no outcome is known."""
-    async with Stage(small_end, level_max=Level.RESULTS_IN_PARTS - 1) as stage:
-        await stage.fill(LARGE)
-        calls = stage.asker.submit(Swap(b"")), stage.asker.submit(Tell(0, 0))
+    async with Harness(small_end, level_max=Level.RESULTS_IN_PARTS - 1) as harness:
+        await harness.fill(LARGE)
+        calls = harness.asker.submit(Swap(b"")), harness.asker.submit(Tell(0, 0))
         errors = await asyncio.gather(*calls, return_exceptions=True)
         assert [(type(error), getattr(error, "outcome", None)) for error in errors] == [
             (TooLargeError, Outcome.UNKNOWN)
@@ -175,10 +175,10 @@ async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature
 async def test_results_exceeding_the_unread_bytes_limit_all_arrive_eventually(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client acknowledges the received results, and requests the remaining results until all have arrived."""
     monkeypatch.setattr(client_connections, "UNREAD_BYTES_MAX", 4 * FRAME)
-    async with Stage("client") as stage:
+    async with Harness("client") as harness:
         values = [bytes([number]) * (FRAME // 2) for number in range(40)]
-        await stage.asker.submit(Swap(values[0]))
-        swapped = await asyncio.gather(*(stage.asker.submit(Swap(value)) for value in [*values[1:], b""]))
+        await harness.asker.submit(Swap(values[0]))
+        swapped = await asyncio.gather(*(harness.asker.submit(Swap(value)) for value in [*values[1:], b""]))
         assert swapped == values
 
 

@@ -5,7 +5,7 @@ from tools.search.cores import CoreCluster, CoreNode
 
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.core.events import LeadershipTransferRequested
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 
 @pytest.mark.nightly_after(7)

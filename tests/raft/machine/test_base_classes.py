@@ -14,7 +14,7 @@ from copycat.raft.protocol.state_machine import StateMachine, StatePart
 from copycat.resource import command
 from tests.machines.members import Members
 from tests.raft.machine.replica import Replica, commands, internal
-from tests.resource.logs import Log
+from tests.resource.manager.logs import Log
 
 
 class Tally(StateMachine, name="test.tally", version=2, upgrades=1):

@@ -21,7 +21,7 @@ from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
 from copycat.raft.protocol.wire import decode_results, encode_operations, encode_results
 from tests.raft.machine.replica import Replica, commands, internal, register
 from tests.raft.machine.tree import Tree
-from tests.raft.server.cluster import Notebook
+from tests.support.loop_cluster import Notebook
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ from copycat.raft.offline.repair import RepairPlan, plan_repair, write_backup
 from copycat.raft.offline.restore import read_backup
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.raft.server.machines import MakeMachines
-from tests.raft.server.cluster import Cluster, Notebook, add
+from tests.support.loop_cluster import LoopCluster, Notebook, add
 
 
 def machines(kind: type[StateMachine] = Notebook) -> MakeMachines:
@@ -40,7 +40,7 @@ def saved(salvage: RepairPlan, path: Path) -> Notebook:
 
 async def written(directory: Path, size: int = 3, count: int = 10) -> None:
     """Directories of members that held the same when they stopped."""
-    async with Cluster(size, directory) as cluster:
+    async with LoopCluster(size, directory) as cluster:
         client = await cluster.client()
         for number in range(1, count + 1):
             assert await add(client, 1) == number

@@ -11,8 +11,8 @@ from copycat.errors import ConfigurationError, LogError
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.raft.offline.repair import plan_repair
 from tests.raft.offline.support import found_in, judged, saved, written
-from tests.raft.server.cluster import Cluster, add, put
-from tests.seeds import seeds
+from tests.support.loop_cluster import LoopCluster, add, put
+from tests.support.seeds import seeds
 
 # On a slow host, an early snapshot would save the entries that these tests damage.
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")
@@ -86,7 +86,7 @@ async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_w
 
 @pytest.mark.slow
 async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         client = await cluster.client()
         assert await add(client, 1) == 1
         await cluster.level()
@@ -106,7 +106,7 @@ async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_p
 
 @pytest.mark.long
 async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         client = await cluster.client()
         assert await add(client, 1) == 1
         await cluster.level()
@@ -153,7 +153,7 @@ async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: P
 
 
 async def test_repair_saves_the_snapshot_and_the_log_after_it(tmp_path: Path) -> None:
-    async with Cluster(1, tmp_path) as cluster:
+    async with LoopCluster(1, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "k", "v")
         await add(client, 3)
@@ -210,7 +210,7 @@ async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_
     """The members stop at different times, and any two of the three directories are used."""
     chooser = random.Random(seed)
     acknowledged = 0
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         client = await cluster.client()
         for _ in range(3):
             acknowledged = await add(client, 1)

@@ -18,8 +18,8 @@ from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.members import Change, decode_configuration, parse_members
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from tests.raft.offline.support import found_in, judged, machines, saved, written
-from tests.raft.server.cluster import Cluster, add
-from tests.raft.server.restarts import NOTED_SECONDS, fail_to_start, numbers, restart
+from tests.raft.server.storage.restarts import NOTED_SECONDS, fail_to_start, numbers, restart
+from tests.support.loop_cluster import LoopCluster, add
 
 Files = Mapping[str, bytes]
 
@@ -202,7 +202,7 @@ async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unrelia
 @pytest.mark.slow
 async def test_log_that_contradicts_its_snapshot_is_reported_as_damaged(tmp_path: Path) -> None:
     for name in ("one", "other"):
-        async with Cluster(1, tmp_path / name) as cluster:
+        async with LoopCluster(1, tmp_path / name) as cluster:
             await add(await cluster.client(), 1)
             await cluster.servers["a"].take_snapshot()
     for path in (tmp_path / "other" / "a").glob("*.snapshot"):

@@ -39,8 +39,8 @@ from copycat.raft.protocol.state_machine import Executor, StateMachine
 from copycat.testing.simulator.disk import FaultyDisk, PowerFailure
 from copycat.util.address import Address
 from tests.raft.offline.support import machines
-from tests.raft.server.cluster import Cluster, Notebook, add, get, put, set_timer
-from tests.seeds import seeds
+from tests.support.loop_cluster import LoopCluster, Notebook, add, get, put, set_timer
+from tests.support.seeds import seeds
 from tests.support.waiting import wait_until
 
 MEMBERS = [Member(name, "127.0.0.1", port) for name, port in zip("abc", (5001, 5002, 5003), strict=True)]
@@ -53,7 +53,7 @@ def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = INDEX
 
 async def backed_up(path: Path, *, total: int = 3) -> int:
     """A backup of a cluster with some state, a session, and a timer; gives the last index that cluster came to."""
-    async with Cluster(3, faulty=True) as cluster:
+    async with LoopCluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", "v")
         await set_timer(client, 3_600_000, "later")
@@ -64,8 +64,8 @@ async def backed_up(path: Path, *, total: int = 3) -> int:
         return cluster.status(await cluster.elected()).last_index
 
 
-def restored_cluster(restored: RestoredState, size: int = 3, *, names: str = "abc") -> Cluster:
-    cluster = Cluster(size, faulty=True)
+def restored_cluster(restored: RestoredState, size: int = 3, *, names: str = "abc") -> LoopCluster:
+    cluster = LoopCluster(size, faulty=True)
     for name in names:
         write_restored_directory(
             cluster.storage(name), restored, cluster.members[name], list(cluster.members.values()), CHANCE
@@ -169,7 +169,7 @@ async def test_backup_of_three_members_restores_to_a_single_member(tmp_path: Pat
         assert await add(await cluster.client(), 1) == 4
 
 
-async def joined(cluster: Cluster, name: str, restored: RestoredState) -> None:
+async def joined(cluster: LoopCluster, name: str, restored: RestoredState) -> None:
     """It has the state, and began with the snapshot that the cluster was restored with: there is no other."""
     await wait_until(lambda: name in cluster.status("a").members)
     await cluster.level()
@@ -227,7 +227,7 @@ async def test_joining_member_survives_a_power_loss_after_receiving_the_restored
 
 async def used(restored: dict[str, RestoredState], path: Path | None = None) -> tuple[int, int]:
     """The first and the last index that this new cluster hands out. Of each member, what it is restored from."""
-    cluster = Cluster(len(restored), faulty=True)
+    cluster = LoopCluster(len(restored), faulty=True)
     for name, each in restored.items():
         write_restored_directory(
             cluster.storage(name), each, cluster.members[name], list(cluster.members.values()), CHANCE
@@ -290,7 +290,7 @@ async def test_restore_tolerates_a_slow_clock_and_rejects_a_clock_far_ahead(tmp_
 # -- what it refuses ---------------------------------------------------------------------------------------------------
 
 
-async def refused(cluster: Cluster) -> str:
+async def refused(cluster: LoopCluster) -> str:
     """Why these members do not form."""
     servers = [cluster.new_server(name) for name in cluster.members]
     opening = [asyncio.ensure_future(server.open(1.0)) for server in servers]
@@ -404,7 +404,7 @@ async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_
     restored = read(tmp_path / "backup")
     whole = 0
     for operation in range(1, 100):
-        cluster = Cluster(1, faulty=True)
+        cluster = LoopCluster(1, faulty=True)
         storage = cluster.storage("a")
         disk = cluster.disks["a"].inner
         assert isinstance(disk, FaultyDisk)
@@ -444,12 +444,12 @@ async def test_corrupt_restored_state_is_detected_at_the_first_start(tmp_path: P
         await cluster.close()
 
 
-def _rot(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> None:
+def _rot(disk: FaultyDisk, restored: RestoredState, cluster: LoopCluster) -> None:
     (name,) = [name for name in disk.list("a") if name.endswith(".snapshot")]
     disk.flip_bit(f"a/{name}", 300)
 
 
-def _exchange(disk: FaultyDisk, restored: RestoredState, cluster: Cluster) -> None:
+def _exchange(disk: FaultyDisk, restored: RestoredState, cluster: LoopCluster) -> None:
     """Metadata of another backup's member."""
     for name in disk.list("a"):
         disk.remove(f"a/{name}")

@@ -12,7 +12,7 @@ from copycat.raft.protocol.wire import (
     encode_operations,
 )
 from copycat.util.address import Address
-from tests.raft.server.cluster import ADD, Cluster
+from tests.support.loop_cluster import ADD, LoopCluster
 from tests.support.waiting import wait_until
 
 CLIENT = Hello(role="client")
@@ -49,7 +49,7 @@ class Caller:
         return session, secret
 
 
-async def call(cluster: Cluster, member: str, hello: Hello | bytes = CLIENT) -> Caller:
+async def call(cluster: LoopCluster, member: str, hello: Hello | bytes = CLIENT) -> Caller:
     """A caller of this member, greeted. Raises HandshakeError, if it is refused."""
     caller = Caller()
     greeting = hello if isinstance(hello, bytes) else encode_hello(hello)

@@ -56,7 +56,7 @@ from copycat.util.address import Address
 NOTHING, ASK, REDIAL = LinkAction.NOTHING, LinkAction.PROBE, LinkAction.REDIAL
 
 
-class Looks:
+class LinkObserver:
     """Looks at one member, which has sent so many bytes."""
 
     def __init__(self) -> None:
@@ -77,29 +77,29 @@ class Looks:
 
 
 def test_responsive_peer_is_not_probed_or_redialed() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     assert {looks.look(heard=True) for _ in range(100)} == {NOTHING}
 
 
 def test_silent_peer_is_not_probed_if_nothing_was_sent_to_it() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     assert {looks.look(told=False) for _ in range(100)} == {NOTHING}
 
 
 def test_unresponsive_peer_is_probed_once_then_redialed() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     advice = [looks.look(told=number == 0) for number in range(5)]
     assert advice == [ASK, NOTHING, NOTHING, NOTHING, REDIAL]
 
 
 def test_timely_response_to_probe_prevents_redial() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     for _ in range(10):
         assert [looks.look(), looks.look(), looks.look(heard=True)] == [ASK, NOTHING, NOTHING]
 
 
 def test_redial_timeout_doubles_until_peer_responds() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     assert [looks.until_redialled() for _ in range(7)] == [
         4 * patience + 1
         for patience in (
@@ -117,14 +117,14 @@ def test_redial_timeout_doubles_until_peer_responds() -> None:
 
 
 def test_silent_member_sends_probe_while_receiving_a_long_frame() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     assert looks.look(told=False, heard=True, receiving=True) is ASK
     assert looks.look(told=True, heard=True, receiving=True) is NOTHING
     assert looks.look(told=False, heard=False, receiving=True) is NOTHING
 
 
 def test_incoming_connection_triggers_redial_if_peer_is_unresponsive_or_reconnects_soon() -> None:
-    looks = Looks()
+    looks = LinkObserver()
     assert looks.hearing.on_inbound_connection() is NOTHING
     assert looks.hearing.on_inbound_connection() is REDIAL
     looks.hearing.reset()

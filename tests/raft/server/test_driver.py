@@ -20,7 +20,7 @@ from copycat.raft.server import driver
 from copycat.raft.server.connections import Origin
 from copycat.raft.server.driver import APPLIES_UNTIL_ASSUMED_FAST, Driver, Observer, UnappliedBlockCache
 from tests.io.storage.helpers import next_block
-from tests.raft.server.cluster import Cluster, put
+from tests.support.loop_cluster import LoopCluster, put
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
@@ -68,7 +68,7 @@ class Turns(Observer):
             self.turns[-1].append("apply")
 
 
-async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
+async def watched(cluster: LoopCluster) -> tuple[list[list[Any]], list[list[Any]]]:
     """The turns of the leader and of a follower during some puts under one leader, each flushed on the loop."""
     while True:
         leader = await cluster.elected()
@@ -97,7 +97,7 @@ async def watched(cluster: Cluster) -> tuple[list[list[Any]], list[list[Any]]]:
 @pytest.mark.long
 @virtual
 async def test_leader_processes_own_flush_together_with_first_follower_response() -> None:
-    async with Cluster(faulty=True) as cluster:
+    async with LoopCluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
 
     passes = [[each for each in turn if isinstance(each, list)] for turn in leader]
@@ -111,7 +111,7 @@ async def test_leader_processes_own_flush_together_with_first_follower_response(
 @pytest.mark.long
 @virtual
 async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() -> None:
-    async with Cluster(faulty=True) as cluster:
+    async with LoopCluster(faulty=True) as cluster:
         leader = await cluster.elected()
         client = await cluster.client(to=[leader])
         await put(client, "key", 0)
@@ -140,7 +140,7 @@ async def test_non_urgent_append_response_is_deferred_to_next_driver_wakeup() ->
 @pytest.mark.long
 @virtual
 async def test_follower_acknowledges_append_before_applying_committed_entries() -> None:
-    async with Cluster(faulty=True, config=PATIENT) as cluster:
+    async with LoopCluster(faulty=True, config=PATIENT) as cluster:
         _, follower = await watched(cluster)
 
     both = [turn for turn in follower if "answer" in turn and "apply" in turn]
@@ -151,7 +151,7 @@ async def test_follower_acknowledges_append_before_applying_committed_entries() 
 @pytest.mark.long
 @virtual
 async def test_leader_replies_to_clients_in_same_loop_iteration_as_apply() -> None:
-    async with Cluster(faulty=True) as cluster:
+    async with LoopCluster(faulty=True) as cluster:
         leader, _ = await watched(cluster)
 
     replied = [turn for turn in leader if "reply" in turn]
@@ -167,7 +167,7 @@ async def test_leader_replies_to_clients_in_same_loop_iteration_as_apply() -> No
 EVERYTHING = 1 << 30
 
 
-class Stage:
+class Harness:
     """A log, its recent blocks, and how often the log was read."""
 
     def __init__(self) -> None:
@@ -193,46 +193,46 @@ class Stage:
 
 
 def test_recent_blocks_are_served_from_memory_up_to_last_whole_block() -> None:
-    stage = Stage()
-    stage.append(1, 2, 3, 1)
-    assert stage.take(1, 5) == [1, 2]
-    assert stage.take(4, 7) == [4, 7]
-    assert stage.reads == 0
+    harness = Harness()
+    harness.append(1, 2, 3, 1)
+    assert harness.take(1, 5) == [1, 2]
+    assert harness.take(4, 7) == [4, 7]
+    assert harness.reads == 0
 
 
 def test_recent_block_cache_respects_max_bytes_but_returns_at_least_one_block() -> None:
-    stage = Stage()
-    stage.append(1, 1, 1, body=b"x" * 10)
-    assert stage.take(1, 3, max_bytes=11) == [1, 2]
-    assert stage.take(3, 3, max_bytes=1) == [3]
+    harness = Harness()
+    harness.append(1, 1, 1, body=b"x" * 10)
+    assert harness.take(1, 3, max_bytes=11) == [1, 2]
+    assert harness.take(3, 3, max_bytes=1) == [3]
 
 
 def test_only_uncached_blocks_are_read_from_the_log(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    stage = Stage()
-    stage.log.append(next_block(stage.log))  # by an earlier start
+    harness = Harness()
+    harness.log.append(next_block(harness.log))  # by an earlier start
     monkeypatch.setattr(driver, "BLOCK_CACHE_BYTES_MAX", 25)
-    stage.append(1, 1, 1, body=b"x" * 10)
-    assert stage.take(1, 4) == [1, 2]
-    assert stage.reads == 1
-    assert stage.take(3, 4) == [3, 4]
-    assert stage.reads == 1
+    harness.append(1, 1, 1, body=b"x" * 10)
+    assert harness.take(1, 4) == [1, 2]
+    assert harness.reads == 1
+    assert harness.take(3, 4) == [3, 4]
+    assert harness.reads == 1
 
 
 def test_truncation_removes_blocks_from_recent_block_cache() -> None:
-    stage = Stage()
-    stage.append(1, 2, 1)
-    stage.log.truncate_after(1)
-    stage.recent.truncate_after(1)
-    stage.append(3)
-    assert stage.take(1, 4) == [1, 2]
-    assert stage.reads == 0
+    harness = Harness()
+    harness.append(1, 2, 1)
+    harness.log.truncate_after(1)
+    harness.recent.truncate_after(1)
+    harness.append(3)
+    assert harness.take(1, 4) == [1, 2]
+    assert harness.reads == 0
 
 
 def test_blocks_are_read_from_log_after_cache_is_cleared() -> None:
-    stage = Stage()
-    stage.append(1, 1)
-    stage.recent.clear()
-    assert stage.take(1, 2) == [1, 2]
-    assert stage.reads == 1
+    harness = Harness()
+    harness.append(1, 1)
+    harness.recent.clear()
+    assert harness.take(1, 2) == [1, 2]
+    assert harness.reads == 1

@@ -29,7 +29,7 @@ from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE
-from tests.raft.server.access import lose_the_last_right_at_etcd, server_of
+from tests.raft.server.requests.access import lose_the_last_right_at_etcd, server_of
 
 MIB = 1 << 20
 MEMORY_LIMIT = 100 * MIB

@@ -23,7 +23,7 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
 )
 from tests.raft.server.caller import CLIENT, Caller, batch, call
-from tests.raft.server.cluster import Cluster, put
+from tests.support.loop_cluster import LoopCluster, put
 from tests.support.waiting import wait_until
 
 UNKNOWN = b"\x63 and more"
@@ -49,14 +49,16 @@ AT_THE_LEADER = {
 }
 
 
-def errors(cluster: Cluster, name: str) -> int:
+def errors(cluster: LoopCluster, name: str) -> int:
     return cluster.status(name).protocol_errors
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
+async def cluster() -> AsyncIterator[LoopCluster]:
     """Three members; in the end they must be as they were, and answer."""
-    async with Cluster(3, config=RaftConfig(election_timeout_ms=1000)) as cluster:  # a slow machine elects nobody else
+    async with LoopCluster(
+        3, config=RaftConfig(election_timeout_ms=1000)
+    ) as cluster:  # a slow machine elects nobody else
         client = await cluster.client()
         await put(client, "k", 1)
         leader = await cluster.elected()
@@ -72,7 +74,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.long
-async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
+async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluster: LoopCluster) -> None:
     leader = await cluster.elected()
     other = await call(cluster, leader)
     for count, (what, words) in enumerate({**ALWAYS, **AT_THE_LEADER}.items(), 1):
@@ -84,7 +86,7 @@ async def test_leader_drops_and_counts_client_that_sends_malformed_frames(cluste
 
 
 @pytest.mark.slow
-async def test_follower_drops_and_counts_client_that_sends_malformed_frames(cluster: Cluster) -> None:
+async def test_follower_drops_and_counts_client_that_sends_malformed_frames(cluster: LoopCluster) -> None:
     follower = cluster.others(await cluster.elected())[0]
     other = await call(cluster, follower)
     for count, (what, words) in enumerate(ALWAYS.items(), 1):
@@ -97,7 +99,7 @@ async def test_follower_drops_and_counts_client_that_sends_malformed_frames(clus
 
 @pytest.mark.long
 async def test_forwarded_malformed_client_frame_does_not_close_member_link(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
+    cluster: LoopCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
     follower = cluster.others(leader)[0]
@@ -113,7 +115,7 @@ async def test_forwarded_malformed_client_frame_does_not_close_member_link(
 
 @pytest.mark.long
 async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
+    cluster: LoopCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
     for _ in range(5):
@@ -137,7 +139,7 @@ async def test_repeated_protocol_error_is_counted_each_time_but_logged_once(
         (encode_hello(msgspec.structs.replace(CLIENT, versions=(7, 9))), "this side speaks 1 to 1, the other 7 to 9"),
     ],
 )
-async def test_invalid_hello_is_refused_with_a_reason(cluster: Cluster, hello: bytes, reason: str) -> None:
+async def test_invalid_hello_is_refused_with_a_reason(cluster: LoopCluster, hello: bytes, reason: str) -> None:
     with pytest.raises(HandshakeError, match=reason):
         await call(cluster, "a", hello)
 
@@ -145,7 +147,7 @@ async def test_invalid_hello_is_refused_with_a_reason(cluster: Cluster, hello: b
 # -- members -----------------------------------------------------------------------------------------------------------
 
 
-async def call_as_member(cluster: Cluster, name: str, callee: str, **changes: object) -> Caller:
+async def call_as_member(cluster: LoopCluster, name: str, callee: str, **changes: object) -> Caller:
     hello = cluster.servers[name].identity.hello()
     return await call(cluster, callee, msgspec.structs.replace(hello, **changes))
 
@@ -183,7 +185,7 @@ MEMBER_NONSENSE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at_leader", [True, False], ids=["leader", "follower"])
-async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster: Cluster, at_leader: bool) -> None:
+async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster: LoopCluster, at_leader: bool) -> None:
     leader = await cluster.elected()
     follower, other = cluster.others(leader)
     callee = leader if at_leader else follower
@@ -196,7 +198,7 @@ async def test_member_that_sends_malformed_frames_is_dropped_and_counted(cluster
 
 @pytest.mark.slow
 async def test_member_that_forwards_invalid_client_frames_keeps_its_link(
-    cluster: Cluster, caplog: pytest.LogCaptureFixture
+    cluster: LoopCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.elected()
     caller = await call_as_member(cluster, cluster.others(leader)[0], leader)
@@ -221,7 +223,7 @@ async def test_member_that_forwards_invalid_client_frames_keeps_its_link(
     ids=["another cluster", "another incarnation", "the callee's own id", "another version"],
 )
 async def test_invalid_member_hello_is_refused_with_a_reason(
-    cluster: Cluster, changes: dict[str, object], reason: str
+    cluster: LoopCluster, changes: dict[str, object], reason: str
 ) -> None:
     with pytest.raises(HandshakeError, match=reason):
         await call_as_member(cluster, "b", "a", **changes)

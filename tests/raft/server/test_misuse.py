@@ -13,7 +13,7 @@ from copycat.errors import ClosedError, ConfigurationError, InvariantError, Stor
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.storage import disk
 from copycat.util.address import Address
-from tests.raft.server.cluster import Cluster, Notebook
+from tests.support.loop_cluster import LoopCluster, Notebook
 from tests.support.virtual_time import virtual
 
 MEMBERS = "a=127.0.0.1:5001,b=127.0.0.1:5002"
@@ -54,7 +54,7 @@ def test_listen_address_defaults_to_advertised_address_unless_that_is_a_hostname
 
 @virtual
 async def test_server_cannot_be_opened_twice() -> None:
-    async with Cluster(1) as cluster:
+    async with LoopCluster(1) as cluster:
         server = cluster.servers["a"]
         assert repr(server) == "<RaftServer a=127.0.0.1:5001 open>"
         with pytest.raises(ClosedError, match=r"server a is open; create a new server to open it again"):
@@ -87,7 +87,7 @@ def test_unopened_server_raises_closed_error_for_status_and_address() -> None:
 async def test_wait_for_leader_raises_after_member_has_halted(
     error: Exception, raised: type[Exception], text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Cluster(1) as cluster:
+    async with LoopCluster(1) as cluster:
         server = cluster.servers["a"]
         assert server.driver is not None
         server.driver.fail(error)

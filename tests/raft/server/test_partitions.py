@@ -8,20 +8,20 @@ import pytest
 from copycat.raft.core.leader import Leader, leader_lease_deadline
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.wire import Tag
-from tests.raft.server.clock import StoppableClock
-from tests.raft.server.cluster import Cluster, get, put
+from tests.support.clocks import StoppableClock
+from tests.support.loop_cluster import LoopCluster, get, put
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
 
-def role_changes(cluster: Cluster, name: str) -> object:
+def role_changes(cluster: LoopCluster, name: str) -> object:
     """Something that differs whenever the member has taken a role anew, as with each poll."""
     driver = cluster.servers[name].driver
     assert driver is not None
     return driver.raft.role
 
 
-async def polls(cluster: Cluster, name: str, count: int = 2) -> None:
+async def polls(cluster: LoopCluster, name: str, count: int = 2) -> None:
     """Wait until a member has asked in vain for so many elections."""
     for _ in range(count):
         before = role_changes(cluster, name)
@@ -41,7 +41,7 @@ async def polls(cluster: Cluster, name: str, count: int = 2) -> None:
 @pytest.mark.parametrize(("size", "deaths"), [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)])
 @virtual
 async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: int, deaths: int) -> None:
-    async with Cluster(size, faulty=True) as cluster:
+    async with LoopCluster(size, faulty=True) as cluster:
         client = await cluster.client(session_timeout=60.0)
         await put(client, "k", 0)
         for number in range(deaths):  # always the leader: the harder loss
@@ -74,7 +74,7 @@ async def test_cluster_acknowledges_writes_only_while_a_majority_is_alive(size: 
 async def test_partitioned_leader_serves_no_stale_read(
     level: ConsistencyLevel,
 ) -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         old = await cluster.elected()
         near = await cluster.client("near", to=[old])
         far = await cluster.client("far", to=cluster.others(old))
@@ -92,7 +92,7 @@ async def test_partitioned_leader_serves_no_stale_read(
         assert await read == "new"
 
 
-def has_lease(cluster: Cluster, name: str) -> bool:
+def has_lease(cluster: LoopCluster, name: str) -> bool:
     raft = cluster.servers[name].driver.raft  # type: ignore[union-attr]  # it is formed
     return isinstance(raft.role, Leader) and leader_lease_deadline(raft, raft.role) > raft.now
 
@@ -100,7 +100,7 @@ def has_lease(cluster: Cluster, name: str) -> bool:
 @pytest.mark.long
 async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_linearizable_reads() -> None:
     clock = StoppableClock()
-    async with Cluster(3, clock=clock) as cluster:
+    async with LoopCluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
         clients = [await cluster.client(name, to=[leader]) for name in ("one", "two", "three")]
         await put(clients[0], "k", 1)
@@ -125,7 +125,7 @@ async def test_partitioned_leader_serves_lease_reads_until_expiry_but_no_lineari
 @pytest.mark.long
 async def test_lease_read_waits_until_the_leader_has_applied_its_commit_index() -> None:
     clock = StoppableClock()
-    async with Cluster(3, clock=clock) as cluster:
+    async with LoopCluster(3, clock=clock) as cluster:
         leader = await cluster.elected()
         writer, reader, other = [await cluster.client(name, to=[leader]) for name in ("one", "two", "three")]
         await put(writer, "k", 1)
@@ -153,7 +153,7 @@ def skipping(method, skipped):
 @pytest.mark.long
 @virtual
 async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new_leader() -> None:
-    async with Cluster(3, faulty=True) as cluster:
+    async with LoopCluster(3, faulty=True) as cluster:
         old = await cluster.elected()
         near = await cluster.client("near", to=[old], session_timeout=60.0)
         far = await cluster.client("far", to=cluster.others(old))
@@ -182,7 +182,7 @@ async def test_uncommitted_writes_of_partitioned_leader_are_executed_once_by_new
 @pytest.mark.slow
 @virtual
 async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
         lone = cluster.others(leader)[0]
@@ -202,7 +202,7 @@ async def test_partitioned_member_rejoins_without_increasing_the_term() -> None:
 @pytest.mark.slow
 @virtual
 async def test_leader_in_majority_partition_keeps_its_term() -> None:
-    async with Cluster(5) as cluster:
+    async with LoopCluster(5) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
         term = cluster.status(leader).term
@@ -221,7 +221,7 @@ async def test_leader_in_majority_partition_keeps_its_term() -> None:
 @pytest.mark.slow
 @virtual
 async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         client = await cluster.client(to=[await cluster.elected()])
         leader = await cluster.elected()
         deaf, bridge = cluster.others(leader)
@@ -241,7 +241,7 @@ async def test_follower_partitioned_from_leader_alone_does_not_trigger_new_term(
 @pytest.mark.slow
 @virtual
 async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         old = await cluster.elected()
         others = cluster.others(old)
         far = await cluster.client("far", to=others)
@@ -260,7 +260,7 @@ async def test_leader_that_can_send_but_not_receive_steps_down() -> None:
 @pytest.mark.long
 @virtual
 async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         old = await cluster.elected()
         others = cluster.others(old)
         far = await cluster.client("far", to=others)
@@ -279,7 +279,7 @@ async def test_leader_that_can_receive_but_not_send_is_replaced() -> None:
 @pytest.mark.long
 @virtual
 async def test_reset_links_reconnect_without_an_election() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         client = await cluster.client()
         leader = await cluster.elected()
         term = cluster.status(leader).term

@@ -18,7 +18,7 @@ from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.raft.protocol.wire import HEADER_STATUS, Tag
 from copycat.util.address import Address
 from tests.raft.server.caller import call, keep_alive
-from tests.raft.server.cluster import Cluster, get, put
+from tests.support.loop_cluster import LoopCluster, get, put
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
@@ -29,7 +29,7 @@ MOMENT = 0.3  # how long to wait for a leader that cannot come
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @virtual
 async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
-    async with Cluster(size) as cluster:
+    async with LoopCluster(size) as cluster:
         leader = await cluster.elected()
         statuses = [cluster.status(name) for name in cluster.servers]
         assert [status.role for status in statuses].count("leader") == 1
@@ -43,7 +43,7 @@ async def test_members_form_cluster_and_elect_one_leader(size: int) -> None:
 @pytest.mark.slow
 @virtual
 async def test_open_timeout_error_lists_reached_and_unreachable_members() -> None:
-    cluster = Cluster(3)
+    cluster = LoopCluster(3)
     a, b = cluster.new_server("a"), cluster.new_server("b")
     with pytest.raises(NoLeaderError, match=r"not a, c: |heard a; not b: "):
         await a.open(MOMENT)
@@ -65,7 +65,7 @@ async def test_open_timeout_error_lists_reached_and_unreachable_members() -> Non
 @pytest.mark.slow
 @virtual
 async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later() -> None:
-    cluster = Cluster(3)
+    cluster = LoopCluster(3)
     for name in ("a", "b"):
         with pytest.raises(NoLeaderError):
             await cluster.new_server(name).open(MOMENT)
@@ -78,7 +78,7 @@ async def test_server_keeps_running_after_open_timeout_and_forms_cluster_later()
 
 @virtual
 async def test_failed_context_manager_entry_closes_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    server = Cluster(3).new_server("a")
+    server = LoopCluster(3).new_server("a")
     monkeypatch.setattr(server, "open", partial(server.open, MOMENT))
     with pytest.raises(NoLeaderError):
         async with server:
@@ -90,7 +90,7 @@ async def test_failed_context_manager_entry_closes_the_server(monkeypatch: pytes
 @pytest.mark.slow
 @virtual
 async def test_clients_that_connect_before_cluster_forms_are_served_afterwards() -> None:
-    cluster = Cluster(3)
+    cluster = LoopCluster(3)
     with pytest.raises(NoLeaderError):
         await cluster.new_server("a").open(MOMENT)
     client = cluster.new_client(to=["a"])
@@ -112,7 +112,7 @@ async def test_clients_that_connect_before_cluster_forms_are_served_afterwards()
 @pytest.mark.slow
 @virtual
 async def test_members_with_different_member_lists_refuse_each_other_and_name_both_lists() -> None:
-    cluster = Cluster(3)
+    cluster = LoopCluster(3)
     a = cluster.new_server("a")
     b = cluster.new_server("b", members=[cluster.members["a"], cluster.members["b"]])
     for server in (b, a):
@@ -132,7 +132,7 @@ async def test_members_with_different_member_lists_refuse_each_other_and_name_bo
 @pytest.mark.slow
 @virtual
 async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_member() -> None:
-    cluster = Cluster(3)
+    cluster = LoopCluster(3)
     a, b, c = cluster.members.values()
     crossed = cluster.new_server("a", members=[a, Member("b", c.host, c.port), Member("c", b.host, b.port)])
     with pytest.raises(NoLeaderError):
@@ -149,7 +149,7 @@ async def test_member_answering_at_wrong_address_is_not_mistaken_for_expected_me
 
 @pytest.mark.long
 async def test_full_cluster_restart_preserves_cluster_id_and_data(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         client = await cluster.client()
         for number in range(20):
             await put(client, f"k{number}", number)
@@ -169,7 +169,7 @@ async def test_full_cluster_restart_preserves_cluster_id_and_data(tmp_path: Path
 
 @pytest.mark.long
 async def test_restarted_member_catches_up(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         client = await cluster.client()
         await put(client, "before", 1)
         await cluster.stop("c")
@@ -183,7 +183,7 @@ async def test_restarted_member_catches_up(tmp_path: Path) -> None:
 @pytest.mark.long
 @virtual
 async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
-    async with Cluster(3) as cluster:
+    async with LoopCluster(3) as cluster:
         client = await cluster.client()
         await cluster.stop(await cluster.elected())
         await put(client, "k", 1)
@@ -192,7 +192,7 @@ async def test_in_memory_cluster_survives_loss_of_its_leader() -> None:
 
 @pytest.mark.long
 async def test_wiped_member_halts_with_recovery_advice(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         await cluster.stop("c")
         shutil.rmtree(tmp_path / "c")
 
@@ -215,7 +215,7 @@ async def test_wiped_member_halts_with_recovery_advice(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.slow
 async def test_wiped_member_grants_no_vote(tmp_path: Path) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         await cluster.stop()
         shutil.rmtree(tmp_path / "c")
 
@@ -238,7 +238,7 @@ async def test_wiped_member_grants_no_vote(tmp_path: Path) -> None:
 async def test_conflicting_member_list_is_ignored_with_warning_after_cluster_has_formed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         await cluster.stop()
         a, _, c = cluster.members.values()
         other = [a, c, Member("d", "127.0.0.1", 5555)]
@@ -260,7 +260,7 @@ async def test_conflicting_member_list_is_ignored_with_warning_after_cluster_has
 
 @pytest.mark.long
 async def test_changed_member_address_is_used_after_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with Cluster(3, tmp_path) as cluster:
+    async with LoopCluster(3, tmp_path) as cluster:
         await cluster.stop()
         moved = cluster.members["c"] = Member("c", "127.0.0.1", 6003)
         cluster.network.names[Address(moved.host, moved.port)] = "c"
@@ -278,7 +278,7 @@ async def test_changed_member_address_is_used_after_restart(tmp_path: Path, capl
 @pytest.mark.slow
 @virtual
 async def test_client_that_is_not_open_gets_the_status_of_a_member() -> None:
-    async with Cluster(1) as cluster:
+    async with LoopCluster(1) as cluster:
         status = await cluster.new_client().status_of(cluster.members["a"])
 
         assert status["leader"] == "a"
@@ -287,7 +287,7 @@ async def test_client_that_is_not_open_gets_the_status_of_a_member() -> None:
 @pytest.mark.slow
 @virtual
 async def test_only_the_leader_reports_the_member_to_which_a_session_is_connected() -> None:
-    async with Cluster() as cluster:
+    async with LoopCluster() as cluster:
         leader = await cluster.elected()
         client = await cluster.client(to=[leader])
         await put(client, "a", 1)
@@ -302,7 +302,7 @@ async def test_only_the_leader_reports_the_member_to_which_a_session_is_connecte
 @pytest.mark.slow
 @virtual
 async def test_server_has_a_transport_only_once_it_is_open() -> None:
-    async with Cluster(1) as cluster:
+    async with LoopCluster(1) as cluster:
         assert cluster.servers["a"].transport is cluster.transports["a"]
     with pytest.raises(ClosedError, match="not open"):
-        _ = Cluster(1).new_server("a").transport
+        _ = LoopCluster(1).new_server("a").transport

@@ -1,7 +1,7 @@
 """Mistakes made on purpose, and whether `make search` finds them.
 
 A mistake is a canary (tests/canaries). Each search is a process of its own, where the mistake stays for good.
-`python -m tools.search.canaries` searches for all of them.
+`python -m tests.canaries.exhaustive` searches for all of them.
 """
 
 import json

@@ -4,7 +4,7 @@ import pytest
 
 from copycat.raft.server.checks.state_checks import StateChecks
 from copycat_trials.seeds.run import run_seed
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.simulation
 

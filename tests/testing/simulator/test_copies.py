@@ -9,7 +9,7 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.testing.simulator.node import Node
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 copied, put_back = Node.copy, SimulatedCluster.put_back
 

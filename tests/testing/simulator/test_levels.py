@@ -21,7 +21,7 @@ from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError,
 from copycat.testing.simulator.releases import Release
 from copycat_trials.seeds.run import Settings
 from copycat_trials.seeds.script import run_script
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.testing.banks import Balance, Bank, Deposit, OldBank, SetLimit
 
 QUIET_S = 3.0

@@ -7,7 +7,7 @@ from tests.canaries.canary import Canary
 from tests.canaries.registry import CANARIES
 from tests.canaries.returning import RETURNING
 from tests.canaries.search import search
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
 

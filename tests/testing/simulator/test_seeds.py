@@ -4,7 +4,7 @@ import pytest
 
 from copycat.testing.simulator.marks import MARKS
 from copycat_trials.seeds.run import run_seed
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 SEEDS = seeds(6, quick=1)
 SECONDS = 20.0

@@ -23,13 +23,12 @@ from random import Random
 from threading import Event, Thread
 from typing import Any, Final
 
-from tests.releases.released import HERE, Release, released
-
 from copycat import blocking
 from copycat.testing.processes import free_ports
 from tools.endurance.web_jobs import sites, worker
 from tools.endurance.web_jobs.database import Database
 from tools.endurance.web_jobs.journal import Journal, count_skipped_runs
+from tools.release.released import HERE, Release, released
 
 ROOT: Final = Path(__file__).parents[3]
 WAIT_SECONDS: Final = 120.0

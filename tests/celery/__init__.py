@@ -1,0 +1,1 @@
+"""Tests of Copycat as Celery's broker, result backend and schedule."""

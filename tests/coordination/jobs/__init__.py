@@ -1,0 +1,1 @@
+"""Tests of users' functions that run as jobs."""

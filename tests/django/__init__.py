@@ -1,0 +1,1 @@
+"""Tests of Copycat as Django's cache and session engine."""

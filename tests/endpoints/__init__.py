@@ -1,0 +1,1 @@
+"""What each endpoint of a cluster answers the same user, as a table."""

@@ -1,1 +1,0 @@
-"""Copycat behind the settings of Celery, `limits`, Django and Channels."""

@@ -1,0 +1,1 @@
+"""Tests of deployments that edit a class."""

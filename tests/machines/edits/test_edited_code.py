@@ -1,0 +1,537 @@
+"""What happens when the body of a command is edited: early snapshots, digests, warnings, and the way back."""
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+import copycat
+from copycat.resource.checks.code_digests import code_digest, implicit_digests, is_edited
+from copycat.testing import simulate
+from copycat.testing.simulator.releases import Release
+from tests.machines.edits.headings import EDITED
+from tests.machines.edits.loading import load
+from tests.machines.edits.support import problems
+
+SOURCE = """
+import functools
+from dataclasses import dataclass
+from copycat.resource import StateMachine, command, query
+
+FEE = 10
+RATES = {"gold": 1, "tags": {"a", "b"}}
+
+def doubled(function):
+    @functools.wraps(function)
+    def call(cents):
+        return 2 * function(cents)
+    return call
+
+@doubled
+@functools.cache
+def taxed(cents):
+    return cents + 0
+
+@dataclass
+class Order:
+    cents: int
+    coupon: str = ""
+    def __post_init__(self):
+        self.cents += 0
+    @property
+    def price(self):
+        return self.cents * 1
+
+class Shop(StateMachine):
+    BONUS = 0
+    total: int = 0
+    note: str = ""
+    orders: list[Order] = []
+
+    @command
+    def add(self, cents: int) -> int | None:
+        self.total += taxed(Order(cents).price) * RATES["gold"] + FEE + self.BONUS
+
+    @command
+    def write(self, note: str) -> None:
+        self.note = f"{note!s:>{1}}"
+        self.executor.schedule(50, self.ship)
+
+    def ship(self):
+        self.total -= 1
+
+    @query
+    def show(self) -> int:
+        return self.total
+
+    #hook
+"""
+HARMFUL = {"FEE = 10": "FEE = 25"}
+HARMLESS = {"+ FEE": "+ 0 + FEE"}
+
+
+def program(changes=None, on_disk=None):
+    text = SOURCE
+    for old, new in (changes or {}).items():
+        assert old in text
+        text = text.replace(old, new)
+    return load(text, on_disk).Shop
+
+
+def digest(cls):
+    return code_digest(cls, [cls.add, cls.write], ["total", "note"])
+
+
+def test_digest_is_the_same_in_every_process_and_python():
+    assert digest(program()) == 4054267761
+    cls = program(
+        {
+            "@dataclass": "@dataclass(slots=True)",
+            "self.cents += 0": "assert super() and root",
+            "FEE = 10": "import pathlib; folder = 'a'; root = pathlib.Path(folder)",
+        }
+    )
+    assert implicit_digests(cls, ()) == {"Order.__post_init__": 663885460, "Order.coupon": 523244754}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"        self.total +=": '        """Sell."""\n\n        # why\n        self.total  +='},
+        {'RATES["gold"]': "(RATES[\n'gold'])"},
+        {"cents: int) -> int | None": "cents: float)"},
+        {"return self.total": "return -self.total"},
+        {"    cents: int\n": "    cents: int\n    count: int = 0\n"},
+        {"FEE = 10": "FEE: int = (10)  # cents"},
+        {"#hook": "\nif __name__:\n    total = cents = price = 1"},
+        {"self.note = f": "self.note: str = f"},
+        {"total": "income", "#hook": '__renamed__ = {"total": "income"}'},
+        {"ship": "send", "#hook": '__renamed__ = {"ship": "send"}'},
+        {"self.cents": "self.amount", "    cents: int\n": '    __renamed__ = {"cents": "amount"}\n    amount: int\n'},
+    ],
+)
+def test_digest_ignores_what_commands_do_not_run(changes):
+    assert digest(program(changes)) == digest(program())
+
+
+@pytest.mark.parametrize("on_disk", [None, "", SOURCE, "def ("], ids=["source", "none", "replaced", "broken"])
+@pytest.mark.parametrize("old", ["return 2", "cents + 0", "cents += 0", "cents * 1", "total -= 1"])
+def test_digest_follows_helpers_and_timers(old, on_disk):
+    assert digest(program({old: old[:-1] + "7"}, on_disk)) != digest(program(None, on_disk))
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("FEE = 10", "FEE = ?"),
+        ("FEE = 10", "BASE = ?\nif BASE:\n    FEE = 2 * BASE"),
+        ("FEE = 10", "FEE = [" + "\n    0," * 7000 + "?\n]"),
+        ("def doubled", "RATES['gold'] = ?\ndef doubled"),
+        ("BONUS = 0", "BONUS = ?"),
+        (
+            "    @command\n    def add(self, cents: int",
+            "    LEAST = ?\n    @command\n    def add(self, cents: int = LEAST",
+        ),
+    ],
+    ids=["plain", "derived", "table", "item", "class", "default"],
+)
+def test_digest_follows_the_source_of_constants(old, new):
+    assert digest(program({old: new.replace("?", "1")})) != digest(program({old: new.replace("?", "2")}))
+
+
+@pytest.mark.parametrize("line", ["from {} import FEE", "from {} import *", "import {} as fees; FEE = fees.FEE"])
+def test_digest_follows_imported_constants(line):
+    modules = [program(changes).__module__ for changes in ({}, {}, HARMFUL)]
+    first, same, edited = (digest(program({"FEE = 10": line.format(each)})) for each in modules)
+    assert first == same != edited
+
+
+FEES = "class Fees:\n    def of(self, cents): return {}\n"
+
+
+@pytest.mark.parametrize(
+    ("definitions", "members", "fee"),
+    [
+        (FEES.format("?") + "fees = Fees()", "", "fees.of(cents)"),
+        (FEES.format("?") + "fee_of = Fees().of", "", "fee_of(cents)"),
+        (FEES.format("?"), "def __init__(self): self.fees = Fees()", "self.fees.of(cents)"),
+        (FEES.format(0) + "class Low(Fees):\n    def of(self, cents): return ?", "fees: Fees", "self.fees.of(cents)"),
+        ("base = ?\nfee = 2 * base", "", "fee"),
+        ("fees = {}\nfees.update(tea=?)", "", "fees['tea']"),
+        ("fees = {}\nfor each in range(?):\n    fees[0] = each", "", "fees[0]"),
+        ("def of(a, b): return ?\nfee = functools.partial(of, 1)", "", "fee(1)"),
+        ("fee = functools.singledispatch(abs)\n@fee.register\ndef _(cents: int): return ?", "", "fee(1)"),
+        (FEES.format(0) + "fees = Fees(); fees.tea = ?", "", "fees.tea"),
+        ("", "__FEE = ?", "self.__FEE"),
+        ("", "def __fee(self): return ?", "self.__fee()"),
+        ("", "BASE = ?; DOUBLE = 2 * BASE", "self.DOUBLE"),
+    ],
+    ids=range(13),
+)
+def test_digest_follows_objects_and_variables(definitions, members, fee):
+    changes = {"FEE = 10": definitions, "#hook": members, "+ FEE": f"+ {fee}"}
+    first, same, edited = (digest(program({a: b.replace("?", n) for a, b in changes.items()})) for n in "112")
+    assert first == same != edited
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("old", "new", "is_edit"),
+    [
+        ("size: int", "size: PositiveInt", True),
+        ("size: int", "size: int = Field(le=3)", True),
+        ("size: list[Annotated[int, Field(le=9)]]", "size: list[Annotated[int, Field(le=3)]]", True),
+        ("size: Literal[1, 2]", "size: Literal[1]", True),
+        ("size: str", "size: str; model_config = {'str_to_lower': True}", True),
+        ("size: int", "size: int\n    @field_validator('size')\n    def half(cls, size): return size // 2", True),
+        ("size: int", "size: int | None; count: PositiveInt = 1", False),
+    ],
+)
+def test_validation_of_a_model_counts_as_code(old, new, is_edit):
+    head = "from typing import *\nfrom pydantic import BaseModel, Field, PositiveInt, field_validator\n"
+    changes = ({"FEE = 10": f"{head}class Box(BaseModel):\n    {each}", "#hook": "box: Box"} for each in (old, new))
+    before, after = (implicit_digests(program(each), ()) for each in changes)
+    assert any(before[key] != after[key] for key in before) == is_edit
+
+
+def test_bytecode_of_another_python_is_no_edit(monkeypatch):
+    changes = {"return 2": "return 3"}
+    before = digest(program(on_disk=""))
+    assert is_edited(before, digest(program(changes, on_disk="")))
+    monkeypatch.setattr("copycat.resource.checks.code_digests._COMPILER", 990)
+    assert not is_edited(before, digest(program(changes, on_disk="")))
+
+
+def test_digest_ignores_the_values_of_constants():
+    changes = {"FEE = 10": "import os; FEE = os.urandom(8)", "def taxed(cents)": "def taxed(cents, fee=FEE)"}
+    assert digest(program(changes)) == digest(program(changes))
+
+
+async def show(directory, cls, **options):
+    async with copycat.open(directory, resources=[cls], **options) as cc:
+        return await (await cc.create("shop", cls)).show()
+
+
+def copy_as_if_killed(directory, name):
+    def sockets(folder, names):
+        return [each for each in names if Path(folder, each).is_socket()]
+
+    return shutil.copytree(directory, directory.with_name(name), ignore=sockets)
+
+
+@pytest.fixture
+async def killed(tmp_path, no_early_snapshots):
+    """Return a directory whose log has a call of `add` that is in no snapshot."""
+    async with copycat.open(tmp_path / "stopped", resources=[old := program()]) as cc:
+        await (await cc.create("shop", old)).add(100)
+        return copy_as_if_killed(tmp_path / "stopped", "killed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared", [False, True])
+async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
+    async with copycat.open(killed, resources=[new := program(HARMFUL)], shared=shared) as cc:
+        await (await cc.create("shop", new)).add(100)
+        killed_again = copy_as_if_killed(killed, "killed again")
+    assert "the code of Shop.add was edited" in caplog.text
+    assert "SIGKILL" in caplog.text
+    assert "repeats the calls made since" in caplog.text
+    assert await show(killed_again, program(), shared=shared) == 420
+
+    caplog.clear()  # the orderly stop protects the data from the next edit
+    assert await show(killed, program({"FEE = 10": "FEE = 99"}), shared=shared) == 450
+    assert "was edited" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("stopped", HARMFUL),
+        ("killed", {}),
+        ("killed", {'coupon: str = ""': 'coupon: str = ""; count: int = 1'}),
+        ("killed", {"total -= 1": "total -= 2"}),
+        ("killed", HARMLESS | {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}),
+    ],
+)
+async def test_start_is_quiet_unless_it_replays_unversioned_edits(killed, caplog, name, changes):
+    assert await show(killed.with_name(name), program(changes)) == 210
+    assert "was edited" not in caplog.text
+
+
+@pytest.mark.slow
+async def test_shared_directory_needs_to_accept_an_edit_for_only_one_start(killed, monkeypatch, caplog):
+    stopped = killed.with_name("stopped")
+    new = program({"total": "income"})
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    caplog.set_level("INFO")
+    async with asyncio.timeout(30), copycat.open(stopped, resources=[new], shared=True):
+        while "took a snapshot" not in caplog.text:  # noqa: ASYNC110  # only the log reports it
+            await asyncio.sleep(0.01)
+        accepted = copy_as_if_killed(stopped, "accepted")
+    monkeypatch.delenv("COPYCAT_ACCEPT_EDITS")
+    assert await show(accepted, new, shared=True) == 0
+
+
+def run(scenario, members=1, draft=None, check_interval=600.0):
+    async def with_shop(cluster):
+        await scenario(cluster, await (await cluster.client()).create("shop", old))
+
+    simulate(
+        with_shop,
+        members,
+        resources=[old := program(draft)],
+        options={"observer": None, "check_interval": check_interval},
+    )
+
+
+def totals(cluster):
+    contexts = (each.server.driver.executor.context for each in cluster.nodes.values())
+    return {host.machine.total for each in contexts for host in each.user_defined_hosts.values()}
+
+
+@pytest.mark.parametrize("names", ["a", pytest.param("abc", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("check_interval", [0, 600])
+def test_kill_after_a_pause_replays_nothing(names, check_interval):
+    async def scenario(cluster, shop):
+        for _ in range(3):
+            await shop.add(100)
+            await asyncio.sleep(3)
+        for name in names:
+            cluster.releases.upgrade(name, Release.of(program(HARMFUL)))
+        await asyncio.sleep(4)
+        assert totals(cluster) == {630}
+        assert EDITED not in problems(cluster, "a")
+
+    run(scenario, len(names), check_interval=check_interval)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause", [0.3, 3])
+@pytest.mark.parametrize("check_interval", [0, 600])
+def test_killed_members_repeat_the_same_calls_or_are_repaired(pause, check_interval, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
+    async def scenario(cluster, shop):
+        for name in "abc":
+            for _ in range(round(3 / pause)):
+                await shop.add(100)
+                await asyncio.sleep(pause)
+            cluster.releases.upgrade(name, Release.of(program(HARMFUL)))
+        await asyncio.sleep(8)
+        assert len(totals(cluster)) == 1
+
+    run(scenario, 3, check_interval=check_interval)
+
+
+def test_idle_member_takes_no_snapshot():
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        await asyncio.sleep(3)
+        taker = cluster.nodes["a"].server.driver.snapshots.taker
+        index = taker.newest_snapshot_index
+        await shop.show()
+        await asyncio.sleep(30)
+        assert taker.newest_snapshot_index == index > 0
+
+    run(scenario)
+
+
+def test_requested_snapshot_shortens_the_log_even_at_the_index_of_an_early_one():
+    async def scenario(cluster, shop):
+        server = cluster.nodes["a"].server
+        regular = await server.take_snapshot()
+        await shop.add(100)
+        taker = server.driver.snapshots.taker
+        await cluster.until(lambda: taker.newest_snapshot_index > regular, 5, "an early snapshot")
+        assert taker.newest_snapshot_index == await server.take_snapshot()
+        await shop.show()
+        assert server.driver.raft.log.base_index == regular
+
+    run(scenario)
+
+
+def test_simulation_of_a_user_takes_no_early_snapshot():
+    async def scenario(cluster):
+        await (await (await cluster.client()).create("shop", cls)).add(100)
+        await asyncio.sleep(5)
+        assert cluster.nodes["a"].server.driver.snapshots.taker.newest_snapshot_index == 0
+
+    simulate(scenario, 1, resources=[cls := program()])
+
+
+@pytest.mark.parametrize("reason", ["none", "code", "field", "accepted", "unrecorded"])
+def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch, caplog, reason):
+    changes = {
+        "code": HARMFUL,
+        "field": {'    coupon: str = ""\n': ""},
+        "accepted": {"coupon": "voucher"},
+    }.get(reason)
+    if reason == "unrecorded":
+        monkeypatch.setattr("copycat.resource.checks.edited_code.CODE_SUFFIX", " (unknown)")
+
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        monkeypatch.undo()
+        monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1" if reason == "accepted" else "")
+        cluster.releases.upgrade("a", Release.of(program(changes)))
+        await shop.show()
+        server = cluster.nodes["a"].server
+
+        async def takes_early_snapshot():
+            before = server.driver.snapshots.taker.newest_snapshot_index
+            await shop.add(100)
+            await asyncio.sleep(10)
+            return server.driver.snapshots.taker.newest_snapshot_index > before
+
+        assert await takes_early_snapshot() == (reason == "none")
+        assert ("To go back" in caplog.text) == bool(changes)
+        await server.take_snapshot()
+        assert await takes_early_snapshot()
+        assert reason == "accepted" or EDITED not in problems(cluster, "a")
+
+    run(scenario)
+
+
+def test_early_snapshots_keep_the_log_and_wait_longer_for_a_large_state():
+    async def scenario(cluster, shop):
+        driver = cluster.nodes["a"].server.driver
+
+        async def count_snapshots():
+            indices = {driver.snapshots.taker.newest_snapshot_index}
+            for _ in range(40):
+                await shop.add(1)
+                await asyncio.sleep(0.5)
+                indices.add(driver.snapshots.taker.newest_snapshot_index)
+            return len(indices) - 1
+
+        assert 8 <= await count_snapshots() <= 24
+        assert driver.raft.log.base_index == 0
+        regular, early = driver.snapshots._files.store.last_indices
+        assert early - regular > 30
+        await shop.write("x" * 200_000)
+        assert await count_snapshots() == 2
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({"total -= 1": "total -= 2"}, "Shop.ship"),
+        ({"#hook": "def register(self, _): self.total = 0"}, "a session hook"),
+    ],
+)
+def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, name):
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await cluster.nodes["a"].server.take_snapshot()
+        await cluster.client()
+        await asyncio.sleep(1)
+        cluster.releases.upgrade("a", Release.of(program(changes)))
+        await asyncio.sleep(3)
+        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("draft", "changes", "name"),
+    [
+        ({}, {'coupon: str = ""': 'coupon: str = "none"'}, "Order.coupon (used by Shop)"),
+        (
+            {"FEE = 10": "import typing\nclass Fees(typing.TypedDict): pass\nFEE = Fees().get(0, 1)"},
+            {"(0, 1)": "(0, 2)"},
+            "Shop.add",
+        ),
+        ({"Order(cents).price": "cents"}, {"cents += 0": "cents += 1"}, "Order.__post_init__ (used by Shop)"),
+        (
+            {"#hook": "def configure(self, executor): executor.schedule(10, self.ship)"},
+            {"total -= 1": "total -= 2"},
+            "Shop.configure",
+        ),
+    ],
+)
+def test_code_that_no_replayed_command_names_is_reported(no_early_snapshots, draft, changes, name):
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        cluster.releases.upgrade("a", Release.of(program(draft | changes)))
+        await asyncio.sleep(3)
+        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+
+    run(scenario, draft=draft)
+
+
+def test_timer_that_fell_due_during_downtime_is_reported(no_early_snapshots):
+    draft = {"schedule(50": "schedule(60_000"}
+
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await cluster.nodes["a"].server.take_snapshot()
+        cluster.crash("a")
+        await asyncio.sleep(100)
+        cluster.start("a")
+        await asyncio.sleep(3)
+        assert totals(cluster) == {-1}
+        cluster.releases.upgrade("a", Release.of(program(draft | {"total -= 1": "total -= 2"})))
+        await asyncio.sleep(3)
+        assert "the code of Shop.ship " in problems(cluster, "a")[EDITED]
+
+    run(scenario, draft=draft)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leader, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
+    async def scenario(cluster, shop):
+        first = cluster.leader() if is_leader else min({*"abc"} - {cluster.leader()})
+        await asyncio.sleep(2)
+        cluster.releases.upgrade(first, Release.of(program(HARMFUL)))
+        await asyncio.sleep(4)
+        assert "Shop.add differs" in problems(cluster, first)[EDITED]
+        assert "if it computes something else, members are repaired" in problems(cluster, first)[EDITED]
+
+        await shop.add(100)
+        await asyncio.sleep(10)
+        assert cluster.nodes[first].server.failure is None
+
+        cluster.releases.upgrade(first, Release.of(program()))
+        await asyncio.sleep(4)
+        (host,) = cluster.nodes[first].server.driver.executor.context.user_defined_hosts.values()
+        assert host.machine.total == 210
+        assert EDITED not in problems(cluster, first)
+
+    run(scenario, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [HARMLESS, {"+ self.BONUS": "+ self.BONUS; return 1"}], ids=["same", "result"])
+def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
+    async def scenario(cluster, shop):
+        new = Release.of(program(changes))
+        for name in "abc":
+            await shop.add(100)  # the member replays this call
+            cluster.releases.upgrade(name, new)
+            await asyncio.sleep(4)
+        assert await shop.show() == 630
+        assert [name for name in "abc" if EDITED in problems(cluster, name)] == []
+
+    run(scenario, 3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1, 3])
+def test_edited_code_is_logged_once_and_stays_in_the_status(members, caplog, no_early_snapshots):
+    async def scenario(cluster, shop):
+        await shop.add(100)
+        await asyncio.sleep(0.2)
+        cluster.releases.upgrade("a", Release.of(program(HARMLESS)))
+        await asyncio.sleep(5)
+        assert EDITED in problems(cluster, "a")
+
+    run(scenario, members)
+    (warning,) = [each for each in caplog.messages if "the code of Shop.add" in each]
+    assert "repeats calls" in warning

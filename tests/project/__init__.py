@@ -1,0 +1,1 @@
+"""Checks of the repository: its manual, its style, its package and its tools."""

@@ -1,0 +1,165 @@
+"""Tests of orderly stops during a deployment, and of deployments that also edit the fields of a record.
+
+Source: protocol §8.10.
+"""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from copycat.collections import DistributedMap
+from copycat.raft.server.checks import state_handover
+from copycat.resource import StateMachine, command, query
+from copycat.testing.simulator.cluster import simulate
+from copycat.testing.simulator.releases import Release
+from tests.raft.server.checks.diverging import Box, Dice, checked
+from tests.raft.server.checks.repairs import (
+    OLD,
+    allow_repairs,  # noqa: F401
+    by_role,
+    deploy,
+    driver,
+    hand_over,
+)
+
+pytestmark = pytest.mark.slow
+
+
+def ledger_class(edit):
+    @dataclass
+    class Entry:
+        cents: int
+        if edit == "dropped":
+            __renamed__ = {"note": None}
+        else:
+            note: str = ""
+        if edit == "added":
+            is_paid: bool = False
+
+    class Ledger(StateMachine, name="test.ledger"):
+        entries: list[Entry] = []  # noqa: RUF012
+
+        if edit:
+
+            @command
+            def add(self) -> None:
+                self.entries.append(Entry(2))
+
+        else:
+
+            @command
+            def add(self) -> None:
+                self.entries.append(Entry(1, "kept"))
+
+        @query
+        def read(self) -> list[tuple[int, str]]:
+            return [(each.cents, getattr(each, "note", "")) for each in self.entries]
+
+    return Ledger
+
+
+LEDGER, ADDED, DROPPED = map(ledger_class, ("", "added", "dropped"))
+
+
+def test_orderly_deployment_that_also_adds_a_field_keeps_all_results():
+    async def scenario(cluster):
+        ledger = await (await cluster.client()).create("ledger", LEDGER)
+        for name in reversed(by_role(cluster)):
+            await ledger.add()
+            await asyncio.sleep(3)
+            await deploy(cluster, name, cls=ADDED)
+        await checked(cluster)
+        assert await ledger.read() == [(1, "kept")] * 3
+
+    simulate(scenario, resources=[LEDGER], options={"check_interval": 600})
+
+
+@pytest.mark.parametrize("case", ["stops", "others differ", "one other differs", "passes a partial check"])
+def test_member_that_has_dropped_a_field_never_overwrites_two_good_members(case):
+    async def restart(cluster, name, cls):
+        cluster.stop(name)
+        await asyncio.sleep(1)
+        cluster.releases.upgrade(name, Release.of(cls, Dice))
+        await cluster.level()
+
+    async def scenario(cluster):
+        client = await cluster.client()
+        ledger, box = await client.create("ledger", LEDGER), await client.create("dice", Box)
+        await ledger.add()
+        first, bad, second = by_role(cluster)
+        await restart(cluster, bad, DROPPED)
+        await hand_over(cluster, bad)
+        await box.roll(**{"others differ": {first: 1, second: 2}, "one other differs": {first: 1}}.get(case, {}))
+        await checked(cluster)
+        if case == "passes a partial check":
+            await restart(cluster, first, ADDED)
+        await restart(cluster, bad, LEDGER)
+        if case == "passes a partial check":
+            await hand_over(cluster, bad)
+            await checked(cluster)
+            await restart(cluster, first, LEDGER)
+        await checked(cluster)
+        assert await ledger.read() == [(1, "kept")]
+
+    simulate(scenario, resources=[LEDGER, Dice], options={"check_interval": 5})
+
+
+def test_leader_of_five_waits_until_a_quorum_has_its_state():
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        leader, *others = by_role(cluster)
+        for name in others:
+            await deploy(cluster, name)
+            await cluster.level()
+        await checked(cluster)
+        for name in others[1:]:
+            cluster.slow_link(leader, name, 0.15)
+        told = await shop.charge(1)
+        await deploy(cluster, leader)
+        await checked(cluster)
+        assert await shop.orders() == [(1, told)]
+
+    simulate(scenario, 5, resources=[OLD], options={"check_interval": 5})
+
+
+@pytest.mark.parametrize("obstacle", ["size", "duration", "memory"])
+def test_leader_that_cannot_pass_on_its_state_says_so_without_stopping_commands_for_long(obstacle, monkeypatch, caplog):
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        leader, *others = by_role(cluster)
+        for name in others:
+            await deploy(cluster, name)
+            await cluster.level()
+            if obstacle == "memory":
+                cluster.nodes[name].server.memory.repair_shortage = lambda _size: "it has no memory"
+        await checked(cluster)
+        await shop.charge(0)
+        if obstacle == "size":
+            monkeypatch.setattr(state_handover, "HANDOVER_BYTES_PER_SECOND_MAX", 1)
+        elif obstacle == "duration":
+            driver(cluster, leader).snapshots.taker._write_next_chunks = id
+        cluster.stop(leader)
+        for order in range(1, 30):
+            await asyncio.wait_for(shop.charge(order), 0.5)
+            await asyncio.sleep(0.1)
+        assert cluster.leader() != leader
+        assert caplog.text.count("cannot pass on its state") == 1
+        cluster.crash(leader)
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 5})
+
+
+def test_sole_member_with_a_full_disk_closes():
+    async def scenario(cluster):
+        shop = await (await cluster.client()).create("shop", OLD)
+        await shop.charge(1)
+        values = await cluster.clients["client-1"].create("large", DistributedMap)
+        cluster.fill_disk("a", 0)
+        calls = asyncio.gather(*(values.put(key, bytes(500_000)) for key in range(10)), return_exceptions=True)
+        await cluster.until(lambda: driver(cluster, "a").snapshots.disk_space.is_full, 5, "a failed write")
+        node = cluster.nodes["a"]
+        await asyncio.wait_for(node.host.start(node.server._close_with_program()), 60)
+        await calls
+
+    simulate(scenario, 1, resources=[OLD])

@@ -1,0 +1,1 @@
+"""Tests of identities, membership, feature levels and downtime."""

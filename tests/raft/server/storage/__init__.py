@@ -1,0 +1,1 @@
+"""Tests of a member's data directory, flushes and snapshots."""
