@@ -25,7 +25,8 @@ class Address(DataStruct, frozen=True, order=True):
 
     def __post_init__(self) -> None:
         if not self.host or any(letter.isspace() or letter in "[]/@" for letter in self.host):
-            raise ConfigurationError(f"{self.host!r} is not a valid host; write an address as host:port or [::1]:port")
+            # Keep this text: a state machine that uses `Member` may return or store it.
+            raise ConfigurationError(f"{self.host!r} is not a host; an address reads host:port or [::1]:port")
         if type(self.port) is not int or not 0 <= self.port <= PORT_MAX:
             raise ConfigurationError(f"port {self.port!r} of {self.host} is not an integer from 0 to {PORT_MAX}")
 
