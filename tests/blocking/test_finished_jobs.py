@@ -72,7 +72,7 @@ def test_job_that_finishes_during_a_stop_is_done_and_a_failure_counts(tmp_path, 
         left = {each.item: each.attempts for each in cc.get("jobs", blocking.DistributedQueue).waiting()}
     assert left == {"fails": 1, "later": 0}, log
     assert ("shutdown_timeout is 0" in log) == (seconds == 0)
-    assert "should return once" not in log
+    assert "which should return" not in log
 
 
 AROUND_THE_PAGE = """

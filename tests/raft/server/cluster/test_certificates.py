@@ -87,7 +87,7 @@ async def test_connection_is_closed_if_member_later_claims_another_id(certificat
 def test_server_refuses_to_start_with_certificate_of_another_identity(certificates: Certificates) -> None:
     for file, whose in ((certificates.member("a"), "member 'a'"), (certificates.user("b"), "user 'b'")):
         with pytest.raises(
-            ConfigurationError, match=f"that of {whose}, and this is member 'b': each member has a file"
+            ConfigurationError, match=f"that of {whose}, and this is member 'b': give each member its own"
         ):
             RaftServer("b", three_members(), Notebook, tls=file)
 

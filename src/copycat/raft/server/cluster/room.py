@@ -59,7 +59,7 @@ class RoomWatch:
         if successor is not None and stalled_disks.count_attempt_if_due(raft, self._waiting_since_ms):
             self._waiting_since_ms = raft.now
             _log.warning(
-                "%s transfers its leadership to %s, which has more disk space: %s",
+                "%s tries to transfer its leadership to %s, which has enough disk space: %s",
                 raft.member_id,
                 successor,
                 problem,
