@@ -399,3 +399,19 @@ async def test_listener_survives_closing_the_with_timeout_handle_that_added_it(
     listener.close()
     await turns()
     assert_nothing_is_left(replicas, election)
+
+
+async def test_calling_a_listener_returns_the_result_of_its_callback(election: DistributedLeaderElection) -> None:
+    epochs: list[int] = []
+
+    async def record(epoch: int) -> None:
+        epochs.append(epoch)
+
+    plain: Any = await election.on_election(lambda epoch: epoch + 1)
+    awaited: Any = await election.on_election(record)
+    await turns()
+    epochs.clear()
+
+    await awaited(7)
+    await asyncio.create_task(awaited(8))
+    assert (epochs, plain(7)) == ([7, 8], 8)
