@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -32,3 +34,12 @@ def test_only_simulations_use_the_driver_of_a_server():
 @pytest.mark.parametrize("line", ["held.server.driver.wake()", "print(self._server._requests)"])
 def test_search_finds_a_use_of_the_driver(line):
     assert lines_that_reach_inside(f"# a driver\n{line}") == [2]
+
+
+def test_importing_status_does_not_load_the_request_handler_or_the_driver():
+    program = "import sys; from copycat.raft import Status; print(*sys.modules)"
+
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+
+    assert "copycat.raft.server.status" in loaded
+    assert {"copycat.raft.server.clients", "copycat.raft.server.driver"}.isdisjoint(loaded)
