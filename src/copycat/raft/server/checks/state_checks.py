@@ -725,7 +725,7 @@ class StateChecks:
         The worker thread writes the dump, and closing the server waits for it.
         """
         driver = self._driver
-        driver.save_metadata(self._make_mark_diverged_job(index, advice))
+        driver.metadata.save(self._make_mark_diverged_job(index, advice))
         dump = self._dump_state()
         where = f"Its state is saved as {dump}" if dump else "Its state could not be saved"
         error = DivergenceError(f"{what}. {where}. {advice}", index=index, differences=dict(differences), dump=dump)

@@ -254,4 +254,4 @@ class DowntimeTracker:
             if error_ms <= READING_ERROR_MS_MAX and age_ms <= READING_AGE_MS_MAX:
                 return
         self._saved = ClockReading(term=term, time=time, boot_id=self._boot_id, boot_ms=boot_ms, wall_ms=wall_ms)
-        self._driver.save_metadata(self._directory.make_save_clock_reading_job(self._saved))
+        self._driver.metadata.save(self._directory.make_save_clock_reading_job(self._saved))

@@ -224,7 +224,7 @@ class OwnMembership:
     def _save_metadata(self, job: Callable[[], None]) -> None:
         """Queue a metadata write. Before the cluster has formed there is nothing to persist, so the job is dropped."""
         if self._driver is not None:
-            self._driver.save_metadata(job)
+            self._driver.metadata.save(job)
 
     def on_membership_changed(self, raft: Raft, membership: Membership) -> None:
         """Apply a new configuration from the log: persist it for the next start, and dial any new members."""
@@ -288,7 +288,7 @@ class OwnMembership:
         acknowledged = hello.vouched.get(self._own_id)
         driver.report_rollback(acknowledged.term if acknowledged is not None else 0)
         identity.advance_start_counter(hello)
-        driver.save_metadata(self._directory.make_save_process_starts_job(identity, outdated=True))
+        driver.metadata.save(self._directory.make_save_process_starts_job(identity, outdated=True))
         self._peers.broadcast(bytes([Tag.IDENTITY]) + encode_hello(identity.hello()))
         _log.warning(
             "%s: the data in %s is an older copy, or lacks what was there: %s. It has no vote until a leader has given "

@@ -46,7 +46,7 @@ class MetadataWriter:
         self._saved_peer_acks = dict(raft.peer_acknowledgements)  # already saved, or being saved
 
     def save(self, job: Job, on_saved: Callable[[], object] = lambda: None) -> None:
-        """Queue a write, and call `on_saved` once it is durable."""
+        """Queue a write, in order with the writes of term and vote, and call `on_saved` once it is durable."""
 
         def done(error: BaseException | None) -> None:
             if error is not None:
