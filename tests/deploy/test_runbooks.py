@@ -49,7 +49,7 @@ SERVER = ("raft/server", "raft/core", "raft/machine", "raft/protocol", "io/stora
 HALTING = {"ForeignDirectoryError", "RecordVersionError", "DivergenceError", "MissingTypeError", "MissingCommandError"}
 """Errors that exist to end a server. An InvariantError is a bug, unless it blames a newer release."""
 
-FAILING = {"driver", "disk", "membership", "server", "snapshots", "state_checks"}
+FAILING = {"driver", "disk", "membership", "metadata_writer", "server", "snapshots", "state_checks"}
 """The modules of `raft/server` that can halt a member directly. The table has their causes."""
 
 
@@ -62,7 +62,7 @@ def listed_messages() -> list[str]:
 
 def server_modules() -> Iterator[tuple[Path, ast.Module]]:
     for part in SERVER:
-        for path in [PACKAGE / part] if part.endswith(".py") else sorted((PACKAGE / part).glob("*.py")):
+        for path in [PACKAGE / part] if part.endswith(".py") else sorted((PACKAGE / part).rglob("*.py")):
             yield path, ast.parse(path.read_text(encoding="utf-8"))
 
 

@@ -132,7 +132,7 @@ DIRECTORIES = (
     ),
     _new(
         "A first member with a new disk stays a cluster of its own",
-        "server.strays",
+        "server.cluster.strays",
         "elif _is_from_former_cluster(identity, hello):",
         "elif not hello.member_id:",
         "two clusters accept writes under one name",
