@@ -42,6 +42,7 @@ from tests.function_cache.support import cc as cc
 from tests.function_cache.support import memoize as memoize
 from tests.support.forked import run
 from tests.support.plugin_fixtures import generous_patience as generous_patience
+from tests.support.plugin_fixtures import place as place
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
