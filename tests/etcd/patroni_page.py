@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -22,6 +21,7 @@ from urllib.request import urlopen
 from copycat.testing.processes import LOOPBACK, clean_environment, free_ports
 from tests.support import forked
 from tests.support.repository import ROOT
+from tests.support.waiting import block_until
 
 PAGE = ROOT / "docs" / "how-to" / "run-postgresql-with-patroni.md"
 MEMBERS = {"1": "a", "2": "b", "3": "c"}  # of Copycat, by host
@@ -158,11 +158,7 @@ class Hosts:
 
     def until(self, what: str, probe: Callable[[], T | None]) -> T:
         """What `probe` gives in the end, asked again and again."""
-        until = time.monotonic() + PATIENCE_SECONDS
-        while not (found := probe()):
-            assert time.monotonic() < until, f"waited in vain for {what}"
-            time.sleep(0.1)
-        return found
+        return block_until(probe, lambda: f"waited in vain for {what}", seconds=PATIENCE_SECONDS)
 
     def ask(self, host: str, query: str) -> str | None:
         """What PostgreSQL there answers; None: it does not, or refuses."""

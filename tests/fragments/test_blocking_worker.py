@@ -51,7 +51,7 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 await queue.put(videos[-1])
             return len(await queue.taken()) == 2
 
-        await wait_until(lambda: is_drained(queue))
+        await wait_until(lambda: is_drained(queue), interval=0.02)
         await wait_until(are_both_busy, interval=0.02)
         return workers[-2]
 
@@ -67,7 +67,7 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 start_worker()
 
             (worker := await busy_worker()).send_signal(signal.SIGSTOP)
-            await wait_until(lambda: is_drained(queue))  # the paused worker loses its session and its item
+            await wait_until(lambda: is_drained(queue), interval=0.02)  # the paused worker loses its item
             worker.send_signal(signal.SIGCONT)
 
             for members in ([(await cluster.wait_for_leader())["leader"]], [*cluster.members]):
@@ -75,7 +75,7 @@ async def test_each_video_is_rendered_whole(tmp_path):
                 cluster.kill(members)
                 cluster.start(members)
 
-            await wait_until(lambda: is_drained(queue))
+            await wait_until(lambda: is_drained(queue), interval=0.02)
             assert [each async for each in queue.dead()] == []
     finally:
         for worker in workers:

@@ -129,7 +129,7 @@ async def test_blocking_fragment_keeps_its_invariant(key, fault, tmp_path, monke
             await asyncio.gather(target.wait_for("ended", 2), other.wait_for("ended", 2))
             for program in (target, other):
                 program.process.terminate()
-            await wait_until(lambda: all(program.process.poll() is not None for program in programs))
+            await wait_until(lambda: all(program.process.poll() is not None for program in programs), interval=0.01)
             assert (target.process.returncode, other.process.returncode) == (0, 0)
         finally:
             for program in programs:

@@ -16,6 +16,7 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedTopic
 from copycat.handle import Copycat
 from tests.support.process_cluster import ProcessCluster, client_at, client_of, running
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -39,9 +40,7 @@ async def in_waves(cluster: ProcessCluster, count: int, start: Callable[[int], l
 
 async def until_heard(heard: list[list[int]], count: int) -> None:
     """Wait until every list is that long."""
-    async with asyncio.timeout(150):
-        while min(map(len, heard)) < count:  # noqa: ASYNC110  # events ring no bell here
-            await asyncio.sleep(0.01)
+    await wait_until(lambda: min(map(len, heard)) >= count, seconds=150, interval=0.01)
 
 
 async def wander(clients: list[Copycat], done: asyncio.Event) -> None:

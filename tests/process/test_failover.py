@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process_cluster import Numbers, client_at, running, turns
+from tests.support.process_cluster import Numbers, client_at, running
+from tests.support.waiting import turns
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -29,7 +30,7 @@ async def test_in_flight_puts_apply_once_and_in_order_across_failover(how: str, 
             for number in range(PUTS):
                 puts.append(numbers.put("key", number))
                 if number % WAVE == 0:
-                    await turns()
+                    await turns(3)
                 if number == PUTS // 2:
                     if how == "killed":
                         cluster.kill([leader])

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.process_cluster import QUICK, Numbers, client_at, running, turns
+from tests.support.process_cluster import QUICK, Numbers, client_at, running
+from tests.support.waiting import turns
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -33,10 +34,10 @@ async def test_paused_leader_serves_no_stale_reads_after_resuming(tmp_path: Path
             cluster.pause(leader)
 
             before = [at_leader.get("key") for _ in range(3)]
-            await turns()
+            await turns(3)
             assert await at_another.put("key", acknowledged + 1) == acknowledged
             after = [at_leader.get("key") for _ in range(3)]
-            await turns()
+            await turns(3)
             assert not any(read.done() for read in [*before, *after])
             cluster.resume(leader)
 

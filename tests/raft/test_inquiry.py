@@ -42,8 +42,9 @@ from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest
 from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
 from copycat.util.address import Address
-from tests.raft.client.loops import ModelCluster, turn
+from tests.raft.client.loops import ModelCluster
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 
 @virtual
@@ -80,7 +81,7 @@ async def test_status_needs_an_open_client_but_querying_by_address_does_not() ->
             await client.status()
         assert await client.status_of("a:1") == {"member": "a:1"}
         assert await client.status_of(Member("a", "a", 1)) == {"member": "a:1"}
-        await turn()
+        await turns()
         assert cluster.a.connections == []
 
 
@@ -129,7 +130,7 @@ async def test_connection_closed_during_the_handshake_fails_immediately(
         async def connect(self, *arguments: Any, **more: Any) -> Connection:
             connection = await super().connect(*arguments, **more)
             connection.close()
-            await turn()
+            await turns()
             return connection
 
     async with ModelCluster() as cluster:

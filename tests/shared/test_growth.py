@@ -45,7 +45,7 @@ class Host:
     async def add_voter(self):
         second = copycat.open(self.data.with_name("second"), id="node-2", members=self.members, join=True)
         await self._stack.enter_async_context(second)
-        await wait_until(lambda: why_address_is_needed(OsDisk(), str(self.data)))
+        await wait_until(lambda: why_address_is_needed(OsDisk(), str(self.data)), interval=0.02)
 
     async def command(self, *words):
         return await asyncio.to_thread(main, [*map(str, words), "--members", str(self.data)])
@@ -216,7 +216,8 @@ async def test_member_takes_over_from_a_worker_of_the_earlier_release_and_not_th
         other.kill()
         await host.add_voter()
         await member.close()
-        await wait_until(lambda: f"pid {old.pid} " in (host.data / "lock").read_text())  # where it finds no leader
+        # There it finds no leader.
+        await wait_until(lambda: f"pid {old.pid} " in (host.data / "lock").read_text(), interval=0.02)
         member = await host.member()
         assert await count(member) == 1
         await wait_until(lambda: member.holds)

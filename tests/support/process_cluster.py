@@ -131,12 +131,6 @@ def client_at(cluster: LocalCluster, name: str, *, discover: bool = False) -> Co
     return Copycat(session, timeout=None)
 
 
-async def turns(count: int = 3) -> None:
-    """Let the loop run: what was called leaves, without waiting for any answer."""
-    for _ in range(count):
-        await asyncio.sleep(0)
-
-
 def resident_bytes(process_id: int) -> int:
     """The memory of a process that is in use (Linux)."""
     pages = int(Path(f"/proc/{process_id}/statm").read_text().split()[1])

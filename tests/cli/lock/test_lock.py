@@ -18,6 +18,7 @@ from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
 from tests.support.command_line import complaints, copycat, finish, first_line, start
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process]
 
@@ -201,8 +202,7 @@ async def test_refusal_for_lack_of_space_does_not_look_like_a_held_lock(tmp_path
 
 async def written(path: Path, word: str, count: int = 1) -> None:
     """Wait until so many lines have the word."""
-    while not path.exists() or path.read_text().count(word) < count:  # noqa: ASYNC110  # of other processes
-        await asyncio.sleep(0.02)
+    await wait_until(lambda: path.exists() and path.read_text().count(word) >= count, interval=0.02)
 
 
 @pytest.mark.long

@@ -17,7 +17,7 @@ import pytest
 from copycat.cli.child_program import ChildProgram
 from copycat.util import system
 from copycat.util.system.watchdog import FORWARDING_SECONDS, NAMED_PROCESSES_MAX, signals_own_group
-from tests.support.waiting import block_until
+from tests.support.waiting import block_until, wait_until
 
 pytestmark = pytest.mark.posix
 
@@ -45,8 +45,7 @@ def is_there(pid: int) -> bool:
 
 async def pids_in(path: Path, count: int) -> list[int]:
     """What a script has written there, once it is so many."""
-    while not path.exists() or len(path.read_text().split()) < count:  # noqa: ASYNC110  # of another process
-        await asyncio.sleep(0.01)
+    await wait_until(lambda: path.exists() and len(path.read_text().split()) >= count, interval=0.01)
     return [int(each) for each in path.read_text().split()]
 
 

@@ -14,12 +14,12 @@ from typing import Any
 import copycat
 from copycat.shared.copycat import SharedCopycat
 from tests.process.shared.sharer import SESSION_SECONDS
+from tests.support.waiting import wait_until
 
 
 async def keeper_of(cc: SharedCopycat) -> int:
     """The process that keeps the directory, once one does."""
-    while (found := re.match(r"pid (\d+) \(keeper\.py\)", cc.serving_process)) is None:  # noqa: ASYNC110  # a file tells nobody
-        await asyncio.sleep(0.01)
+    found = await wait_until(lambda: re.match(r"pid (\d+) \(keeper\.py\)", cc.serving_process), interval=0.01)
     return int(found[1])
 
 
@@ -73,8 +73,7 @@ class Sharer:
     async def kill(self) -> None:
         self.process.kill()
         # `wait` also waits for the pipes. A natively forked child keeps them if it deadlocks on the inherited GIL.
-        while self.process.returncode is None:  # noqa: ASYNC110  # no event reports the exit alone
-            await asyncio.sleep(0.01)
+        await wait_until(lambda: self.process.returncode is not None, interval=0.01)
 
     async def close(self) -> int:
         """Let it end in order; returns the exit status."""

@@ -124,12 +124,6 @@ class ModelCluster:
         return self.hosts[client.connected_to]
 
 
-async def turn(count: int = 20) -> None:
-    """Let the loop turn, without letting time pass."""
-    for _ in range(count):
-        await asyncio.sleep(0)
-
-
 async def reach(client: RaftClient, state: ClientState) -> None:
     """Wait until the client is, or was for a moment, in that state."""
     if client.state is state:

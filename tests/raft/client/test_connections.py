@@ -35,8 +35,9 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.util.address import Address
-from tests.raft.client.loops import ModelCluster, ask, reach, say, turn
+from tests.raft.client.loops import ModelCluster, ask, reach, say
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 
 async def beside(cluster: ModelCluster, count: int, **options: Any) -> list[RaftClient]:
@@ -138,11 +139,11 @@ async def test_shared_connection_closes_only_with_its_last_client() -> None:
     async with ModelCluster() as cluster:
         first, second = await beside(cluster, 2)
         await first.close()
-        await turn()
+        await turns()
         assert len(cluster.a.connections) == 1
         await say(second, "a")
         await second.close()
-        await turn()
+        await turns()
         assert cluster.a.connections == []
 
 
@@ -154,7 +155,7 @@ async def test_frames_for_a_closed_client_are_ignored() -> None:
         gone = first._engine.session.id
         await first.close()
         cluster.a.tell(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 1) + KEEP_ALIVE_ACK_ENTRY.pack(gone, 1))
-        await turn()
+        await turns()
         assert {second.state, third.state} == {ClientState.CONNECTED}
 
 
@@ -167,7 +168,7 @@ async def test_batched_keep_alive_response_reaches_each_listed_session() -> None
             session.keep_alive.is_awaiting_response = True
         kept = b"".join(KEEP_ALIVE_ACK_ENTRY.pack(session.id, 1) for session in sessions[:2])
         cluster.a.tell(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2) + kept)
-        await turn()
+        await turns()
         assert [session.keep_alive.is_awaiting_response for session in sessions] == [False, False, True]
 
 
@@ -196,19 +197,19 @@ async def test_later_frames_do_not_overtake_a_deferred_keep_alive() -> None:
         ]
         first.send_deferred_keep_alive(ones[0])
         second.send_deferred_keep_alive(ones[1])
-        await turn()
+        await turns()
         assert cluster.a.frames == []
         second.send([b"more"])
-        await turn()
+        await turns()
         both = HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 2) + b"".join(one[HEADER_KEEP_ALIVE.size :] for one in ones)
         assert cluster.a.frames == [both, b"more"]
         first.send_deferred_keep_alive(ones[0])
         await asyncio.sleep(KEEP_ALIVE_DELAY_SECONDS)
-        await turn()
+        await turns()
         assert cluster.a.frames[2:] == [ones[0]]
         second.close()
         first.send_deferred_keep_alive(ones[0])  # nobody is left to wait for
-        await turn()
+        await turns()
         assert cluster.a.frames[3:] == [ones[0]]
 
 
@@ -223,7 +224,7 @@ async def full(cluster: ModelCluster, count: int, **options: Any) -> tuple[list[
     for number in range(40):
         said = say(clients[0], f"{number} " + "b" * 100_000)
         said.add_done_callback(lambda said: said.exception())  # nobody minds whether it fails
-    await turn()
+    await turns()
     return clients, clients[0]._engine.connector.connection.shared  # type: ignore[union-attr]  # they are open
 
 
@@ -241,7 +242,7 @@ async def test_congested_connection_is_shared_fairly_between_clients() -> None:
         held = shared.connection.buffered_bytes
         much = [say(clients[1], f"{number} " + "c" * 100_000) for number in range(40)]
         little = say(clients[2], "d")
-        await turn()
+        await turns()
         assert shared.connection.buffered_bytes - held < 1000  # what is much waits where it can be overtaken
         cluster.a.frames.clear()
         for connection in cluster.a.connections:
@@ -293,7 +294,7 @@ async def test_queued_commands_are_executed_once_after_a_leader_notice() -> None
     async with ModelCluster() as cluster:
         clients, shared = await full(cluster, 2, timeout=None)
         said = [say(clients[number % 2], f"{number} " + "e" * 100_000) for number in range(40)]
-        await turn()
+        await turns()
         assert shared.queue.sender_queues
         cluster.a.announce()
         for connection in cluster.a.connections:
@@ -312,7 +313,7 @@ async def test_all_clients_reconnect_without_losing_calls_when_the_shared_connec
         clients = await beside(cluster, 4)
         cluster.a.drop = lambda frame: frame[0] in (Tag.RESULTS, Tag.ANSWER)
         said, asked = all_say(clients, "a"), [ask(client) for client in clients]
-        await turn()
+        await turns()
         cluster.a.drop = lambda frame: False
         cluster.a.hang_up(ConnectionResetError("reset"))
         assert len({await each for each in said}) == 4
@@ -399,7 +400,7 @@ async def test_pool_does_not_reuse_a_connection_that_closed_while_dialling() -> 
         async def closed_at_once(*arguments: Any, **options: Any) -> Any:
             connection = await connect(*arguments, **options)
             connection.close()
-            await turn()
+            await turns()
             return connection
 
         pool = ConnectionPool(transport)
@@ -431,7 +432,7 @@ async def test_channel_of_a_lost_connection_reports_close_once_and_ignores_sends
         ends: list[Exception | None] = []
         channel.on_close.append(ends.append)
         cluster.a.hang_up()
-        await turn()
+        await turns()
         assert channel.is_closed
         channel.send([b"x"])
         channel.close()

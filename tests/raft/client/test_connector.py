@@ -27,8 +27,9 @@ from copycat.raft.client.options import (
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.util.address import Address
 from copycat.util.tasks import HEAD_START_SECONDS
-from tests.raft.client.loops import Host, ModelCluster, reach, say, turn
+from tests.raft.client.loops import Host, ModelCluster, reach, say
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns, wait_until
 
 
 class Line:
@@ -48,8 +49,7 @@ class Line:
 
     async def until(self, count: int) -> None:
         """Wait for so many events in all."""
-        while len(self.events) < count:  # noqa: ASYNC110 – virtual time
-            await asyncio.sleep(0.001)
+        await wait_until(lambda: len(self.events) >= count)
 
 
 @asynccontextmanager
@@ -109,7 +109,7 @@ async def test_leaving_a_server_closes_the_connection_and_drops_late_frames() ->
         async with running(line) as connector:
             await line.until(1)
             left = cluster.hosts[connector.member_id]
-            await turn()
+            await turns()
             line.frames.clear()
             left.tell(b"late")
             connector.disconnect("not useful")
@@ -117,7 +117,7 @@ async def test_leaving_a_server_closes_the_connection_and_drops_late_frames() ->
             assert connector.failure_by_address[left.address] == "not useful"
             connector.disconnect("again")
             await line.until(3)
-            await turn()
+            await turns()
             assert left.connections == []
             assert b"late" not in line.frames
             assert line.events.count("lost") == 1
@@ -446,7 +446,7 @@ async def test_leader_selection_connects_to_the_leader_and_follows_leader_change
         client = await cluster.client(selection=ServerSelection.LEADER)
         await say(client, "y")
         lead(cluster, "c", term=2)
-        await turn()
+        await turns()
         assert await say(client, "z") is not None
         assert client.connected_to == "c"
 
@@ -471,7 +471,7 @@ async def test_client_switches_to_a_preferred_server_that_starts_later(selection
         clients = [await cluster.client(seed=seed, selection=selection) for seed in range(6)]  # some try it first
         await late.open()
         lead(cluster, "b" if selection is ServerSelection.LEADER else "a")
-        await turn()
+        await turns()
         for number, client in enumerate(clients):
             await say(client, f"x{number}")
             assert client.connected_to == "b"

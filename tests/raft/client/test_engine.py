@@ -26,8 +26,9 @@ from copycat.raft.client.engine import (
 from copycat.raft.client.options import ClientState, Recovery
 from copycat.raft.protocol.wire import Tag, encode_events, encode_msgpack
 from tests.raft.client.frames import names
-from tests.raft.client.loops import ModelCluster, ask, reach, say, turn
+from tests.raft.client.loops import ModelCluster, ask, reach, say
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 CONNECTED, SUSPENDED, EXPIRED, CLOSED = ClientState
 
@@ -147,7 +148,7 @@ async def test_recovery_close_fails_pending_calls_and_closes_the_client_on_expir
         heard = states_of(client)
         cluster.a.drop = lambda frame: frame[0] in (Tag.RESULTS, Tag.ANSWER)
         sent, asked = say(client, "a"), ask(client, "q")
-        await turn()
+        await turns()
         cluster.a.tell(cluster.model.end(client.session_id))
         with pytest.raises(IndeterminateError, match=r"^say 'a': sent, but the session ended \(expired\)"):
             await sent
@@ -159,7 +160,7 @@ async def test_recovery_close_fails_pending_calls_and_closes_the_client_on_expir
             with pytest.raises(ClosedError, match="the client is closed"):
                 call(client, "late")
         await client.close()
-        await turn()
+        await turns()
         assert cluster.a.connections == []
 
 
@@ -400,7 +401,7 @@ async def test_client_fails_over_without_losing_calls_after_a_malformed_frame() 
         broken = cluster.host_of(client)
         broken.is_mute = True
         called = say(client, "a")
-        await turn()
+        await turns()
         broken.tell(b"\xff?")
         assert await called
         assert cluster.host_of(client) is not broken
@@ -424,13 +425,13 @@ async def test_client_holds_back_commands_while_the_connection_is_not_writable()
         (connection,) = cluster.a.connections
         connection.pause_reading()
         calls = [say(client, f"{number}" + "x" * 500_000) for number in range(10)]
-        await turn()
+        await turns()
         assert client._engine is not None
         near = client._engine.connector.connection
         assert near is not None
         assert not near.writable
         late = say(client, "late")
-        await turn()
+        await turns()
         assert client._engine.session.unsent_tokens == [late]
         connection.resume_reading()
         await asyncio.gather(*calls, late)
@@ -495,7 +496,7 @@ async def live(seed: int, sent: Sent, *, thorough: bool) -> None:
             match random.choices(range(10), [60, 8, 3, 6, 2, 2, 3, 3, 2, 1])[0]:
                 case 0:
                     calls.append(say(client, str(number), timeout=random.choice([0.01, 0.3, 20.0, 20.0, 20.0])))
-                    await turn()
+                    await turns()
                 case 1:
                     calls.append(ask(client, str(number)))
                 case 2:
@@ -548,7 +549,7 @@ async def test_close_sends_and_completes_earlier_calls() -> None:
         await client.close()
         assert await called
         assert session not in cluster.model.sessions
-        await turn()
+        await turns()
         assert cluster.a.connections == []
 
 
@@ -558,7 +559,7 @@ async def test_close_without_a_quorum_times_out_and_fails_pending_calls() -> Non
         client = await cluster.client()
         cluster.a.is_mute = True
         sent, asked = say(client, "a"), ask(client, "q")
-        await turn()
+        await turns()
         started = now()
         await client.close()
         assert now() - started == CLOSE_TIMEOUT_SECONDS
@@ -589,9 +590,9 @@ async def test_close_is_idempotent_and_concurrent_callers_all_wait() -> None:
         client = await cluster.client()
         cluster.a.is_mute = True
         say(client, "a").cancel()
-        await turn()
+        await turns()
         first, second = asyncio.create_task(client.close()), asyncio.create_task(client.close())
-        await turn()
+        await turns()
         assert {first.done(), second.done()} == {False}
         await asyncio.gather(first, second)
         await client.close()
@@ -603,15 +604,15 @@ async def test_cancelled_close_still_fails_pending_calls_and_disconnects() -> No
         client = await cluster.client()
         cluster.a.is_mute = True
         sent = say(client, "a")
-        await turn()
+        await turns()
         closing = asyncio.create_task(client.close())
-        await turn()
+        await turns()
         closing.cancel()
         with pytest.raises(asyncio.CancelledError):
             await closing
         assert is_done(sent)
         assert sent.exception()
-        await turn()
+        await turns()
         assert cluster.a.connections == []
 
 
@@ -646,7 +647,7 @@ async def test_client_reports_pending_results_and_whether_unregistration_was_con
         assert heard.has_left
         cluster.a.is_mute = True
         said = say(unheard, "a")
-        await turn()
+        await turns()
         assert unheard.is_owed
         await unheard.close()
         assert not unheard.has_left
@@ -672,7 +673,7 @@ async def test_close_returns_early_when_the_transport_closes() -> None:
         client = await cluster.client(transport=transport)
         cluster.a.is_mute = True
         closing, started = asyncio.create_task(client.close()), now()
-        await turn()
+        await turns()
         await transport.close()
         await closing
         assert now() - started < CLOSE_TIMEOUT_SECONDS / 2

@@ -13,8 +13,9 @@ from copycat.raft.client.options import ClientState, Loss, Recovery
 from copycat.raft.client.session import SESSION_LOST_AFTER_FRACTION
 from copycat.raft.protocol.wire import Tag
 from tests.raft.client.frames import ended
-from tests.raft.client.loops import TIMEOUT, ModelCluster, jump, reach, say, turn
+from tests.raft.client.loops import TIMEOUT, ModelCluster, jump, reach, say
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 
 class Watch:
@@ -117,7 +118,7 @@ async def test_suspected_loss_is_followed_by_a_definite_loss_when_the_session_en
         await asyncio.sleep(TIMEOUT)
         cluster.a.is_mute = False
         cluster.a.tell(ended(session=first))
-        await turn()
+        await turns()
 
         assert [loss.is_over for loss in watch.losses] == [False, True]
 
@@ -159,7 +160,7 @@ async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_sess
         await asyncio.sleep(0.1)
         assert "blocked" not in caplog.text
         jump(TIMEOUT * 0.8)
-        await turn()
+        await turns()
         (record,) = [record for record in caplog.records if "blocked" in record.getMessage()]
         assert "the event loop was blocked for" in record.getMessage()
         assert "asyncio.to_thread" in record.getMessage()
@@ -171,7 +172,7 @@ async def test_blocked_event_loop_is_logged_once_and_a_long_block_loses_the_sess
         cluster.a.is_mute = True
         jump(TIMEOUT)
         assert client.is_lost  # whoever asks before the loop has turned is told so
-        await turn()
+        await turns()
         assert [loss.is_over for loss in watch.losses] == [False]
 
 

@@ -9,8 +9,9 @@ from copycat.errors import IndeterminateError, SessionExpiredError
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import Recovery
 from copycat.raft.protocol.wire import Tag
-from tests.raft.client.loops import TIMEOUT, ModelCluster, ask, jump, say, turn
+from tests.raft.client.loops import TIMEOUT, ModelCluster, ask, jump, say
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 PAUSE = 3 * TIMEOUT
 
@@ -122,7 +123,7 @@ async def test_a_command_in_flight_stays_indeterminate_and_is_not_repeated(freez
         client = await cluster.client(clock=(clock := Clock()))
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         in_flight = say(client, "in flight")
-        await turn()
+        await turns()
         cluster.a.drop = lambda _frame: False
         freeze(clock)
         expire(cluster, client)
@@ -138,7 +139,7 @@ async def test_only_commands_called_after_the_loss_carry_over_to_the_next_sessio
     async with ModelCluster() as cluster:
         client = await cluster.client()
         await cluster.a.close()
-        await turn()
+        await turns()
         before = say(client, "before", timeout=None)
         await asyncio.sleep(PAUSE)
         expire(cluster, client)

@@ -40,16 +40,17 @@ from copycat.raft.protocol.entries import SESSION_WINDOW
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE, ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import Reason, Tag
 from tests.raft.client.frames import answer, query_refused, read, rejected, results
-from tests.raft.client.loops import ModelCluster, ask, say, turn
+from tests.raft.client.loops import ModelCluster, ask, say
 from tests.raft.client.model import HUGE, ODD
 from tests.support.virtual_time import now, virtual
+from tests.support.waiting import turns
 
 
 async def mute(cluster: ModelCluster, client: RaftClient) -> None:
     """From now on the servers take what is sent and say nothing."""
     for host in cluster.hosts.values():
         host.is_mute = True
-    await turn()
+    await turns()
 
 
 # -- one turn, one frame -----------------------------------------------------------------------------------------------
@@ -184,7 +185,7 @@ async def test_timed_out_query_is_safe_to_retry_and_does_not_block_later_queries
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.ANSWER
         overdue = ask(client, "q", timeout=0.5)
-        await turn()
+        await turns()
         cluster.a.drop = lambda frame: False
         behind = ask(client, "r", timeout=None)
         with pytest.raises(QueryTimeoutError, match=r"^ask 'q': no answer in time, safe to repeat; connected to a"):
@@ -200,7 +201,7 @@ async def test_unsent_command_is_withdrawn_at_its_deadline_and_never_executed() 
         client = await cluster.client()
         cluster.model.leader = ""
         cluster.a.announce()
-        await turn()
+        await turns()
         with pytest.raises(NoLeaderError) as caught:
             await say(client, "a", timeout=1)
         assert str(caught.value) == (
@@ -220,7 +221,7 @@ async def test_error_of_an_unsent_command_explains_why_servers_are_unreachable()
         client = await cluster.client()
         for host in cluster.hosts.values():
             await host.close()
-        await turn()
+        await turns()
         with pytest.raises(NoLeaderError, match=r"connection refused\..*, or run: copycat status a:1,b:1"):
             await say(client, "a", timeout=1)
 
@@ -325,7 +326,7 @@ async def test_non_positive_timeout_is_rejected_immediately(timeout: float) -> N
         for call in (say, ask):
             with pytest.raises(ConfigurationError, match="a positive number of seconds, or None for no limit, not"):
                 call(client, "a", timeout=timeout)
-        await turn()
+        await turns()
         assert cluster.model.executed == {}
 
 
@@ -502,7 +503,7 @@ async def test_rejected_command_is_not_applied_and_a_new_session_starts(kind: st
         client = await cluster.client()
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         before = say(client, "before")
-        await turn()
+        await turns()
         refused = say(client, kind)
         with pytest.raises(error, match=f"say '{kind}': the servers refuse it: ") as caught:
             await refused
@@ -522,7 +523,7 @@ async def test_refused_query_fails_with_the_servers_message_and_later_queries_wo
         for reason, error in ((Reason.MALFORMED, ProtocolError), (Reason.TOO_LARGE, TooLargeError)):
             cluster.a.is_mute = True
             asked = ask(client, "q")
-            await turn()
+            await turns()
             request = read(cluster.a.frames[-1])[1]
             cluster.a.is_mute = False
             cluster.a.tell(query_refused(request, reason, "not this one"))
@@ -538,10 +539,10 @@ async def test_session_end_makes_sent_commands_indeterminate_and_retries_queries
         cluster.a.drop = lambda frame: frame[0] == Tag.RESULTS
         sent = say(client, "sent")
         cancelled = say(client, "cancelled")
-        await turn()
+        await turns()
         cluster.model.leader = ""
         cluster.a.announce()
-        await turn()
+        await turns()
         unsent, asked = say(client, "unsent"), ask(client)
         cancelled.cancel()
         cluster.a.tell(cluster.model.end(client.session_id))
@@ -571,7 +572,7 @@ async def test_lock_release_is_resent_when_refused_together_with_another_command
         put, release = say(client, "put"), say(client, "remove")
         assert isinstance(release, CopycatFuture)
         release.is_late = True
-        await turn()  # one copy has left, and may yet arrive
+        await turns()  # one copy has left, and may yet arrive
         cluster.a.is_mute, cluster.model.is_short = False, True
         cluster.a.hang_up()
 
@@ -687,7 +688,7 @@ async def test_operation_starts_without_being_awaited() -> None:
     async with ModelCluster() as cluster:
         client = await cluster.client()
         say(client, "unawaited")
-        await turn()
+        await turns()
         assert list(cluster.model.executed) == ["unawaited"]
 
 
@@ -714,7 +715,7 @@ async def test_cancelling_a_task_does_not_withdraw_its_sent_command() -> None:
             await say(client, "a")
 
         task = asyncio.get_running_loop().create_task(work())
-        await turn()
+        await turns()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
