@@ -4,6 +4,7 @@ import re
 from collections import Counter
 
 import pytest
+from tools import arm
 
 from tests.support.repository import ROOT
 
@@ -41,3 +42,8 @@ def test_shared_helpers_depend_on_no_folder_of_tests():
 def test_no_folder_has_too_many_modules(top):
     counts = Counter(path.parent for path in (ROOT / top).rglob("*.py"))
     assert {folder: count for folder, count in counts.items() if count > FOLDER_MODULES_MAX} == {}
+
+
+def test_tests_of_make_arm_exist():
+    paths = [ROOT / arm.MIXED_TESTS, *(ROOT / "tests" / each for each in arm.TESTS)]
+    assert [path for path in paths if not path.exists()] == []
