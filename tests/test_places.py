@@ -18,9 +18,9 @@ from tests.support.places import (
     FOR_ALL,
     FOR_URLS,
     Place,
-    application,
-    commanded,
-    set_for,
+    celery_app,
+    place_of_members_variable,
+    read_setting,
 )
 
 pytest.importorskip("copycat.celery")
@@ -61,10 +61,10 @@ def test_directory_spellings_resolve_identically_at_every_entry_point(
 
     for spelling, text in spellings(str(path), tmp_path).items():
         readers = {**FOR_ALL, **(FOR_URLS if "://" in text else {})}
-        readers |= {"COPYCAT_MEMBERS": commanded} if is_there else {}
+        readers |= {"COPYCAT_MEMBERS": place_of_members_variable} if is_there else {}
         found = {reader: read(text, monkeypatch) for reader, read in readers.items()}
         for kind, file in (("COPYCAT_DATA", None), ("copycat.toml", tmp_path / "copycat.toml")):
-            found[kind] = (str(Path(set_for(DATA, text, monkeypatch, file=file))),)
+            found[kind] = (str(Path(read_setting(DATA, text, monkeypatch, file=file))),)
         assert found == dict.fromkeys(found, (str(path),)), spelling
 
 
@@ -146,8 +146,8 @@ def test_server_url_resolves_identically_at_every_entry_point(
 ) -> None:
     found = {reader: read(text, monkeypatch) for reader, read in (FOR_ALL | FOR_URLS).items()}
     if expected[-1][0] != "/":
-        found["COPYCAT_MEMBERS"] = commanded(text, monkeypatch)
-        found["COPYCAT_MEMBERS, addresses"] = commanded(
+        found["COPYCAT_MEMBERS"] = place_of_members_variable(text, monkeypatch)
+        found["COPYCAT_MEMBERS, addresses"] = place_of_members_variable(
             text.removeprefix("copycat://").partition("?")[0].rstrip("/"), monkeypatch
         )
     assert found == dict.fromkeys(found, expected)
@@ -168,7 +168,11 @@ def test_server_url_resolves_identically_at_every_entry_point(
 def test_ambiguous_target_is_rejected_everywhere_with_both_interpretations(
     text: str, readings: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    readers = {**FOR_ALL, **(FOR_URLS if text.startswith("copycat:") else {}), "COPYCAT_MEMBERS": commanded}
+    readers = {
+        **FOR_ALL,
+        **(FOR_URLS if text.startswith("copycat:") else {}),
+        "COPYCAT_MEMBERS": place_of_members_variable,
+    }
     for reader, read in readers.items():
         if reader == "COPYCAT_MEMBERS" and text.endswith("\n"):
             continue  # a command takes the line end off every setting
@@ -200,7 +204,7 @@ def test_address_without_scheme_is_rejected_as_ambiguous(
 
 def test_unescaped_semicolon_in_celery_url_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"'two' follows a ;.* write 'copycat://two' .* or %3B for"):
-        application(f"copycat://{tmp_path}/one;two").connection().transport  # noqa: B018  # made now
+        celery_app(f"copycat://{tmp_path}/one;two").connection().transport  # noqa: B018  # made now
 
 
 def test_cli_rejects_namespace_in_url_and_suggests_path_prefix() -> None:

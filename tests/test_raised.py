@@ -30,10 +30,10 @@ from copycat.coordination import (
 )
 from copycat.testing import Replicas, connect, local_client
 from copycat.util.tasks import CallbackGuard
-from tests.support.exceptions import ERRORS, Trip
+from tests.support.exceptions import ERRORS, RaisesOnce
 from tests.support.waiting import turns
 
-Place = Callable[[Copycat, Trip], Awaitable[None]]
+Place = Callable[[Copycat, RaisesOnce], Awaitable[None]]
 
 
 # -- callbacks and jobs ------------------------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ Place = Callable[[Copycat, Trip], Awaitable[None]]
 def listener(kind: Any, listen: str, change: Callable[[Any, int], Awaitable[object]], **options: str) -> Place:
     """A place that is called with each change. options: what is called there, too."""
 
-    async def hear_twice(cc: Copycat, trip: Trip) -> None:
+    async def hear_twice(cc: Copycat, trip: RaisesOnce) -> None:
         shared = await cc.create("shared", kind)
         others: list[Any] = []
         await getattr(shared, listen)(trip)
@@ -66,7 +66,7 @@ async def set_aside(jobs: DistributedQueue[int], number: int) -> None:
         await jobs.put_back(job, counts=True)
 
 
-async def listen_as_a_coroutine(cc: Copycat, trip: Trip) -> None:
+async def listen_as_a_coroutine(cc: Copycat, trip: RaisesOnce) -> None:
     news = await cc.create("news", DistributedTopic[int])
     await news.on_message(trip.wait)
     for number in (1, 2):
@@ -76,7 +76,7 @@ async def listen_as_a_coroutine(cc: Copycat, trip: Trip) -> None:
 
 
 def mirror(kind: Any, change: Callable[[Any, int], Awaitable[object]], read: Callable[[Any], int]) -> Place:
-    async def follow(cc: Copycat, trip: Trip) -> None:
+    async def follow(cc: Copycat, trip: RaisesOnce) -> None:
         shared = await cc.create("shared", kind)
         async with shared.mirror(on_change=trip) as local:
             for number in (1, 2):
@@ -87,7 +87,7 @@ def mirror(kind: Any, change: Callable[[Any, int], Awaitable[object]], read: Cal
     return follow
 
 
-async def hear_of_a_gap(cc: Copycat, trip: Trip) -> None:
+async def hear_of_a_gap(cc: Copycat, trip: RaisesOnce) -> None:
     news = await cc.create("news", DistributedTopic[int])
     await news.on_message(lambda _: None, on_gap=trip)
     for _ in (1, 2):
@@ -96,14 +96,14 @@ async def hear_of_a_gap(cc: Copycat, trip: Trip) -> None:
     assert len(trip.calls) == 2
 
 
-async def hear_of_states(cc: Copycat, trip: Trip) -> None:
+async def hear_of_states(cc: Copycat, trip: RaisesOnce) -> None:
     cc.on_state_change(trip)
     local_client(cc).suspend()
     local_client(cc).resume()
     assert len(trip.calls) == 2
 
 
-async def run_jobs(cc: Copycat, trip: Trip) -> None:
+async def run_jobs(cc: Copycat, trip: RaisesOnce) -> None:
     jobs = await cc.create("jobs", DistributedQueue[int])
     await jobs.put_all(range(4))
     worker = asyncio.ensure_future(jobs.run(trip.wait, attempts=1))
@@ -116,7 +116,7 @@ async def run_jobs(cc: Copycat, trip: Trip) -> None:
         await worker
 
 
-async def keep_a_leader(cc: Copycat, trip: Trip) -> None:
+async def keep_a_leader(cc: Copycat, trip: RaisesOnce) -> None:
     election = await cc.create("election", DistributedLeaderElection)
     keeping = asyncio.ensure_future(election.keep(trip.wait))
     await turns()
@@ -128,7 +128,7 @@ async def keep_a_leader(cc: Copycat, trip: Trip) -> None:
 
 
 def elected(*, waits: bool) -> Place:
-    async def listen(cc: Copycat, trip: Trip) -> None:
+    async def listen(cc: Copycat, trip: RaisesOnce) -> None:
         election = await cc.create("election", DistributedLeaderElection)
         others: list[int] = []
         await asyncio.gather(election.on_election(trip.wait if waits else trip), election.on_election(others.append))
@@ -139,7 +139,7 @@ def elected(*, waits: bool) -> Place:
     return listen
 
 
-async def hear_that_a_leadership_is_over(cc: Copycat, trip: Trip) -> None:
+async def hear_that_a_leadership_is_over(cc: Copycat, trip: RaisesOnce) -> None:
     election = await cc.create("election", DistributedLeaderElection)
     await election.on_election(lambda _: None, on_lost=trip)
     for _ in (1, 2):
@@ -171,7 +171,7 @@ CALLBACKS: dict[str, Place] = {
 }
 
 
-def run(place: Place, trip: Trip) -> None:
+def run(place: Place, trip: RaisesOnce) -> None:
     async def live() -> None:
         async with await connect(Replicas(*KINDS, count=1)) as cc:
             await place(cc, trip)
@@ -192,7 +192,7 @@ KINDS = (
 def test_exception_in_callback_or_job_is_contained_and_logged_once(
     place: str, error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    trip = Trip(ERRORS[error]())
+    trip = RaisesOnce(ERRORS[error]())
 
     run(CALLBACKS[place], trip)
 
@@ -207,7 +207,7 @@ def test_exception_in_callback_or_job_is_contained_and_logged_once(
 def body(kind: Any, enter: Callable[[Any], Any], prepare: Callable[[Any], Any] | None = None) -> Place:
     """The body of a scope, which another may enter afterwards."""
 
-    async def enter_twice(cc: Copycat, trip: Trip) -> None:
+    async def enter_twice(cc: Copycat, trip: RaisesOnce) -> None:
         shared = await cc.create("shared", kind)
         if prepare is not None:
             await prepare(shared)
@@ -224,10 +224,10 @@ def body(kind: Any, enter: Callable[[Any], Any], prepare: Callable[[Any], Any] |
     return enter_twice
 
 
-def call(kind: Any, make: Callable[[Any, Trip], Awaitable[object]]) -> Place:
+def call(kind: Any, make: Callable[[Any, RaisesOnce], Awaitable[object]]) -> Place:
     """A call that is given a function, and works the next time."""
 
-    async def call_twice(cc: Copycat, trip: Trip) -> None:
+    async def call_twice(cc: Copycat, trip: RaisesOnce) -> None:
         shared = await cc.create("shared", kind)
         raised: BaseException | None = None
         try:
@@ -240,7 +240,7 @@ def call(kind: Any, make: Callable[[Any, Trip], Awaitable[object]]) -> Place:
     return call_twice
 
 
-async def transact(cc: Copycat, trip: Trip) -> None:
+async def transact(cc: Copycat, trip: RaisesOnce) -> None:
     stock = await cc.create("stock", DistributedMap[str, int])
 
     async def sell(t: Any) -> None:
@@ -264,7 +264,7 @@ async def afterwards(change: Callable[[], Awaitable[object]]) -> None:
     await change()
 
 
-async def wait_for_a_change(shared: Any, trip: Trip) -> None:
+async def wait_for_a_change(shared: Any, trip: RaisesOnce) -> None:
     """The condition is asked about a change, and not by the caller."""
     change = shared.set if isinstance(shared, DistributedAtomicValue) else shared.add
     changing = asyncio.ensure_future(afterwards(lambda: change(1)))
@@ -272,14 +272,14 @@ async def wait_for_a_change(shared: Any, trip: Trip) -> None:
     await changing
 
 
-async def wait_in_a_mirror(users: DistributedMap[str, int], trip: Trip) -> None:
+async def wait_in_a_mirror(users: DistributedMap[str, int], trip: RaisesOnce) -> None:
     async with users.mirror() as local:
         changing = asyncio.ensure_future(afterwards(lambda: users.put("ann", 1)))
         await local.wait_for(lambda found: bool(found) and trip(found))
         await changing
 
 
-async def wait_in_a_team(group: DistributedGroup[str], trip: Trip) -> None:
+async def wait_in_a_team(group: DistributedGroup[str], trip: RaisesOnce) -> None:
     async with group.join("w1") as team:
         await team.wait_for(trip)
 
@@ -314,7 +314,7 @@ CALLERS: dict[str, Place] = {
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("place", CALLERS)
 def test_exception_in_scope_body_or_user_function_propagates_to_caller(place: str, error: str) -> None:
-    trip = Trip(ERRORS[error]())
+    trip = RaisesOnce(ERRORS[error]())
 
     run(CALLERS[place], trip)
 

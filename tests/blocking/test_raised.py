@@ -24,9 +24,9 @@ from copycat.blocking import (
     hold_all,
 )
 from copycat.errors import ClosedError
-from tests.support.exceptions import ERRORS, Trip
+from tests.support.exceptions import ERRORS, RaisesOnce
 
-Place = Callable[[blocking.Copycat, Trip], None]
+Place = Callable[[blocking.Copycat, RaisesOnce], None]
 
 
 def on_a_thread(work: Callable[[], object]) -> BaseException | None:
@@ -50,7 +50,7 @@ def on_a_thread(work: Callable[[], object]) -> BaseException | None:
 
 
 def listen(kind: Any, name: str, change: Callable[[Any, int], object]) -> Place:
-    def hear_twice(cc: blocking.Copycat, trip: Trip) -> None:
+    def hear_twice(cc: blocking.Copycat, trip: RaisesOnce) -> None:
         shared = cc.create("shared", kind)
         getattr(shared, name)(trip)
         for number in (1, 2):
@@ -67,7 +67,7 @@ def set_aside(jobs: DistributedQueue[int], number: int) -> None:
         jobs.put_back(job, counts=True)
 
 
-def follow_a_mirror(cc: blocking.Copycat, trip: Trip) -> None:
+def follow_a_mirror(cc: blocking.Copycat, trip: RaisesOnce) -> None:
     users = cc.create("users", DistributedMap[str, int])
     with users.mirror(on_change=trip) as local:
         for number in (1, 2):
@@ -77,7 +77,7 @@ def follow_a_mirror(cc: blocking.Copycat, trip: Trip) -> None:
     assert len(trip.calls) == 2
 
 
-def run_jobs(cc: blocking.Copycat, trip: Trip) -> None:
+def run_jobs(cc: blocking.Copycat, trip: RaisesOnce) -> None:
     """The last job closes the queue, which ends the worker."""
     jobs = cc.create("jobs", DistributedQueue[int])
     jobs.put_all(range(4))
@@ -94,7 +94,7 @@ def run_jobs(cc: blocking.Copycat, trip: Trip) -> None:
     assert next(cc.create("jobs", DistributedQueue[int]).dead()).item == 0
 
 
-def keep_a_leader(cc: blocking.Copycat, trip: Trip) -> None:
+def keep_a_leader(cc: blocking.Copycat, trip: RaisesOnce) -> None:
     election = cc.create("election", DistributedLeaderElection)
     begun = threading.Event()
 
@@ -112,7 +112,7 @@ def keep_a_leader(cc: blocking.Copycat, trip: Trip) -> None:
     keeping.join(10)
 
 
-def elect(cc: blocking.Copycat, trip: Trip) -> None:
+def elect(cc: blocking.Copycat, trip: RaisesOnce) -> None:
     election = cc.create("election", DistributedLeaderElection)
     election.on_election(trip)
     while cc.create("election", DistributedLeaderElection).epoch():
@@ -139,7 +139,7 @@ CALLBACKS: dict[str, Place] = {
 def test_exception_in_callback_or_job_is_logged_and_client_keeps_working(
     place: str, error: str, cc: blocking.Copycat, caplog: pytest.LogCaptureFixture
 ) -> None:
-    trip = Trip(ERRORS[error]())
+    trip = RaisesOnce(ERRORS[error]())
 
     CALLBACKS[place](cc, trip)
 
@@ -150,16 +150,16 @@ def test_exception_in_callback_or_job_is_logged_and_client_keeps_working(
 # -- bodies, and functions of calls ------------------------------------------------------------------------------------
 
 
-def enter(scope: Callable[[], Any], trip: Trip) -> None:
+def enter(scope: Callable[[], Any], trip: RaisesOnce) -> None:
     with scope() as held:
         trip(held)
 
 
-def body(kind: Any, scope: Callable[[Any], Any]) -> Callable[[blocking.Copycat, Trip], object]:
+def body(kind: Any, scope: Callable[[Any], Any]) -> Callable[[blocking.Copycat, RaisesOnce], object]:
     return lambda cc, trip: enter(partial(scope, cc.create("shared", kind)), trip)
 
 
-def call(kind: Any, make: Callable[[Any, Trip], object]) -> Callable[[blocking.Copycat, Trip], object]:
+def call(kind: Any, make: Callable[[Any, RaisesOnce], object]) -> Callable[[blocking.Copycat, RaisesOnce], object]:
     return lambda cc, trip: make(cc.create("shared", kind), trip)
 
 
@@ -168,19 +168,19 @@ def take(jobs: DistributedQueue[int]) -> Any:
     return jobs.take(timeout=0)
 
 
-def wait_for_a_change(value: DistributedAtomicValue[int], trip: Trip) -> None:
+def wait_for_a_change(value: DistributedAtomicValue[int], trip: RaisesOnce) -> None:
     changing = threading.Timer(0.01, value.update, [lambda found: (found or 0) + 1])
     changing.start()
     value.wait_for(lambda found: found is not None and trip(found))
     changing.join()
 
 
-def wait_in_a_team(workers: DistributedGroup[str], trip: Trip) -> None:
+def wait_in_a_team(workers: DistributedGroup[str], trip: RaisesOnce) -> None:
     with workers.join("w1") as team:
         team.wait_for(trip)
 
 
-CALLERS: dict[str, Callable[[blocking.Copycat, Trip], object]] = {
+CALLERS: dict[str, Callable[[blocking.Copycat, RaisesOnce], object]] = {
     "lock.hold": body(DistributedLock, lambda lock: lock.hold(timeout=0)),
     "hold_all": body(DistributedLocks[int], lambda locks: hold_all(locks.hold(1), locks.hold(2), timeout=1)),
     "election.lead": body(DistributedLeaderElection, lambda election: election.lead(timeout=0)),
@@ -204,7 +204,7 @@ CALLERS: dict[str, Callable[[blocking.Copycat, Trip], object]] = {
 def test_exception_in_scope_body_or_user_function_propagates_to_caller(
     place: str, error: str, cc: blocking.Copycat
 ) -> None:
-    trip = Trip(ERRORS[error]())
+    trip = RaisesOnce(ERRORS[error]())
 
     assert trip.is_reached_by(on_a_thread(lambda: CALLERS[place](cc, trip)))
     assert on_a_thread(lambda: CALLERS[place](cc, trip)) is None
@@ -214,7 +214,7 @@ def test_system_exit_and_keyboard_interrupt_stop_election_keep_on_main_thread(cc
     election = cc.create("election", DistributedLeaderElection)
     for ending in (SystemExit, KeyboardInterrupt):
         with pytest.raises(ending):
-            election.keep(Trip(ending()))
+            election.keep(RaisesOnce(ending()))
     cc.close()
     with pytest.raises(ClosedError):
         election.epoch()

@@ -1,7 +1,7 @@
 """What a canary is: a small, plausible mistake in one function of the product, made while that module is imported.
 
 The mistake is some lines put in the place of others. Nothing is written to disk, and the package that is shipped knows
-nothing of it: a process that wants a canary calls `let_in` before it imports anything of Copycat. A canary whose lines
+nothing of it: a process that wants a canary calls `inject` before it imports anything of Copycat. A canary whose lines
 are no longer there says so, instead of being a mistake that nobody makes.
 """
 
@@ -131,10 +131,10 @@ class _Finder(MetaPathFinder):
         return spec
 
 
-def let_in(canary: Canary) -> None:
+def inject(canary: Canary) -> None:
     """Make the mistake in this process, for as long as it lives. Raises CanaryError when that is too late."""
     if any(name.split(".")[0] == "copycat" for name in sys.modules):
         raise CanaryError(f"{canary.name}: Copycat has been imported before")
     sys.meta_path.insert(0, _Finder(canary))
     if canary.also is not None and canary.also.module != canary.module:
-        let_in(canary.also)
+        inject(canary.also)

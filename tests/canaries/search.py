@@ -17,7 +17,7 @@ from importlib import import_module
 from random import Random
 from typing import Any
 
-from tests.canaries.canary import SOURCE, Canary, let_in
+from tests.canaries.canary import SOURCE, Canary, inject
 from tests.canaries.registry import by_name
 
 SECONDS = 20.0
@@ -98,7 +98,7 @@ def _speaks(judge: str, problem: str) -> bool:
 
 def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_seconds: float) -> Finding:
     if canary is not None:
-        let_in(canary)
+        inject(canary)
     run = _runner(simulation)  # only now: with the canary in it
 
     logging.disable(logging.CRITICAL)

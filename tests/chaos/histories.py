@@ -40,7 +40,7 @@ class Writer:
         return History(tuple(self.events), {"seed": 7})
 
 
-def good(*, entries: tuple[str, ...] = ("0.0-1", "1.1-1", "0.0-2", "last")) -> Writer:
+def valid_history(*, entries: tuple[str, ...] = ("0.0-1", "1.1-1", "0.0-2", "last")) -> Writer:
     """Two clients that use everything, a fault, and what is read in the end."""
     log = Writer()
     log.fault("leader", leader="a", term=1)

@@ -10,7 +10,7 @@ from copycat_trials.chaos.judge import check_history, longest_write_outage, max_
 from copycat_trials.chaos.processes import close_killed_listeners
 from copycat_trials.workload import work as judging
 from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, strip_path_number_suffix
-from tests.chaos.histories import LEDGER, READS, TOPIC, Writer, good
+from tests.chaos.histories import LEDGER, READS, TOPIC, Writer, valid_history
 
 CHECKS = [
     "map: linearizable",
@@ -43,7 +43,7 @@ def answer(f: str, resource: str) -> Callable[[Event], bool]:
 
 
 def test_valid_history_passes_every_check() -> None:
-    checks = check_history(good().history())
+    checks = check_history(valid_history().history())
 
     assert [each.name for each in checks] == CHECKS
     assert all(each.has_passed for each in checks), [each.breaches for each in checks]
@@ -56,7 +56,7 @@ def test_empty_history_fails_every_check() -> None:
 def test_linearizability_check_fails_as_undecided_at_the_step_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(judging, "SEARCH_STEPS_MAX", 1)
 
-    (found, *_) = check_history(good().history())
+    (found, *_) = check_history(valid_history().history())
 
     assert not found.has_passed
     assert "undecided" in found.breaches[0]
@@ -64,20 +64,20 @@ def test_linearizability_check_fails_as_undecided_at_the_step_limit(monkeypatch:
 
 
 def test_checker_detects_an_acknowledged_write_lost_after_the_last_restart() -> None:
-    doctored = changed(good().history(), answer("get", "map"), value=None)
+    doctored = changed(valid_history().history(), answer("get", "map"), value=None)
 
     assert list(broken(doctored)) == ["map: linearizable"]
 
 
 def test_checker_detects_an_increment_applied_twice() -> None:
-    doctored = changed(good().history(), answer("increment", "counter-0"), value=2)
+    doctored = changed(valid_history().history(), answer("increment", "counter-0"), value=2)
 
     assert list(broken(doctored)) == ["counter: linearizable"]
 
 
 def test_checker_detects_a_fencing_token_granted_twice() -> None:
-    doctored = changed(good().history(), answer("lock", "lock"), value=11)
-    log = good()
+    doctored = changed(valid_history().history(), answer("lock", "lock"), value=11)
+    log = valid_history()
     log.granted(3000, "cid", 15)
 
     assert set(broken(doctored)) == {"lock: linearizable"}
@@ -85,7 +85,7 @@ def test_checker_detects_a_fencing_token_granted_twice() -> None:
 
 
 def test_checker_detects_two_simultaneous_lock_holders() -> None:
-    log = good()
+    log = valid_history()
     log.used(3000, "ann", 11)
 
     assert broken(log.history()) == {"lock: one holder": "21: lock: ann holds by token 11 while another has 15"}
@@ -103,7 +103,7 @@ def test_checker_detects_two_simultaneous_lock_holders() -> None:
 def test_checker_detects_a_ledger_that_differs_from_the_acknowledged_appends(
     entries: tuple[str, ...], what: str
 ) -> None:
-    assert what in broken(good(entries=entries).history())["ledger: exactly once, nothing lost, in order"]
+    assert what in broken(valid_history(entries=entries).history())["ledger: exactly once, nothing lost, in order"]
 
 
 def appended(*lines: tuple[int, str, str, object], entries: tuple[str, ...]) -> str:
@@ -151,7 +151,7 @@ def test_staleness_limit_is_taken_from_the_history_metadata() -> None:
 
 
 def test_checker_detects_a_linearizable_read_that_misses_an_acknowledged_append() -> None:
-    log = good()
+    log = valid_history()
     log.call(2001, "append", READS, "0.0-1", 1)
     log.call(2002, "look", READS, ("1.1", "LINEARIZABLE"), (71, 1, "0.0-0"))
 
@@ -211,7 +211,7 @@ def test_checker_detects_missing_duplicated_or_wrong_events() -> None:
 
 
 def test_checker_detects_an_undelivered_topic_message() -> None:
-    log = good()
+    log = valid_history()
     log.call(2000, "publish", TOPIC, "later", 1)
 
     assert "later" in broken(log.history())["topic: messages once, in one order, none missing"]

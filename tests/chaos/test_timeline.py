@@ -5,7 +5,7 @@ from xml.etree import ElementTree
 
 from copycat.testing.history import INVOKE
 from copycat_trials.chaos.timeline import FaultSpan, OperationSpan, build_timeline, render
-from tests.chaos.histories import Writer, good
+from tests.chaos.histories import Writer, valid_history
 
 SLOTS = {0: 0, 1: 1}
 VERDICT = {
@@ -22,7 +22,7 @@ VERDICT = {
 
 
 def test_operation_is_drawn_as_a_line_from_invocation_to_response() -> None:
-    picture = build_timeline(good().history(), SLOTS)
+    picture = build_timeline(valid_history().history(), SLOTS)
 
     put = next(each for each in picture.operations if each.resource_type == "map")
     assert put == OperationSpan(
@@ -41,7 +41,7 @@ def test_operation_is_drawn_as_a_line_from_invocation_to_response() -> None:
 
 
 def test_unfinished_operation_of_a_killed_client_is_drawn_with_unknown_outcome() -> None:
-    log = good()
+    log = valid_history()
     log.line(3001, INVOKE, "put", "map", key="k", value="x")
     picture = build_timeline(log.history(), SLOTS)
 
@@ -50,7 +50,7 @@ def test_unfinished_operation_of_a_killed_client_is_drawn_with_unknown_outcome()
 
 
 def test_timeline_shows_faults_as_bands_and_marks_leader_changes() -> None:
-    picture = build_timeline(good().history(), SLOTS)
+    picture = build_timeline(valid_history().history(), SLOTS)
 
     (band,) = picture.faults
     assert band == FaultSpan(category="kill", variant="leader", hosts="a", begins=band.begins, ends=band.ends)
@@ -78,7 +78,7 @@ def test_timeline_counts_writes_but_not_reads() -> None:
 
 
 def page(**changes: object) -> str:
-    return render(good().history(), slots=SLOTS, members=["a", "b", "c"], verdict={**VERDICT, **changes})
+    return render(valid_history().history(), slots=SLOTS, members=["a", "b", "c"], verdict={**VERDICT, **changes})
 
 
 def test_html_page_is_self_contained_and_its_svg_is_well_formed() -> None:

@@ -1,6 +1,6 @@
 """Tests of the Django cache and its lock when calls fail or are interrupted.
 
-test_django_against_redis.py covers a real server restart.
+test_against_redis.py covers a real server restart.
 """
 
 import asyncio

@@ -20,7 +20,17 @@ from copycat.collections import DistributedMap
 from copycat.coordination import DistributedTopic
 from copycat.testing.history import Operation
 from copycat.testing.linearizability import Model
-from tests.support.manual import EXAMPLES, EXAMPLES_TEXT, GROWING, INTERNAL, PAGES, PROGRAMS, TESTS, blocks, name
+from tests.support.manual import (
+    CHANGE_MEMBERS_PAGE,
+    EXAMPLES,
+    EXAMPLES_TEXT,
+    INTERNAL,
+    PAGES,
+    PROGRAMS,
+    TESTS,
+    blocks,
+    page_name,
+)
 
 ELSEWHERE: Final = {
     **{f"docs/resources/{page}.md": "tests/fragments" for page in ("group", "lock", "map", "queue")},
@@ -78,11 +88,15 @@ async def test_code_fragments_in_docs_run(tmp_path: Path, monkeypatch: pytest.Mo
         known |= {each: raft_only[each] for each in ("Append", "Command", "Commit", "Executor", "Journal")}
         known |= {"User": User, "show": print, "users": users, "supervisor": copycat.Supervisor(tmp_path)}
         for page in PAGES:
-            if name(page) not in ELSEWHERE and not name(page).startswith(INTERNAL) and page != GROWING:
+            if (
+                page_name(page) not in ELSEWHERE
+                and not page_name(page).startswith(INTERNAL)
+                and page != CHANGE_MEMBERS_PAGE
+            ):
                 names = dict(known)
                 for block in blocks(page):
                     if block not in whole:
-                        code = compile(block, name(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+                        code = compile(block, page_name(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
                         if (running := eval(code, names)) is not None:
                             await running
                         ran += 1

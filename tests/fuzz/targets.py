@@ -117,7 +117,7 @@ SNAPSHOT = snapshot_bytes(snapshot_header(9), [b"one", b"a longer chunk, with a 
 def waiting_client() -> Client:
     """One that waits for results, for an answer, and for events."""
     client = Client()
-    client.hear(frames.leader())
+    client.receive(frames.leader())
     client.register()
     client.call("a", "b")
     client.ask("q", ConsistencyLevel.SERIALIZABLE)
@@ -139,10 +139,10 @@ TO_CLIENTS = [
 ]
 
 
-def hear(frame: bytes) -> Client:
+def receive_at_client(frame: bytes) -> Client:
     """A client that was told this."""
     client = waiting_client()
-    client.hear(frame)
+    client.receive(frame)
     client.frames()
     return client
 
@@ -260,7 +260,7 @@ WIRE: dict[str, Target] = {
             ),
         ],
     ),
-    "client": Target(hear, TO_CLIENTS),
+    "client": Target(receive_at_client, TO_CLIENTS),
     "snapshot-received": Target(receive_snapshot, [SNAPSHOT]),
     "frames": Target(
         lambda data: FrameDecoder(1 << 16).feed(PREAMBLE + data), [encode_frame(b"one") + encode_frame(b"two")]

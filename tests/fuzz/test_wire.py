@@ -180,5 +180,5 @@ def test_client_raises_only_protocol_error_on_arbitrary_server_frames(strange: l
     client = waiting_client()
     with contextlib.suppress(ProtocolError):
         for frame in strange:
-            client.hear(frame)
+            client.receive(frame)
     client.frames()  # it still knows what to send

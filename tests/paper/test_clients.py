@@ -54,7 +54,7 @@ def count(replica: Replica) -> int:
 @pytest.mark.paper("6.2")
 def test_follower_refuses_requests_and_knows_the_leader() -> None:
     member = Member()
-    member.hear("b", append_to((), term=1))
+    member.receive("b", append_to((), term=1))
     effects = member.step(Proposed(count=1, body=b"x"), ReadRequested("q"))
     assert effects == [ProposalRefused([b"x"]), ReadRefused(["q"])]
     assert member.raft.leader == "b"
@@ -151,7 +151,7 @@ def test_single_heartbeat_round_confirms_many_reads() -> None:
 def test_deposed_leader_refuses_pending_reads() -> None:
     member = ready()
     member.step(ReadRequested("q"))
-    assert ReadRefused(["q"]) in member.hear("b", append_to((), term=9))
+    assert ReadRefused(["q"]) in member.receive("b", append_to((), term=9))
 
 
 @pytest.mark.paper("6.4.1")
@@ -170,6 +170,6 @@ def test_leader_lease_is_shorter_than_follower_vote_lockout_to_allow_for_clock_d
     leader.step(LeaseRequested())
     leader.step(after=100)
     leader.answer("b")
-    follower.hear("b", append_to((), term=1, lease_ms=leader.raft.config.lease_ms))
+    follower.receive("b", append_to((), term=1, lease_ms=leader.raft.config.lease_ms))
     lease = leader_lease_deadline(leader.raft, leader.leading) - leader.now
     assert lease == 0.8 * (follower.raft.vote_lockout_until_ms - follower.now)

@@ -35,7 +35,7 @@ def voter() -> Member:
 @pytest.mark.paper("3.3")
 def test_server_adopts_higher_term_from_a_message() -> None:
     member = voter()
-    member.hear("b", append_to(HELD, term=5))
+    member.receive("b", append_to(HELD, term=5))
     assert member.raft.term == 5
 
 
@@ -45,16 +45,16 @@ def test_candidate_or_leader_becomes_follower_on_seeing_higher_term(leads: bool)
     member = ready() if leads else voter()
     if not leads:
         member.campaign()
-    member.hear("b", VoteResponse(term=9, granted=False))
+    member.receive("b", VoteResponse(term=9, granted=False))
     assert (type(member.raft.role), member.raft.term) == (Follower, 9)
 
 
 @pytest.mark.paper("3.3")
 def test_request_with_stale_term_is_rejected() -> None:
     member = Member(HELD, term=5)
-    (answer,) = answers(member.hear("b", append_to(HELD, term=4)))
+    (answer,) = answers(member.receive("b", append_to(HELD, term=4)))
     assert (answer.accepted, answer.term) == (False, 5)
-    assert messages(member.hear("b", vote_request(4))) == [("b", VoteResponse(term=5, granted=False))]
+    assert messages(member.receive("b", vote_request(4))) == [("b", VoteResponse(term=5, granted=False))]
 
 
 # -- §3.4 leader election ----------------------------------------------------------------------------------------------
@@ -106,16 +106,16 @@ def test_candidate_wins_only_with_votes_of_a_majority(size: int, votes: int) -> 
     member.persist()
     for other in member.raft.peers[:votes]:
         assert not member.raft.is_leader
-        member.hear(other, VoteResponse(term=3, granted=True))
+        member.receive(other, VoteResponse(term=3, granted=True))
     assert member.raft.is_leader
 
 
 @pytest.mark.paper("3.4")
 def test_server_votes_only_for_first_candidate_in_a_term() -> None:
     member = voter()
-    assert Persist(2, "b") in member.hear("b", vote_request(2))
+    assert Persist(2, "b") in member.receive("b", vote_request(2))
     member.persist()
-    assert messages(member.hear("c", vote_request(2))) == [("c", VoteResponse(term=2, granted=False))]
+    assert messages(member.receive("c", vote_request(2))) == [("c", VoteResponse(term=2, granted=False))]
 
 
 @pytest.mark.paper("3.4")
@@ -123,7 +123,7 @@ def test_candidate_follows_leader_of_same_or_higher_term() -> None:
     for term in (3, 4):
         member = voter()
         member.campaign()
-        member.hear("b", append_to(HELD, term=term))
+        member.receive("b", append_to(HELD, term=term))
         assert (type(member.raft.role), member.raft.leader) == (Follower, "b")
 
 
@@ -131,7 +131,7 @@ def test_candidate_follows_leader_of_same_or_higher_term() -> None:
 def test_candidate_rejects_append_from_leader_of_earlier_term() -> None:
     member = voter()
     member.campaign()
-    (answer,) = answers(member.hear("b", append_to(HELD, term=2)))
+    (answer,) = answers(member.receive("b", append_to(HELD, term=2)))
     assert (answer.accepted, type(member.raft.role)) == (False, Candidate)
 
 
@@ -177,7 +177,7 @@ def test_randomized_timeouts_resolve_split_votes(seed: int) -> None:
 )
 def test_voter_denies_vote_if_its_own_log_is_more_up_to_date(last_index: int, last_term: int, granted: bool) -> None:
     member = voter()
-    member.hear("b", vote_request(3, last_index=last_index, last_term=last_term))
+    member.receive("b", vote_request(3, last_index=last_index, last_term=last_term))
     assert (member.raft.vote == "b") is granted
 
 
@@ -187,7 +187,7 @@ def test_voter_denies_vote_if_its_own_log_is_more_up_to_date(last_index: int, la
 @pytest.mark.paper("3.8")
 def test_vote_is_persisted_before_response_is_sent() -> None:
     member = voter()
-    assert messages(member.hear("b", vote_request(3))) == []
+    assert messages(member.receive("b", vote_request(3))) == []
     assert messages(member.persist()) == [("b", VoteResponse(term=3, granted=True))]
 
 
@@ -202,8 +202,8 @@ def test_candidate_persists_own_vote_before_requesting_votes() -> None:
 def test_restarted_server_keeps_its_term_and_vote() -> None:
     member = Member(HELD, term=6, vote="c")
     member.step(after=250)
-    assert messages(member.hear("b", vote_request(6))) == [("b", VoteResponse(term=6, granted=False))]
-    assert messages(member.hear("c", vote_request(6))) == [("c", VoteResponse(term=6, granted=True))]
+    assert messages(member.receive("b", vote_request(6))) == [("b", VoteResponse(term=6, granted=False))]
+    assert messages(member.receive("c", vote_request(6))) == [("c", VoteResponse(term=6, granted=True))]
 
 
 @pytest.mark.paper("3.9")
@@ -218,7 +218,7 @@ def test_heartbeat_interval_must_be_shorter_than_election_timeout() -> None:
 @pytest.mark.paper("4.1")
 def test_server_votes_for_candidate_outside_its_configuration() -> None:
     member = voter()
-    member.hear("stranger", vote_request(3))
+    member.receive("stranger", vote_request(3))
     assert messages(member.persist()) == [("stranger", VoteResponse(term=3, granted=True))]
 
 
@@ -227,7 +227,7 @@ def test_follower_of_live_leader_rejects_vote_request_and_keeps_its_term() -> No
     member = voter()
     member.follow("b", lease_ms=250)
     for after in (249, 250):  # by its promise, and then because the election timeout has not passed
-        effects = member.hear("c", vote_request(9), after=after)
+        effects = member.receive("c", vote_request(9), after=after)
         assert messages(effects) == [("c", VoteResponse(term=2, granted=False))]
         assert member.raft.term == 2
 
@@ -235,7 +235,7 @@ def test_follower_of_live_leader_rejects_vote_request_and_keeps_its_term() -> No
 @pytest.mark.paper("4.2.3")
 def test_leader_with_active_quorum_is_not_deposed_by_vote_request() -> None:
     member = ready()
-    member.hear("c", vote_request(9, last_index=9, last_term=9))
+    member.receive("c", vote_request(9, last_index=9, last_term=9))
     assert member.raft.is_leader
 
 
@@ -244,10 +244,10 @@ def test_candidate_increments_term_only_after_winning_pre_vote() -> None:
     member = Member(HELD, term=2, size=5)
     member.step(after=member.raft.deadline_ms - member.now)
     yes = PreVoteResponse(term=2, proposed_term=3, granted=True)
-    member.hear("b", yes)
-    member.hear("b", yes)
+    member.receive("b", yes)
+    member.receive("b", yes)
     assert member.raft.term == 2
-    member.hear("c", yes)
+    member.receive("c", yes)
     assert member.raft.term == 3
 
 

@@ -58,13 +58,13 @@ def test_followers_advance_to_commit_index_sent_by_leader() -> None:
     member.flush()
     assert [effect.commit_index for effect in appends(member.answer("b"), "b")] == [4]
     other = follower(1, 1)
-    assert committed(other.hear("b", append_to(blocks_of(1, 1), term=9, commit=2, round=2))) == [2]
+    assert committed(other.receive("b", append_to(blocks_of(1, 1), term=9, commit=2, round=2))) == [2]
 
 
 @pytest.mark.paper("3.5")
 def test_follower_commit_index_is_capped_at_last_entry_of_append_request() -> None:
     member = follower(1, 1, 2)
-    assert committed(member.hear("b", append_to(blocks_of(1, 1), term=9, commit=3))) == [2]
+    assert committed(member.receive("b", append_to(blocks_of(1, 1), term=9, commit=3))) == [2]
 
 
 @pytest.mark.paper("3.5")
@@ -78,7 +78,7 @@ def test_append_request_carries_previous_index_and_term() -> None:
 def test_follower_rejects_append_if_it_lacks_the_previous_entry(held: tuple[int, ...]) -> None:
     member = follower(*held)
     before = blocks_of(1, 2)
-    effects = member.hear("b", append_to(before, blocks_of(9, after=before), term=9))
+    effects = member.receive("b", append_to(before, blocks_of(9, after=before), term=9))
     assert [answer.accepted for answer in answers(effects)] == [False]
     assert not [effect for effect in effects if isinstance(effect, AppendReceivedBlocks | Truncate)]
 
@@ -88,7 +88,7 @@ def test_follower_overwrites_entries_that_conflict_with_leader_log() -> None:
     member = follower(1, 1, 2, 2)
     agreed = blocks_of(1, 1)
     theirs = blocks_of(3, 9, after=agreed)
-    effects = member.hear("b", append_to(agreed, theirs, term=9))
+    effects = member.receive("b", append_to(agreed, theirs, term=9))
     assert [effect.index for effect in effects if isinstance(effect, Truncate)] == [2]
     assert [list(effect.blocks) for effect in effects if isinstance(effect, AppendReceivedBlocks)] == [theirs]
 
@@ -105,7 +105,7 @@ def test_leader_lowers_next_index_until_logs_match() -> None:
 def test_rejection_hint_skips_all_entries_of_conflicting_term() -> None:
     member = follower(1, 1, 2, 2, 2, 3, 3, 3)
     theirs = blocks_of(1, 1, 4, 4, 4, 4, 4, 4)
-    (answer,) = answers(member.hear("b", append_to(theirs, term=9)))
+    (answer,) = answers(member.receive("b", append_to(theirs, term=9)))
     assert answer.hint_index == 5
 
 
@@ -158,9 +158,9 @@ def test_entries_of_earlier_terms_commit_with_first_entry_of_current_term() -> N
 def test_duplicate_append_request_is_idempotent() -> None:
     member = follower()
     request = append_to((), blocks_of(1, 9), term=9, commit=1)
-    member.hear("b", request)
+    member.receive("b", request)
     before = (member.raft.log.last_index, member.raft.log.last_checksum, member.raft.commit_index)
-    again = member.hear("b", request)
+    again = member.receive("b", request)
     assert not [effect for effect in again if isinstance(effect, AppendReceivedBlocks | Truncate | Committed)]
     assert (member.raft.log.last_index, member.raft.log.last_checksum, member.raft.commit_index) == before
 
@@ -182,7 +182,7 @@ def test_crashed_follower_catches_up_after_restart() -> None:
 @pytest.mark.paper("3.8")
 def test_follower_acknowledges_entries_only_after_they_are_durable() -> None:
     member = follower()
-    effects = member.hear("b", append_to((), blocks_of(9), term=9, confirm=True))
+    effects = member.receive("b", append_to((), blocks_of(9), term=9, confirm=True))
     assert [answer.match_index for answer in answers(effects)] == [0]
     assert [answer.match_index for answer in answers(member.flush())] == [1]
 
@@ -192,7 +192,7 @@ def test_commit_index_is_relearned_from_leader_after_restart() -> None:
     member = Member(blocks_of(1, 1), term=1)
     assert member.raft.commit_index == 0
     member.follow("b", term=2)
-    member.hear("b", append_to(blocks_of(1, 1), term=2, commit=2, round=2))
+    member.receive("b", append_to(blocks_of(1, 1), term=2, commit=2, round=2))
     assert member.raft.commit_index == 2
 
 

@@ -40,7 +40,7 @@ def test_configuration_takes_effect_on_append_and_blocks_further_changes_until_c
 @pytest.mark.paper("4.2")
 def test_server_grants_vote_to_requester_outside_its_configuration() -> None:
     member = ready()
-    effects = member.hear("x", VoteRequest(term=9, last_index=99, last_term=8, is_leadership_transfer=True))
+    effects = member.receive("x", VoteRequest(term=9, last_index=99, last_term=8, is_leadership_transfer=True))
     member.persist()
     assert member.raft.vote == "x"
     assert effects

@@ -16,7 +16,7 @@ async def command(*arguments: str) -> str:
     return done.stdout
 
 
-async def acknowledged(cluster: ProcessCluster, tally: AckTracker, count: int) -> None:
+async def wait_for_puts(cluster: ProcessCluster, tally: AckTracker, count: int) -> None:
     """Wait until so many more puts are acknowledged."""
     wanted = tally.acknowledged + count
 
@@ -26,7 +26,7 @@ async def acknowledged(cluster: ProcessCluster, tally: AckTracker, count: int) -
     await cluster.wait_until(came, "writes to be acknowledged")
 
 
-async def check(cluster: ProcessCluster, writer: Writer, before: list[int], link: int) -> None:
+async def assert_restored(cluster: ProcessCluster, writer: Writer, before: list[int], link: int) -> None:
     """All that was acknowledged before is there; what is there was written once, as it should be."""
     async with client_of(cluster) as client:
         values = await client.get(writer.map.path, DistributedMap[str, str])

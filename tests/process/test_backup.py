@@ -9,7 +9,7 @@ import pytest
 from copycat.cli.writers import AckTracker, WriteRate, open_writers
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
-from tests.process.backups import acknowledged, check, command
+from tests.process.backups import assert_restored, command, wait_for_puts
 from tests.support.process_cluster import SESSION_SECONDS, ProcessCluster, client_of, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
@@ -30,10 +30,10 @@ async def test_restored_backup_contains_each_acknowledged_write_exactly_once(tmp
             async with asyncio.TaskGroup() as tasks:
                 for writer in writers:
                     tasks.create_task(writer.run(pace, tally))
-                await acknowledged(cluster, tally, 500)
+                await wait_for_puts(cluster, tally, 500)
                 before = [(list(writer.acknowledged), max(writer.acknowledged_chain_values)) for writer in writers]
                 await command("backup", cluster.addresses, str(path))
-                await acknowledged(cluster, tally, 300)
+                await wait_for_puts(cluster, tally, 300)
                 pace.is_over = True
             await lock.unlock()
             token = await lock.lock()
@@ -46,7 +46,7 @@ async def test_restored_backup_contains_each_acknowledged_write_exactly_once(tmp
     try:
         await restored.wait_for_leader()
         for writer, (numbers, link) in zip(writers, before, strict=True):
-            await check(restored, writer, numbers, link)
+            await assert_restored(restored, writer, numbers, link)
         async with client_of(restored) as client:
             again = await client.get("lock", DistributedLock)
             assert await again.lock(timeout=SESSION_SECONDS / 2) > token  # not when a session ends

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from copycat.cli.writers import AckTracker, WriteRate, open_writers
-from tests.process.backups import acknowledged, check, command
-from tests.support.command_line import complaints, finish, first_line, start
+from tests.process.backups import assert_restored, command, wait_for_puts
+from tests.support.command_line import finish, first_line, start, without_load_warnings
 from tests.support.process_cluster import ProcessCluster, running
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
@@ -29,18 +29,18 @@ async def test_scheduled_backup_restores_acknowledged_writes_after_loss_of_all_m
         async with asyncio.TaskGroup() as tasks:
             for writer in writers:
                 tasks.create_task(writer.run(pace, tally))
-            await acknowledged(cluster, tally, 500)
+            await wait_for_puts(cluster, tally, 500)
             before = [(list(writer.acknowledged), max(writer.acknowledged_chain_values)) for writer in writers]
             schedule = start("backup", cluster.addresses, str(backups), "--every", "6h")
             try:
                 assert "the state of cluster" in await asyncio.to_thread(first_line, schedule)
-                await acknowledged(cluster, tally, 300)
+                await wait_for_puts(cluster, tally, 300)
                 pace.is_over = True
                 schedule.send_signal(signal.SIGTERM)
                 _, error = await asyncio.to_thread(schedule.communicate)
             finally:
                 finish(schedule)
-        assert (schedule.returncode, complaints(error)) == (0, "")
+        assert (schedule.returncode, without_load_warnings(error)) == (0, "")
         cluster.kill()
         await asyncio.gather(*(writer.client.close() for writer in writers))
     shutil.rmtree(old)
@@ -53,6 +53,6 @@ async def test_scheduled_backup_restores_acknowledged_writes_after_loss_of_all_m
     try:
         await restored.wait_for_leader()
         for writer, (numbers, link) in zip(writers, before, strict=True):
-            await check(restored, writer, numbers, link)
+            await assert_restored(restored, writer, numbers, link)
     finally:
         restored.kill()

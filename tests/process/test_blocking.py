@@ -18,7 +18,7 @@ import pytest
 from copycat import blocking
 from copycat.blocking import DistributedCounter, DistributedLock
 from copycat.io.storage.locks import LOCK_FILE, find_lock_holder
-from tests.support.command_line import complaints
+from tests.support.command_line import without_load_warnings
 
 pytestmark = pytest.mark.process
 
@@ -112,7 +112,7 @@ def test_exiting_worker_finishes_its_work_before_next_worker_starts(way: str, tm
     for worker in workers if diary.read_text().startswith("a") else reversed(workers):
         assert worker.stdout is not None
         assert worker.stdout.readline() == "begins\n"
-        errors.append(complaints(worker.communicate("end\n")[1]))
+        errors.append(without_load_warnings(worker.communicate("end\n")[1]))
 
     words = [line.split()[1] for line in diary.read_text().splitlines()]
     assert words == ["begins", "ends"] * (len(words) // 2)

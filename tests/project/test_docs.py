@@ -23,15 +23,15 @@ from copycat.cli.main import NAMES, load, make_parsers
 from copycat.errors import ClosedError
 from tests.support.locations import close_plugin_locations
 from tests.support.manual import (
+    CHANGE_MEMBERS_PAGE,
     EXAMPLES,
     EXAMPLES_TEXT,
-    GROWING,
     INTERNAL,
     PAGES,
     PROGRAMS,
     TESTS,
     blocks,
-    name,
+    page_name,
     three_members,
 )
 from tests.support.repository import ROOT
@@ -67,7 +67,7 @@ def run(*arguments: str, cwd: Path, text: str | None = None) -> str:
     return done.stdout
 
 
-def complaints(stderr: str) -> list[str]:
+def unexpected_lines(stderr: str) -> list[str]:
     """What a reader would wonder at, who did what the page says."""
     return [line for line in stderr.splitlines() if line and not any(each in line for each in EXPECTED)]
 
@@ -87,7 +87,7 @@ class Reader:
         finally:
             close_plugin_locations()
         shown, said = self._capfd.readouterr()
-        assert complaints("\n".join([said, *self._caplog.messages])) == []
+        assert unexpected_lines("\n".join([said, *self._caplog.messages])) == []
         return shown
 
 
@@ -156,7 +156,7 @@ def test_documented_commands_are_accepted_by_cli_parser() -> None:
     typed = {
         re.split(r" -- | [<>|&]", command)[0]
         for page in PAGES
-        if not name(page).startswith(INTERNAL)
+        if not page_name(page).startswith(INTERNAL)
         for command in commands(page.read_text(encoding="utf-8"))
         if not re.search(r"…|\.\.\.|--help|--version", command)
     }
@@ -168,12 +168,12 @@ def test_documented_commands_are_accepted_by_cli_parser() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("page", PAGES, ids=name)
+@pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_python_blocks_in_docs_compile(page: Path) -> None:
     """What imports Copycat looks like a file that can be saved and run, unless the page is for the prompt."""
     for block in blocks(page):
         is_file = re.search(r"^import copycat$", block, re.MULTILINE) and page.stem != "recipes"
-        compile(block, name(page), "exec", flags=0 if is_file else ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+        compile(block, page_name(page), "exec", flags=0 if is_file else ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +215,7 @@ def test_readme_programs_run_twice_and_continue_after_documented_restore(tmp_pat
 
 @pytest.mark.long
 def test_documented_example_keeps_data_when_growing_to_three_replicas(reader: Reader) -> None:
-    (program,) = blocks(GROWING)
+    (program,) = blocks(CHANGE_MEMBERS_PAGE)
 
     assert reader.run(program) == "ann is 41\n"
 
@@ -281,13 +281,13 @@ def passed(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("page", [page for page, _ in TESTS], ids=name)
+@pytest.mark.parametrize("page", [page for page, _ in TESTS], ids=page_name)
 def test_example_tests_pass_with_documented_pass_count(page: Path, passed: Counter[str]) -> None:
     assert f"\n{passed[page.stem.replace('-', '_')]} passed " in page.read_text(encoding="utf-8")
 
 
 def test_examples_in_docs_match_example_files() -> None:
-    shown = {block: name(page) for page in PAGES for block in blocks(page) if block.startswith('"""')}
+    shown = {block: page_name(page) for page in PAGES for block in blocks(page) if block.startswith('"""')}
 
     assert not [page for block, page in shown.items() if block not in EXAMPLES_TEXT.values()], "copy the example again"
 

@@ -19,7 +19,7 @@ from copycat.cli.main import main
 from copycat.testing.processes import free_ports
 from copycat.util.loop_thread import LoopThread
 from tests.platforms import WINDOWS
-from tests.support.manual import INTERNAL, PAGES, name
+from tests.support.manual import INTERNAL, PAGES, page_name
 
 ELSEWHERE: Final = {
     "README.md": "tools/release/build.py installs it; the others are of this repository",
@@ -148,8 +148,8 @@ def test_documented_shell_commands_produce_documented_output(
     Path("nightly.sh").chmod(0o700)
     ran, differing = 0, {}
     with ThreadCluster() as cluster:
-        for page in sorted(PAGES, key=lambda page: name(page) != FIRST):
-            if name(page) in ELSEWHERE or name(page).startswith(INTERNAL):
+        for page in sorted(PAGES, key=lambda page: page_name(page) != FIRST):
+            if page_name(page) in ELSEWHERE or page_name(page).startswith(INTERNAL):
                 continue
             with monkeypatch.context() as shell:
                 for line, shown in typed(page):
@@ -160,19 +160,19 @@ def test_documented_shell_commands_produce_documented_output(
                         for each in words:
                             shell.setenv(*each.split("=", 1))
                         continue
-                    assert command == "copycat", f"{name(page)}: {line}: run it, or say why not"
+                    assert command == "copycat", f"{page_name(page)}: {line}: run it, or say why not"
                     capsys.readouterr()
                     status = main(words)
                     out, err = capsys.readouterr()
                     ran += 1
                     if status or (shown and alike(TLS.sub("", shown)) != alike(out)):
-                        differing[f"{name(page)}: {line}"] = (status, out + err)
+                        differing[f"{page_name(page)}: {line}"] = (status, out + err)
 
     assert not differing, "\n".join(f"{line} {found}" for line, found in differing.items())
     assert ran > 20
 
 
 def test_every_skip_entry_matches_a_documented_command() -> None:
-    lines = [line for page in PAGES if name(page) not in ELSEWHERE for line, _ in typed(page)]
+    lines = [line for page in PAGES if page_name(page) not in ELSEWHERE for line, _ in typed(page)]
 
     assert [begins for begins in NOT_HERE if not any(line.startswith(begins) for line in lines)] == []

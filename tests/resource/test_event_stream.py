@@ -49,7 +49,7 @@ class Flags(StateMachine, name="test.flags"):
             self.turned.publish(Flag(name, False))
 
     @command
-    def spoil(self) -> None:
+    def corrupt(self) -> None:
         self.turned.publish("no flag")  # type: ignore[arg-type]  # wrong on purpose
 
     @query
@@ -129,7 +129,7 @@ def test_event_stream_rejects_wrong_event_types_and_misuse() -> None:
     harness = StateMachineHarness(Flags)
 
     with pytest.raises(SerializationError, match="is not Flag"):
-        harness.apply(Flags.spoil())
+        harness.apply(Flags.corrupt())
     with pytest.raises(ApplicationError, match="only while a command"):
         harness.query(Flags.peep())
     assert harness.published(Flags.turned) == []

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.stage import Stage
+from tests.scenarios.runner import ScenarioRunner
 
 SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 COMMAND = re.compile(r"^(?P<command>[^#\s].*\n(?:[^#\s].*\n)*?)----\n(?P<outcome>(?:[^\n]+\n)*)", re.MULTILINE)
@@ -17,11 +17,11 @@ COMMAND = re.compile(r"^(?P<command>[^#\s].*\n(?:[^#\s].*\n)*?)----\n(?P<outcome
 
 def performed(script: str) -> str:
     """The script with what really happens."""
-    stage = Stage()
+    runner = ScenarioRunner()
 
     def act(match: re.Match[str]) -> str:
         command, *more = match["command"].splitlines()
-        return f"{match['command']}----\n" + "".join(f"{line}\n" for line in stage.perform(command, more))
+        return f"{match['command']}----\n" + "".join(f"{line}\n" for line in runner.perform(command, more))
 
     return COMMAND.sub(act, script)
 
@@ -57,6 +57,6 @@ def test_wrong_recorded_output_is_detected_and_rewrite_is_stable() -> None:
 
 def test_readme_documents_every_scenario_command() -> None:
     page = (Path(__file__).parent / "README.md").read_text(encoding="utf-8")
-    commands = [name.removeprefix("do_") for name in vars(Stage) if name.startswith("do_")]
+    commands = [name.removeprefix("do_") for name in vars(ScenarioRunner) if name.startswith("do_")]
     assert len(commands) > 15
     assert not [name for name in commands if not re.search(rf"`{name}\b", page)]

@@ -20,7 +20,7 @@ async def put(machine: SharedMachine, name: str, key: str, value: int) -> None:
     await machine.run_on(name, work())
 
 
-async def got(machine: SharedMachine, name: str, key: str) -> int | None:
+async def read_number(machine: SharedMachine, name: str, key: str) -> int | None:
     """What this process reads."""
 
     async def work() -> int | None:
@@ -38,7 +38,7 @@ def lock(machine: SharedMachine, name: str) -> "asyncio.Task[int]":
     return machine.run_on(name, work())
 
 
-async def took(machine: SharedMachine, work: Awaitable[object]) -> float:
+async def seconds_taken(machine: SharedMachine, work: Awaitable[object]) -> float:
     """How long it takes, in seconds."""
     began = machine.loop.now
     await work

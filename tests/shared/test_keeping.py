@@ -27,7 +27,7 @@ from copycat.shared.files import read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, TakeoverPolicy
 from copycat.shared.keeping import DELAY_NEXT_KEEPER_LINE, KEEPER_SCRIPT
 from copycat.testing.simulator.loop import Host
-from tests.shared.support import Ledger, got, hold, put, took
+from tests.shared.support import Ledger, hold, put, read_number, seconds_taken
 
 BLINK = 0.3
 SOON = KEEPER_STAY_SECONDS + KEEPER_START_SECONDS[1] + BLINK
@@ -54,7 +54,7 @@ def test_keeper_takes_over_without_data_loss_when_a_second_process_opens() -> No
         assert machine.serving_process() == "a"
         await asyncio.sleep(SOON)
         assert machine.serving_process() == "keeper-1"
-        assert await got(machine, "b", "x") == 1
+        assert await read_number(machine, "b", "x") == 1
         assert not held.lost
 
     simulate_machine(scenario, keepers=True)
@@ -74,7 +74,7 @@ def test_keeper_preloads_the_state_before_taking_over(monkeypatch: pytest.Monkey
         monkeypatch.setattr(beginning, "restore", reading)
         await kept("b", machine=machine)
         assert holders == ["a"]
-        assert await got(machine, "b", "x") == 1
+        assert await read_number(machine, "b", "x") == 1
 
     simulate_machine(scenario, keepers=True)
 
@@ -106,10 +106,10 @@ def test_paused_or_exited_worker_does_not_delay_other_workers() -> None:
     async def scenario(machine: SharedMachine) -> None:
         await kept(*"abc", machine=machine)
         machine.pause("a")
-        assert await took(machine, put(machine, "b", "x", 1)) < 0.05
+        assert await seconds_taken(machine, put(machine, "b", "x", 1)) < 0.05
         machine.kill("a")
         await machine.close("b")
-        assert await took(machine, put(machine, "c", "x", 2)) < 0.05
+        assert await seconds_taken(machine, put(machine, "c", "x", 2)) < 0.05
         assert machine.serving_process() == "keeper-1"
 
     simulate_machine(scenario, keepers=True)
@@ -145,7 +145,7 @@ def test_worker_serves_until_a_new_keeper_starts_after_an_early_keeper_exit(how:
             machine.kill("keeper-1")
         else:
             await machine.close("keeper-1")
-        assert await took(machine, put(machine, "b", "x", 1)) < BLINK
+        assert await seconds_taken(machine, put(machine, "b", "x", 1)) < BLINK
         assert machine.serving_process() in ("a", "b")
         await asyncio.sleep(KEEPER_TRIAL_SECONDS - BLINK)
         assert len(machine.keepers) == 1  # what has ended this one may do the same again
@@ -179,7 +179,7 @@ def test_calls_wait_and_locks_survive_while_the_keeper_is_paused() -> None:
         await asyncio.sleep(60)
         assert not writing.done()
         machine.resume("keeper-1")
-        assert await took(machine, writing) < BLINK
+        assert await seconds_taken(machine, writing) < BLINK
         assert not held.lost
 
     simulate_machine(scenario, keepers=True)
@@ -198,7 +198,7 @@ def test_process_with_new_resource_classes_takes_over_from_the_keeper() -> None:
 
         assert await machine.run_on("new", book()) == 5
         assert machine.serving_process() == "new"
-        assert await took(machine, put(machine, "b", "x", 1)) < BLINK
+        assert await seconds_taken(machine, put(machine, "b", "x", 1)) < BLINK
         assert not held.lost
         await asyncio.sleep(10 * SOON)
         assert len(machine.keepers) == 1  # another could not run the class

@@ -9,7 +9,7 @@ from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLock
 from copycat.errors import DirectoryGoneError, LockLostError
-from tests.shared.support import got, lock, put
+from tests.shared.support import lock, put, read_number
 
 NOTICED = 1.0  # seconds
 
@@ -60,14 +60,14 @@ def test_existing_processes_do_not_recreate_a_moved_directory() -> None:
         await put(machine, "b", "x", 1)
         moved = machine.move_directory()
         machine.kill("a")
-        reading = asyncio.create_task(got(machine, "b", "x"))
+        reading = asyncio.create_task(read_number(machine, "b", "x"))
         await asyncio.sleep(20)
         assert machine.shared_path.current is None
         assert not reading.done()
         machine.restore_directory(moved)
         assert await reading == 1
         await put(machine, "c", "x", 2)
-        assert await got(machine, "b", "x") == 2
+        assert await read_number(machine, "b", "x") == 2
 
     simulate_machine(scenario)
 
@@ -79,7 +79,7 @@ def test_new_process_creates_a_fresh_directory_and_old_processes_raise_directory
         machine.move_directory()
         await asyncio.sleep(NOTICED)
         await machine.client("b")
-        assert await got(machine, "b", "x") is None
+        assert await read_number(machine, "b", "x") is None
         assert machine.serving_process() == "b"
         with pytest.raises(DirectoryGoneError, match="put it back, or close this and open what is there now"):
             old._replica_host.require_same_directory()
@@ -93,7 +93,7 @@ def test_deleted_lock_file_is_recreated_without_a_takeover() -> None:
         await put(machine, "a", "x", 1)
         machine.disk.remove(f"{DIRECTORY}/lock")
         await machine.client("b")
-        assert await got(machine, "b", "x") == 1
+        assert await read_number(machine, "b", "x") == 1
         await asyncio.sleep(NOTICED)
         assert machine.disk.exists(f"{DIRECTORY}/lock")
         assert machine.serving_process() == "a"

@@ -1,4 +1,4 @@
-"""Runs a part of a test in a forked child."""
+"""Keeps an idle forked child alive during a part of a test."""
 
 import os
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def child() -> Iterator[None]:
+def idle_child() -> Iterator[None]:
     """A child that does nothing, and lives as long as the block."""
     reader, writer = os.pipe()
     begun, begins = os.pipe()

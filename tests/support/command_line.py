@@ -12,7 +12,7 @@ from tests.support import forked
 
 COPYCAT = [sys.executable, "-m", "copycat"]
 
-BUSY = (
+LOAD_WARNINGS = (
     *("slow event loop", "event loop free again", "event loop was blocked", "slow disk", "disk fast again"),
     *("no leader", "leader back", "no contact with the cluster", "in contact with the cluster again"),
 )
@@ -45,9 +45,9 @@ def first_line(process: "subprocess.Popen[str]") -> str:
     return process.stdout.readline() if ready else ""
 
 
-def complaints(errors: str) -> str:
+def without_load_warnings(errors: str) -> str:
     """What a process wrote to stderr, but for lines which only say that this host is busy."""
-    return "".join(line for line in errors.splitlines(keepends=True) if not any(each in line for each in BUSY))
+    return "".join(line for line in errors.splitlines(keepends=True) if not any(each in line for each in LOAD_WARNINGS))
 
 
 def finish(process: "subprocess.Popen[str]") -> None:

@@ -1,4 +1,4 @@
-"""A disk between a member and the real one, that can be slow to sync, stand still, fail, and be full."""
+"""A wrapper of the real disk that can sync slowly, stall, fail, and be full."""
 
 import errno
 import os

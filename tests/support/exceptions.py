@@ -23,7 +23,7 @@ ERRORS: dict[str, Callable[[], BaseException]] = {
 }
 
 
-class Trip:
+class RaisesOnce:
     """A function of the program, which raises the error in its first call. `calls`: what it was given."""
 
     def __init__(self, error: BaseException) -> None:

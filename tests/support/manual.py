@@ -1,4 +1,4 @@
-"""The pages of the manual, their code blocks, and a cluster on which they run."""
+"""The pages of the manual, their code blocks, and a member list with which they run."""
 
 import re
 from pathlib import Path
@@ -15,8 +15,8 @@ EXAMPLES_TEXT = {
 }
 INTERNAL = ("docs/decisions/", "docs/reference/protocol.md")
 
-GROWING = ROOT / "docs" / "how-to" / "change-members.md"
-STARTS = ("asyncio.run(", "with blocking.open(")  # what a block calls that is a program
+CHANGE_MEMBERS_PAGE = ROOT / "docs" / "how-to" / "change-members.md"
+PROGRAM_MARKERS = ("asyncio.run(", "with blocking.open(")  # what a block calls that is a program
 
 
 def blocks(page: Path) -> list[str]:
@@ -24,7 +24,7 @@ def blocks(page: Path) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
 
 
-def name(page: Path) -> str:
+def page_name(page: Path) -> str:
     return page.relative_to(ROOT).as_posix()
 
 
@@ -36,12 +36,12 @@ TESTS = [
     if "from shop import" not in block  # which needs its site: tests/fragments/test_web.py
 ]
 PROGRAMS = [
-    pytest.param(block, id=f"{name(page)}-{number}")
+    pytest.param(block, id=f"{page_name(page)}-{number}")
     for page in PAGES
     for number, block in enumerate(blocks(page), 1)
-    if any(start in block for start in STARTS)
+    if any(start in block for start in PROGRAM_MARKERS)
     and "def test_" not in block
-    and page != GROWING  # which has a test of its own, too
+    and page != CHANGE_MEMBERS_PAGE  # which has a test of its own, too
     and "Event().wait()" not in block  # which serves until it is stopped: tests/etcd/test_page.py
     and block not in EXAMPLES_TEXT.values()  # which have tests of their own
 ]

@@ -24,43 +24,43 @@ Place = tuple[str, ...]
 """A directory; or addresses, and after "/" a namespace."""
 
 
-def opened(text: str) -> Place:
+def place_of_open(text: str) -> Place:
     """What `copycat.open` makes of it."""
     found: Any = copycat.open(text, name="here")
     if isinstance(found, copycat.CopycatReplica):
         return (str(Path(found.server.storage.directory or "")),)
     if not isinstance(found, copycat.CopycatClient):
         return (str(Path(found._replica_host._storage.directory)),)  # a directory that is shared
-    return of_servers([member.address for member in found._client.members], found._namespace)
+    return place_of_servers([member.address for member in found._client.members], found._namespace)
 
 
-def of_servers(addresses: list[str], namespace: str) -> Place:
+def place_of_servers(addresses: list[str], namespace: str) -> Place:
     return (*addresses, *([f"/{namespace.rstrip('/')}"] if namespace else []))
 
 
-def located(location: Any) -> Place:
+def place_of_location(location: Any) -> Place:
     """What a setting of a framework names, when it is opened."""
-    return (str(location.directory),) if location.directory else opened(str(location))
+    return (str(location.directory),) if location.directory else place_of_open(str(location))
 
 
-def application(text: str, **more: str) -> Any:
+def celery_app(text: str, **more: str) -> Any:
     app = celery.Celery("shop", broker=text, backend=text, set_as_current=False)
     app.conf.update(more)
     return app
 
 
-def scheduled(text: str) -> Place:
+def place_of_beat(text: str) -> Place:
     from copycat.celery.schedule import Scheduler
 
-    return located(Scheduler(application("memory://", beat_place=text), lazy=True)._location)
+    return place_of_location(Scheduler(celery_app("memory://", beat_place=text), lazy=True)._location)
 
 
-def in_django(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
+def place_of_django_setting(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
     monkeypatch.setattr(django_settings, "settings", SimpleNamespace(COPYCAT=text))
-    return located(django_settings.sessions_and_locks_location())
+    return place_of_location(django_settings.sessions_and_locks_location())
 
 
-def set_for(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, file: Path | None = None) -> Any:
+def read_setting(setting: Setting, text: str, monkeypatch: pytest.MonkeyPatch, *, file: Path | None = None) -> Any:
     """What a command reads from its environment, or its file."""
     environment = {setting.variable("COPYCAT_"): text}
     if file is not None:
@@ -76,24 +76,26 @@ DATA: Final = next(each for each in server.SETTINGS if each.name == "data")
 Reader = Callable[[str, Any], Place]
 
 FOR_ALL: dict[str, Reader] = {
-    "copycat.open": lambda text, _: opened(text),
-    "Django's LOCATION": lambda text, _: located(django_settings.cache_location("default", {"LOCATION": text})),
-    "Django's COPYCAT": in_django,
-    "Channels": lambda text, _: located(channels.Layer(text)._location),
-    "Celery's beat": lambda text, _: scheduled(text),
+    "copycat.open": lambda text, _: place_of_open(text),
+    "Django's LOCATION": lambda text, _: place_of_location(
+        django_settings.cache_location("default", {"LOCATION": text})
+    ),
+    "Django's COPYCAT": place_of_django_setting,
+    "Channels": lambda text, _: place_of_location(channels.Layer(text)._location),
+    "Celery's beat": lambda text, _: place_of_beat(text),
 }
 """Readers that take paths and URLs."""
 
 FOR_URLS: dict[str, Reader] = {
-    "Celery's broker": lambda text, _: located(application(text).connection().transport.location),
-    "Celery's results": lambda text, _: located(application(text).backend._location),
-    "limits": lambda text, _: located(limits.storage.storage_from_string(text)._location),
+    "Celery's broker": lambda text, _: place_of_location(celery_app(text).connection().transport.location),
+    "Celery's results": lambda text, _: place_of_location(celery_app(text).backend._location),
+    "limits": lambda text, _: place_of_location(limits.storage.storage_from_string(text)._location),
 }
 
 
-def commanded(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
+def place_of_members_variable(text: str, monkeypatch: pytest.MonkeyPatch) -> Place:
     """What `COPYCAT_MEMBERS` names."""
-    named = set_for(MEMBERS_SETTING, text, monkeypatch)
+    named = read_setting(MEMBERS_SETTING, text, monkeypatch)
     place = parse_cluster_location(named)
     if isinstance(place, DataDirectory):
         return (str(Path(place.path)),)

@@ -1,4 +1,4 @@
-"""A cluster of resources whose callers show certificates, or what stands for them here."""
+"""A cluster with the built-in resources, whose network gives each caller the identity of a certificate."""
 
 from typing import Any
 

@@ -11,7 +11,8 @@ BLOCKING_SECONDS_MAX = 120
 async def wait_until(condition, *, seconds=None, interval=0.001):
     """Wait in the event loop's time, real or virtual, until `condition()` is true, and return its result.
 
-    The condition may be a coroutine function. Without `seconds`, only the test's own timeout ends the wait.
+    The condition may be a coroutine function, but a future that it returns is not awaited. Without `seconds`, only the
+    test's own timeout ends the wait. Pass a longer `interval` if the condition makes a request or reads a file.
     """
     async with asyncio.timeout(seconds):
         while True:

@@ -274,8 +274,8 @@ def test_checker_detects_an_off_by_one_counter_result(seed: int) -> None:
 
     assert check(history, CounterModel())
     for change in (-1, 1):
-        spoiled = with_value(history, place, history.events[place].value + change)
-        assert check(spoiled, CounterModel()).conclusion is Conclusion.NOT_LINEARIZABLE
+        falsified = with_value(history, place, history.events[place].value + change)
+        assert check(falsified, CounterModel()).conclusion is Conclusion.NOT_LINEARIZABLE
 
 
 def with_value(history: History, place: int, value: Any) -> History:

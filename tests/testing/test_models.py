@@ -38,9 +38,9 @@ def assert_only(model: Model[Any], *calls: Operation) -> None:
     for n, each in enumerate(calls):
         for wrong in (None, True, False, 3, "wrong", 0):
             if wrong != each.result:
-                spoiled = op(each.f, 0, 1, each.argument, wrong, key=each.key)
-                verdict = check(one_after_another(*calls[:n], spoiled, *calls[n + 1 :]), model)
-                assert not verdict, f"{spoiled} passes"
+                falsified = op(each.f, 0, 1, each.argument, wrong, key=each.key)
+                verdict = check(one_after_another(*calls[:n], falsified, *calls[n + 1 :]), model)
+                assert not verdict, f"{falsified} passes"
 
 
 def test_map_model_accepts_only_correct_single_key_results() -> None:
@@ -142,8 +142,8 @@ def test_set_model_accepts_only_correct_results() -> None:
     assert check(one_after_another(*calls, call("add", "other", gives=True)), SetModel()).parts == 2
     assert check(one_after_another(*calls, *whole), SetModel()).parts == 1
     for n, each in enumerate(calls):
-        spoiled = call(each.f, each.argument, gives=not each.result)
-        assert not check(one_after_another(*calls[:n], spoiled, *calls[n + 1 :]), SetModel())
+        falsified = call(each.f, each.argument, gives=not each.result)
+        assert not check(one_after_another(*calls[:n], falsified, *calls[n + 1 :]), SetModel())
     assert not check(one_after_another(*whole[:-1], call("size", gives=1)), SetModel())
 
 

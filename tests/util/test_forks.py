@@ -21,7 +21,7 @@ from copycat.util import open_files as forks
 from copycat.util.collector import paused_collector
 from copycat.util.open_files import protect_from_forks, stop_listening, unprotect_descriptor
 from tests.support import forked
-from tests.support.children import child
+from tests.support.children import idle_child
 
 pytestmark = pytest.mark.posix
 
@@ -51,7 +51,7 @@ def test_child_inherits_only_descriptors_that_are_not_registered(is_kept: bool) 
         protect_from_forks(theirs.fileno())
         if not is_kept:
             unprotect_descriptor(theirs.fileno())
-        with child():
+        with idle_child():
             unprotect_descriptor(theirs.fileno())
             theirs.close()
             ours.setblocking(False)
@@ -73,7 +73,7 @@ def test_closed_lock_is_free_even_if_a_child_still_has_the_descriptor(tmp_path: 
 
 
 def test_port_is_free_even_if_a_child_inherited_the_listener() -> None:
-    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener, child():
+    with socket.create_server(("127.0.0.1", free_ports(1)[0])) as listener, idle_child():
         address = listener.getsockname()
         stop_listening(listener.fileno())
         listener.close()
@@ -84,7 +84,7 @@ def test_port_is_free_even_if_a_child_inherited_the_listener() -> None:
 def test_child_forked_while_a_file_is_being_opened_does_not_inherit_its_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    children = child()
+    children = idle_child()
     forking = threading.Thread(target=children.__enter__)
     real_open = os.open
 
@@ -117,7 +117,7 @@ async def test_replica_can_be_reopened_while_a_forked_child_lives(tmp_path: Path
         return CopycatReplica("a", members, storage=Storage(tmp_path), thread=thread)
 
     async with replica():
-        alive = child()
+        alive = idle_child()
         alive.__enter__()
     try:
         async with replica() as again:

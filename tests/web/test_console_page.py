@@ -167,7 +167,7 @@ def test_page_renders_cluster_data_and_escapes_user_content(
     assert browser.run("return document.documentElement.scrollWidth") <= width
     background = browser.run("return getComputedStyle(document.body).backgroundColor")
     assert (sum(map(int, background[4:-1].split(","))) > 382) == (theme == "light")
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
     assert {url for url in browser.requests() if url.startswith("http") and not url.startswith(site.url)} == set()
     if (width, theme) in ((1280, "light"), (375, "dark")):
         picture(browser, "console" if width > 375 else "console-on-a-phone")
@@ -198,7 +198,7 @@ def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     assert "kill -CONT" in browser.wait_for("document.querySelector('dialog[open]')?.innerText")
     browser.press(ENTER)
     assert browser.run("return document.querySelector('dialog[open]')") is None
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
 
 
 def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser: Browser) -> None:
@@ -226,7 +226,7 @@ def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser:
 
     browser.press(ENTER + TAB + ENTER)
     browser.wait_for("document.getElementById('content').innerText.includes('billing-2 holds it')")
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
 
 
 @pytest.mark.parametrize("name", [*KINDS, *filter(None, RUNBOOK_OVERRIDES.values()), "exit-status-71"])
@@ -258,7 +258,7 @@ def test_queue_page_shows_taken_ready_and_delayed_items(site: Site, browser: Bro
     taken, ready, later = (row.split("\t") for row in rows)
     assert (taken[:2], taken[3:]) == (['"to ann"', "scheduler"], ["1 time", "Release…"])
     assert (ready[::2], later[0], later[2][:3]) == (['"to bob"', "Now"], '"to carol"', "In ")
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
 
 
 def test_map_page_supports_search_and_pagination(site: Site, browser: Browser) -> None:
@@ -273,7 +273,7 @@ def test_map_page_supports_search_and_pagination(site: Site, browser: Browser) -
     browser.wait_for("document.getElementById('content').innerText.includes('user-1100')")
     assert browser.run("return document.activeElement.value") == "user-11"
     assert "user-1024" not in browser.run("return document.getElementById('content').innerText")
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
 
 
 def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
@@ -293,7 +293,7 @@ def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
     assert "21 to 30 of 1,204" in browser.text
     browser.run("sessionPaging.cursors.push(1e9); scheduleRefresh(showSessions)")
     browser.wait_for("sessionPaging.cursors.length === 1")
-    assert browser.complaints() == []
+    assert browser.console_messages() == []
 
 
 def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, browser: Browser) -> None:
@@ -306,7 +306,7 @@ def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, br
     browser.devtools("Network.emulateNetworkConditions", offline=False, **network)
     browser.wait_for("!document.body.classList.contains('stale')")
     browser.wait_for("document.body.innerText.includes('one more loss stops them')")
-    browser.complaints()  # of what it could not reach
+    browser.console_messages()  # of what it could not reach
 
 
 def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
@@ -330,7 +330,7 @@ def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
     browser.wait_for("document.getElementById('state').innerText.includes('Only users who may administer')")
     assert browser.text.count("You may not see this.") == 2
     assert not any(each in browser.text for each in ("All members are healthy", "There are no resources yet"))
-    browser.complaints()  # of sessions, which it may not list
+    browser.console_messages()  # of sessions, which it may not list
 
 
 class Tally(StateMachine, name="test.console.tally"):
@@ -426,6 +426,6 @@ def test_page_shows_a_script_error_and_does_not_blame_the_member(
 
     browser.wait_for("$('script-error').innerText.includes('TypeError: on purpose')")
     assert "cannot connect" not in browser.text
-    assert any("on purpose" in each for each in browser.complaints())
+    assert any("on purpose" in each for each in browser.console_messages())
     browser.open("about:blank")  # stops the errors
-    browser.complaints()
+    browser.console_messages()

@@ -23,7 +23,7 @@ from copycat.testing.processes import clean_environment, free_ports
 from copycat.util.place import DataDirectory, Servers, parse_directory, parse_location
 from copycat.util.waiting import Backoff
 from tests.django.support import configure_django
-from tests.support.places import DATA, FOR_ALL, FOR_URLS, application, commanded, set_for
+from tests.support.places import DATA, FOR_ALL, FOR_URLS, celery_app, place_of_members_variable, read_setting
 from tests.support.repository import ROOT
 
 pytestmark = pytest.mark.windows
@@ -47,9 +47,11 @@ def test_path_with_drive_names_one_directory_in_every_setting(
 
     for text in [*paths, *urls, f"{urls[0]}\r\n", f"{path}\\", f"~\\shop\\{name}"]:
         readers = FOR_ALL | (FOR_URLS if "://" in text else {})
-        readers |= {"COPYCAT_MEMBERS": commanded} if exists else {}  # commands refuse a missing directory, as on Linux
+        readers |= (
+            {"COPYCAT_MEMBERS": place_of_members_variable} if exists else {}
+        )  # commands refuse a missing directory, as on Linux
         found = {reader: read(text, monkeypatch) for reader, read in readers.items()}
-        found["COPYCAT_DATA"] = (str(Path(set_for(DATA, text, monkeypatch))),)
+        found["COPYCAT_DATA"] = (str(Path(read_setting(DATA, text, monkeypatch))),)
         assert found == dict.fromkeys(found, (str(path),)), text
 
 
@@ -162,7 +164,7 @@ def folder(tmp_path: Path) -> Path:
 def test_celery_beat_and_both_pools_work_and_survive_a_killed_worker(folder: Path) -> None:
     shutil.copy(EXAMPLES / "with_celery.py", folder)
     celery = partial(Program, folder, "-m", "celery", "--app", "with_celery")
-    app = application(f"copycat://{folder / 'data'}")
+    app = celery_app(f"copycat://{folder / 'data'}")
     app.conf.broker_transport_options = {"socket_timeout": 300}  # a takeover on a busy machine is no outage
 
     with celery("worker", "--pool", "solo", "--loglevel", "info") as solo:

@@ -120,7 +120,7 @@ class Browser:
         """All that can be read."""
         return str(self.run("return document.body.innerText"))
 
-    def complaints(self) -> Sequence[str]:
+    def console_messages(self) -> Sequence[str]:
         """What was written to the page's console since this was last asked."""
         return [entry["message"] for entry in self._ask("POST", "/se/log", {"type": "browser"})]
 

@@ -17,7 +17,7 @@ from copycat.io.storage.storage import find_lock_holder
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
-from tests.support.command_line import complaints, copycat, finish, first_line, start
+from tests.support.command_line import copycat, finish, first_line, start, without_load_warnings
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process]
@@ -33,13 +33,13 @@ async def cc(tmp_path: Path) -> AsyncIterator[Copycat]:
 async def run(directory: Path, *arguments: str) -> tuple[int, str, str]:
     """Run `copycat lock` to its end: its exit status, and what it wrote to stdout and stderr."""
     done = await asyncio.to_thread(copycat, "lock", "--members", str(directory), *arguments)
-    return done.returncode, done.stdout, complaints(done.stderr)
+    return done.returncode, done.stdout, without_load_warnings(done.stderr)
 
 
 async def ended(process: "Popen[str]") -> tuple[int, str]:
     """Wait for a process: its exit status, and what it wrote to stderr."""
     _, error = await asyncio.to_thread(process.communicate)
-    return process.returncode, complaints(error)
+    return process.returncode, without_load_warnings(error)
 
 
 @pytest.mark.long

@@ -28,7 +28,7 @@ from tests.cli.server.support import options
 from tests.etcd.caller import text
 from tests.etcd.cluster import call, health, post
 from tests.support.certificates import Certificates
-from tests.support.command_line import complaints, finish, first_line, one_member, start
+from tests.support.command_line import finish, first_line, one_member, start, without_load_warnings
 
 PERMISSION_DENIED = 7
 """As gRPC has it."""
@@ -51,7 +51,7 @@ def test_server_serves_etcd_clients_until_sigterm(tmp_path: Path) -> None:
 
         server.send_signal(signal.SIGTERM)
         _, errors = server.communicate()
-        assert (server.returncode, complaints(errors)) == (0, "")
+        assert (server.returncode, without_load_warnings(errors)) == (0, "")
     finally:
         finish(server)
 

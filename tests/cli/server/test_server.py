@@ -25,7 +25,7 @@ from copycat.testing.processes import free_ports
 from copycat.util.options import Range
 from tests.support import forked
 from tests.support.certificates import Certificates, serial_of
-from tests.support.command_line import COPYCAT, complaints, copycat, finish, first_line, one_member, start
+from tests.support.command_line import COPYCAT, copycat, finish, first_line, one_member, start, without_load_warnings
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.process
@@ -68,7 +68,7 @@ def test_server_exits_with_status_0_on_a_shutdown_signal(
     server.send_signal(number)
     _, errors = server.communicate()
 
-    assert (server.returncode, complaints(errors)) == (0, "")
+    assert (server.returncode, without_load_warnings(errors)) == (0, "")
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from tests.io.storage.helpers import append, flush, open_log, segments
 FAR = LogBase(100, 7, 4711, 9_000)
 
 
-def rolled(disk: FaultyDisk, count: int = 8, *, cache: int = 1 << 20) -> tuple[Log, list[Block]]:
+def rolled_log(disk: FaultyDisk, count: int = 8, *, cache: int = 1 << 20) -> tuple[Log, list[Block]]:
     """A log with a segment of its own for each block of two indices, all durable; terms rise by one each."""
     log = open_log(disk, segment=9_000, cache=cache)
     blocks = [append(log, bytes([n + 1]) * 6000, count=2, term=n + 1) for n in range(count)]
@@ -21,7 +21,7 @@ def reopened(disk: FaultyDisk, base: LogBase | None = None) -> Log:
     return open_log(disk, segment=9_000, base=base)
 
 
-def firsts(disk: FaultyDisk) -> list[int]:
+def first_indexes(disk: FaultyDisk) -> list[int]:
     """The first index of every segment file."""
     return [int(path.removesuffix(".log").rpartition("-")[2]) for path in segments(disk)]
 

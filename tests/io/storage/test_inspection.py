@@ -61,7 +61,7 @@ def store_metadata(disk: FaultyDisk, *, members: int) -> None:
     store.save(Metadata(3, "b", "a", b"a" * 16, CLUSTER, [f"{each}=h:1" for each in incarnations], incarnations))
 
 
-def spoil(disk: FaultyDisk, chooser: random.Random) -> str:
+def damage_at_random(disk: FaultyDisk, chooser: random.Random) -> str:
     """Rot one byte of one file that is no metadata."""
     names = [name for name in disk.list(DIRECTORY) if name.endswith((".log", ".snapshot"))]
     path = f"{DIRECTORY}/{chooser.choice(names)}"
@@ -79,15 +79,15 @@ def opened(disk: FaultyDisk) -> tuple[int, int, int | None]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_spoilt", [False, True])
+@pytest.mark.parametrize("is_damaged", [False, True])
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_inspection_reports_the_same_log_state_as_opening_the_log(seed: int, is_spoilt: bool) -> None:
+def test_inspection_reports_the_same_log_state_as_opening_the_log(seed: int, is_damaged: bool) -> None:
     chooser = random.Random(seed)
     disk = make_disk()
     filled(disk, chooser)
     disk.end_process()
-    if is_spoilt:
-        spoil(disk, chooser)
+    if is_damaged:
+        damage_at_random(disk, chooser)
     before = {name: disk.contents(f"{DIRECTORY}/{name}") for name in disk.list(DIRECTORY)}
 
     found = inspect_directory(disk, DIRECTORY)
@@ -101,7 +101,7 @@ def test_inspection_reports_the_same_log_state_as_opening_the_log(seed: int, is_
         assert found.damages, f"seed {seed}"
         return
     assert (found.base.index, found.last_index, found.faulty_from) == verdict, f"seed {seed}"
-    if not is_spoilt:
+    if not is_damaged:
         assert not found.damages
     assert indices == list(range(found.first_index, found.last_index + 1)), f"seed {seed}"
 
@@ -229,9 +229,9 @@ def test_inspect_file_verifies_a_snapshot_through_its_final_digest() -> None:
     assert not found.damages
 
     disk.flip_bit(newest.path, newest.size - 1)
-    spoilt = inspect_file(disk, newest.path)
-    assert "digest" in spoilt.damages[0].what
-    assert "cannot be restored" in spoilt.damages[0].advice
+    damaged = inspect_file(disk, newest.path)
+    assert "digest" in damaged.damages[0].what
+    assert "cannot be restored" in damaged.damages[0].advice
 
 
 def test_superseded_segments_are_reported_as_hidden() -> None:

@@ -22,13 +22,13 @@ from tests.io.storage.helpers import (
     open_log,
     segments,
 )
-from tests.io.storage.rolled_logs import FAR, firsts, remove_files, reopened, rolled
+from tests.io.storage.rolled_logs import FAR, first_indexes, remove_files, reopened, rolled_log
 
 
 def test_log_containing_the_last_block_of_the_snapshot_is_kept_intact() -> None:
     for place in range(8):
         disk = make_disk()
-        _, blocks = rolled(disk)
+        _, blocks = rolled_log(disk)
         log = reopened(disk, base_after(blocks[place]))
         assert (log.base, all_blocks(log), log.is_faulty) == (EMPTY_LOG_BASE, blocks, False)
         with pytest.raises(InvariantError, match="never truncated"):
@@ -38,11 +38,11 @@ def test_log_containing_the_last_block_of_the_snapshot_is_kept_intact() -> None:
 
 def test_log_ending_before_the_snapshot_is_reset_to_the_snapshot() -> None:
     disk = make_disk()
-    rolled(disk)
+    rolled_log(disk)
     log = reopened(disk, FAR)
     assert (log.base, log.last_index, log.durable_index, log.is_faulty) == (FAR, 100, 100, False)
     assert (log.last_term, log.last_time, log.last_chain_checksum) == (7, 9_000, 4711)
-    assert firsts(disk) == [101]
+    assert first_indexes(disk) == [101]
     block = append(log, b"new")
     flush(log)
     disk.crash(random.Random(0), kept=0.0)
@@ -54,7 +54,7 @@ def test_log_ending_before_the_snapshot_is_reset_to_the_snapshot() -> None:
 def test_log_with_a_conflicting_term_is_reset_to_the_snapshot(term: int) -> None:
     """The conflicting entry may have a lower term, or a higher term from a leader that committed nothing."""
     disk = make_disk()
-    _, blocks = rolled(disk)
+    _, blocks = rolled_log(disk)
     assert blocks[4].term == 5
     base = LogBase(10, term, 99, 1)
     log = reopened(disk, base)
@@ -63,14 +63,14 @@ def test_log_with_a_conflicting_term_is_reset_to_the_snapshot(term: int) -> None
 
 def test_log_is_reset_if_snapshot_ends_inside_a_block_of_another_term() -> None:
     disk = make_disk()
-    rolled(disk)
+    rolled_log(disk)
     base = LogBase(9, 2, 99, 1)
     assert reopened(disk, base).base == base
 
 
 def test_contradicting_log_and_snapshot_raise_corruption_error_naming_both() -> None:
     disk = make_disk()
-    _, blocks = rolled(disk)
+    _, blocks = rolled_log(disk)
     names = disk.list(DIRECTORY)
     base = base_after(blocks[4])
     for wrong in (msgspec.structs.replace(base, chain=1), msgspec.structs.replace(base, index=9)):
@@ -84,7 +84,7 @@ def test_contradicting_log_and_snapshot_raise_corruption_error_naming_both() -> 
 
 def test_log_starting_right_after_the_snapshot_must_match_its_term_and_chain_hash() -> None:
     disk = make_disk()
-    log, blocks = rolled(disk)
+    log, blocks = rolled_log(disk)
     log.discard_before(9)
     remove_files(log)
     base = base_after(blocks[3])
@@ -97,7 +97,7 @@ def test_log_starting_right_after_the_snapshot_must_match_its_term_and_chain_has
 def test_compacted_log_keeps_its_first_index_when_reopened() -> None:
     for place in (3, 4, 7):
         disk = make_disk()
-        log, blocks = rolled(disk)
+        log, blocks = rolled_log(disk)
         log.discard_before(9)
         remove_files(log)
         again = reopened(disk, base_after(blocks[place]))
@@ -107,7 +107,7 @@ def test_compacted_log_keeps_its_first_index_when_reopened() -> None:
 @pytest.mark.parametrize("place", [None, 0, 2])
 def test_gap_between_snapshot_and_log_marks_the_log_faulty(place: int | None, caplog: pytest.LogCaptureFixture) -> None:
     disk = make_disk()
-    log, blocks = rolled(disk)
+    log, blocks = rolled_log(disk)
     log.discard_before(9)
     remove_files(log)
     names = disk.list(DIRECTORY)
@@ -139,7 +139,7 @@ def test_corrupt_segment_covered_by_the_snapshot_does_not_mark_the_log_faulty() 
     for damage in ("record", "header", "missing"):
         for bad in range(4):
             disk = make_disk()
-            _, blocks = rolled(disk)
+            _, blocks = rolled_log(disk)
             path = segments(disk)[bad]
             if damage == "missing":
                 disk.remove(path)
@@ -180,7 +180,7 @@ def test_corrupt_segment_spanning_the_snapshot_index_makes_the_log_faulty_after_
 
 def test_corruption_after_the_snapshot_index_marks_the_log_faulty() -> None:
     disk = make_disk()
-    _, blocks = rolled(disk)
+    _, blocks = rolled_log(disk)
     disk.flip_bit(segments(disk)[6], SEGMENT_HEADER_BYTES + 100)
     log = reopened(disk, base_after(blocks[2]))
     assert (log.base, log.faulty_from, all_blocks(log)) == (EMPTY_LOG_BASE, 13, blocks[:6])
@@ -188,7 +188,7 @@ def test_corruption_after_the_snapshot_index_marks_the_log_faulty() -> None:
 
 def test_corrupt_header_of_the_only_segment_after_a_snapshot_marks_the_log_faulty() -> None:
     disk = make_disk()
-    log, _ = rolled(disk, 2)
+    log, _ = rolled_log(disk, 2)
     log.reset(FAR)
     append(log, b"new")
     flush(log)
@@ -214,7 +214,7 @@ def test_torn_tail_covered_by_the_snapshot_is_saved_and_log_is_not_faulty() -> N
 
 def test_log_under_repair_stays_faulty_when_opening_resets_it_to_a_snapshot() -> None:
     disk = make_disk()
-    _, blocks = rolled(disk)
+    _, blocks = rolled_log(disk)
     disk.flip_bit(segments(disk)[4], SEGMENT_HEADER_BYTES + 100)
     log = reopened(disk)
     log.append(blocks[4])

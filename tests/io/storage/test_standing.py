@@ -28,13 +28,13 @@ from tests.io.storage.helpers import (
     open_log,
     segments,
 )
-from tests.io.storage.rolled_logs import FAR, firsts, remove_files, reopened, rolled
+from tests.io.storage.rolled_logs import FAR, first_indexes, remove_files, reopened, rolled_log
 
 
 def rolled_logs() -> list[BaseLog]:
     """On disk and in memory, with the same eight blocks of two indices."""
     memory = MemoryLog()
-    log, blocks = rolled(make_disk(), cache=1)
+    log, blocks = rolled_log(make_disk(), cache=1)
     for block in blocks:
         memory.append(block)
     flush(memory)
@@ -108,7 +108,7 @@ def test_compacted_log_can_be_truncated_to_its_base(log: BaseLog) -> None:
 
 def test_unflushed_blocks_are_never_discarded() -> None:
     disk = make_disk()
-    log, blocks = rolled(disk, 3)
+    log, blocks = rolled_log(disk, 3)
     blocks += [append(log, bytes(6000), count=2) for _ in range(3)]
     log.discard_before(12)
     assert log.first_index == 5, "the segment of 7 is not there yet"
@@ -130,11 +130,11 @@ def test_unflushed_blocks_are_never_discarded() -> None:
 
 def test_discard_job_removes_segment_files_oldest_first() -> None:
     disk = WatchedDisk()
-    log, blocks = rolled(disk)
-    before = firsts(disk)
+    log, blocks = rolled_log(disk)
+    before = first_indexes(disk)
     assert log.take_removal_job() is None
     log.discard_before(7)
-    assert firsts(disk) == before
+    assert first_indexes(disk) == before
     job = log.take_removal_job()
     assert job is not None
     log.discard_before(9)
@@ -146,7 +146,7 @@ def test_discard_job_removes_segment_files_oldest_first() -> None:
     log.complete_removal(job)
     remove_files(log)
     assert [int(path[-6:-4]) for path in disk.removed] == [1, 3, 5, 7]
-    assert firsts(disk) == [9, 11, 13, 15]
+    assert first_indexes(disk) == [9, 11, 13, 15]
     with pytest.raises(InvariantError, match="is the discard in progress"):
         log.complete_removal(SegmentRemovalJob(disk, DIRECTORY, []))
     log.close()
@@ -176,7 +176,7 @@ def test_crash_during_discard_leaves_no_gap_in_the_log() -> None:
     for stop in range(12):
         for seed in range(6):
             disk = make_disk()
-            log, blocks = rolled(disk)
+            log, blocks = rolled_log(disk)
             log.discard_before(11)
             job = log.take_removal_job()
             assert job is not None
@@ -196,7 +196,7 @@ def test_crash_during_discard_leaves_no_gap_in_the_log() -> None:
 
 def test_a_faulty_log_discards_nothing() -> None:
     disk = make_disk()
-    _, blocks = rolled(disk)
+    _, blocks = rolled_log(disk)
     disk.flip_bit(segments(disk)[4], SEGMENT_HEADER_BYTES + 100)
     log = reopened(disk)
     assert log.faulty_from == 9
@@ -226,14 +226,14 @@ def test_reset_drops_all_blocks_and_advances_durable_index_to_the_new_base(log: 
 
 def test_reset_can_be_flushed_without_appending_a_block() -> None:
     disk = make_disk()
-    log, _ = rolled(disk)
+    log, _ = rolled_log(disk)
     log.reset(FAR)
     assert log.needs_flush
     assert flush(log) == (100, 7)
     assert (log.needs_flush, log.take_preallocation_job() is not None) == (False, True)
     header = decode_segment_header(disk.contents(newest_segment(disk))[:SEGMENT_HEADER_BYTES], "")
     assert (header.base, header.supersedes_older_segments, header.synced_index) == (FAR, True, 100)
-    assert firsts(disk) == [101]
+    assert first_indexes(disk) == [101]
 
 
 def test_reset_below_the_committed_index_raises_invariant_error() -> None:
@@ -265,7 +265,7 @@ def test_in_flight_flush_does_not_mark_blocks_after_a_reset_as_durable() -> None
 
 def test_reset_during_pending_segment_creation_leaves_a_single_file() -> None:
     disk = WatchedDisk()
-    log, _ = rolled(disk, 2)
+    log, _ = rolled_log(disk, 2)
     for n in range(3):
         append(log, bytes([n]) * 6000)
     job = log.take_flush_job()
@@ -278,7 +278,7 @@ def test_reset_during_pending_segment_creation_leaves_a_single_file() -> None:
     log.complete_flush(job)
     block = append(log, b"new")
     flush(log)
-    assert firsts(disk) == [101]
+    assert first_indexes(disk) == [101]
     log.close()
     assert disk.all_closed()
     assert all_blocks(reopened(disk, FAR)) == [block]
@@ -287,16 +287,16 @@ def test_reset_during_pending_segment_creation_leaves_a_single_file() -> None:
 def test_pending_segment_removals_survive_a_reset() -> None:
     for opened_again in (False, True):
         disk = make_disk()
-        log, _ = rolled(disk)
+        log, _ = rolled_log(disk)
         log.discard_before(9)
         log.reset(FAR)
         flush(log)
-        assert sorted(firsts(disk)) == [1, 3, 5, 7, 101]
+        assert sorted(first_indexes(disk)) == [1, 3, 5, 7, 101]
         if opened_again:
             assert reopened(disk, FAR).base == FAR
         else:
             remove_files(log)
-        assert firsts(disk) == [101]
+        assert first_indexes(disk) == [101]
 
 
 @pytest.mark.slow
@@ -306,7 +306,7 @@ def test_crash_during_reset_leaves_the_old_or_the_new_log() -> None:
     while not done:
         for seed in range(8):
             disk = make_disk()
-            log, _ = rolled(disk, 3)
+            log, _ = rolled_log(disk, 3)
             log.reset(FAR)
             new = append(log, b"new", term=9)
             disk.stop_after = stop
@@ -334,7 +334,7 @@ def test_segments_superseded_by_a_reset_stay_ignored_after_a_crash(base: LogBase
     """A crash may undo any of the removals, even after the superseding segment has itself been replaced."""
     for seed in range(40):
         disk = make_disk()
-        log, _ = rolled(disk)
+        log, _ = rolled_log(disk)
         log.reset(base)
         flush(log)
         for _ in range(2):
@@ -366,7 +366,7 @@ def test_blocks_appended_after_a_reset_are_read_from_the_correct_offsets() -> No
 def test_reset_keeps_the_log_faulty_and_moves_the_faulty_index_past_the_base() -> None:
     """The member may have acknowledged more than the snapshot holds."""
     disk = make_disk()
-    rolled(disk)
+    rolled_log(disk)
     disk.flip_bit(segments(disk)[4], SEGMENT_HEADER_BYTES + 100)
     log = reopened(disk)
     assert log.faulty_from == 9

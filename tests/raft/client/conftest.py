@@ -10,7 +10,7 @@ from tests.raft.client.sessions import Client
 def client() -> Client:
     """A client with session 7, and nothing on its way."""
     made = Client()
-    made.hear(leader())
+    made.receive(leader())
     made.register()
     assert made.frames() == []
     return made

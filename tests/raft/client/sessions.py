@@ -25,8 +25,8 @@ class Client:
     def ask(self, word: str, level: ConsistencyLevel = SERIALIZABLE) -> None:
         self.session.add_query(operation(word), word, level)
 
-    def hear(self, *frames: bytes) -> list[SessionReport]:
-        return [unplaced(outcome) for frame in frames for outcome in self.session.receive(frame, self.now)]
+    def receive(self, *frames: bytes) -> list[SessionReport]:
+        return [without_index(outcome) for frame in frames for outcome in self.session.receive(frame, self.now)]
 
     def frames(self) -> list[bytes]:
         return self.session.take_frames(self.now)
@@ -56,10 +56,10 @@ class Client:
         return nonce
 
     def register(self, session: int = 7) -> None:
-        assert self.hear(registered(self.nonce(), session)) == [SessionStarted()]
+        assert self.receive(registered(self.nonce(), session)) == [SessionStarted()]
 
 
-def unplaced(report: SessionReport) -> SessionReport:
+def without_index(report: SessionReport) -> SessionReport:
     """Without the log index of results, which has a test of its own."""
     if isinstance(report, ResultsReady):
         report.index = 0

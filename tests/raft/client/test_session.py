@@ -32,64 +32,64 @@ def test_session_sends_nothing_until_a_leader_is_known() -> None:
     client = Client()
     client.call("a")
     assert client.frames() == []
-    client.hear(leader(""))
+    client.receive(leader(""))
     assert client.frames() == []
     assert client.session.next_send_at == float("inf")
-    client.hear(leader("a"))
+    client.receive(leader("a"))
     assert [kind for kind, *_ in client.sent()] == ["REGISTER"]
 
 
 def test_registration_is_resent_with_the_same_nonce_and_timeout() -> None:
     client = Client(timeout_ms=1234)
-    client.hear(leader())
+    client.receive(leader())
     ((kind, nonce, timeout_ms),) = client.sent()
     assert (kind, timeout_ms) == ("REGISTER", 1234)
     assert client.frames() == []
     client.session.suspend()
-    client.hear(leader())
+    client.receive(leader())
     assert client.sent() == [("REGISTER", nonce, 1234)]
 
 
 def test_commands_called_before_registration_are_sent_after_it() -> None:
     client = Client()
     client.call("a", "b")
-    client.hear(leader())
+    client.receive(leader())
     client.register()
     assert client.sent() == [("BATCH", 1, 0, ["a", "b"])]
 
 
 def test_granted_timeout_sets_the_keep_alive_interval() -> None:
     client = Client(timeout_ms=9000)
-    client.hear(leader())
-    client.hear(registered(client.nonce(), timeout_ms=600))
+    client.receive(leader())
+    client.receive(registered(client.nonce(), timeout_ms=600))
     assert client.session.next_send_at == client.now + 0.2
 
 
 def test_registration_response_with_another_nonce_is_ignored(client: Client) -> None:
-    assert client.hear(registered(b"x" * 16, 99)) == []
+    assert client.receive(registered(b"x" * 16, 99)) == []
     assert client.session.id == 7
     other = Client()
-    other.hear(leader())
-    assert other.hear(registered(b"x" * 16, 99)) == []
+    other.receive(leader())
+    assert other.receive(registered(b"x" * 16, 99)) == []
     assert other.session.id == 0
-    assert other.hear(register_refused(b"x" * 16, Reason.MALFORMED, "no")) == []
+    assert other.receive(register_refused(b"x" * 16, Reason.MALFORMED, "no")) == []
 
 
 def test_refused_registration_carries_the_servers_message() -> None:
     client = Client()
-    client.hear(leader())
-    assert client.hear(register_refused(client.nonce(), Reason.MALFORMED, "100 to 200 ms")) == [
+    client.receive(leader())
+    assert client.receive(register_refused(client.nonce(), Reason.MALFORMED, "100 to 200 ms")) == [
         RegistrationRefused("100 to 200 ms")
     ]
 
 
 def test_registration_refused_as_overloaded_is_retried_with_backoff() -> None:
     client = Client()
-    client.hear(leader())
+    client.receive(leader())
     nonce = client.nonce()
     waited = []
     for _ in range(8):
-        assert client.hear(register_refused(nonce, Reason.OVERLOADED)) == []
+        assert client.receive(register_refused(nonce, Reason.OVERLOADED)) == []
         assert client.frames() == []
         before = client.now
         client.wait_for_retry()
@@ -101,11 +101,11 @@ def test_registration_refused_as_overloaded_is_retried_with_backoff() -> None:
 
 def test_registration_refused_for_lack_of_a_leader_is_resent_to_the_next_leader() -> None:
     client = Client()
-    client.hear(leader())
+    client.receive(leader())
     nonce = client.nonce()
-    client.hear(register_refused(nonce, Reason.NO_LEADER))
+    client.receive(register_refused(nonce, Reason.NO_LEADER))
     assert not client.session.has_leader
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     assert client.nonce() == nonce
 
 
@@ -124,23 +124,23 @@ def test_pending_commands_are_batched_in_call_order(client: Client) -> None:
 def test_results_are_matched_with_their_call_tokens(client: Client) -> None:
     client.call("a", "b")
     client.frames()
-    assert client.hear(results(1, "A", "B")) == [resolved("a", "b")]
+    assert client.receive(results(1, "A", "B")) == [resolved("a", "b")]
     assert client.session.highest_seen_index == 2
 
 
 def test_none_is_a_valid_command_result(client: Client) -> None:
     client.call("a")
     client.frames()
-    assert client.hear(results(1, None)) == [resolved("a", values=[None])]
+    assert client.receive(results(1, None)) == [resolved("a", values=[None])]
 
 
 def test_out_of_order_results_are_delivered_in_call_order(client: Client) -> None:
     for word in "abc":
         client.call(word)
         client.frames()
-    assert client.hear(results(3, "C"), results(2, "B")) == []
+    assert client.receive(results(3, "C"), results(2, "B")) == []
     assert client.session.ack == 0
-    assert client.hear(results(1, "A")) == [resolved("a"), resolved("b"), resolved("c")]
+    assert client.receive(results(1, "A")) == [resolved("a"), resolved("b"), resolved("c")]
     assert (client.session.ack, client.session.highest_seen_index) == (3, 3)
 
 
@@ -149,17 +149,17 @@ def test_duplicate_results_are_delivered_once(client: Client) -> None:
     client.frames()
     client.call("b")
     client.frames()
-    assert client.hear(results(1, "A"), results(1, "A")) == [resolved("a")]
-    assert client.hear(results(1, "?", session=8), results(9, "?")) == []
+    assert client.receive(results(1, "A"), results(1, "A")) == [resolved("a")]
+    assert client.receive(results(1, "?", session=8), results(9, "?")) == []
 
 
 def test_acknowledgement_is_piggybacked_on_batches_and_keep_alives(client: Client) -> None:
     client.call("a", "b")
     client.frames()
-    client.hear(results(1, "A", "B"))
+    client.receive(results(1, "A", "B"))
     client.call("c")
     assert client.sent() == [("BATCH", 3, 2, ["c"])]
-    client.hear(results(3, "C"))
+    client.receive(results(3, "C"))
     client.now += 1.0
     assert client.sent() == [("KEEP_ALIVE", 7, 3)]
 
@@ -168,7 +168,7 @@ def test_acknowledgement_never_covers_an_undelivered_result(client: Client) -> N
     for word in "ab":
         client.call(word)
         client.frames()
-    client.hear(results(2, "B"))
+    client.receive(results(2, "B"))
     client.call("c")
     assert client.sent() == [("BATCH", 3, 0, ["c"])]
 
@@ -184,7 +184,7 @@ def test_unacknowledged_commands_are_limited_to_the_session_window(client: Clien
     ]
     assert sum(len(said) for _, said in batches) == SESSION_WINDOW
     assert client.frames() == []
-    client.hear(results(1, *[None] * len(batches[0][1])))
+    client.receive(results(1, *[None] * len(batches[0][1])))
     assert sum(len(said) for _, said in client.sent_batches()) == min(100, len(batches[0][1]))
 
 
@@ -194,7 +194,7 @@ def test_in_flight_command_bytes_are_limited(client: Client, monkeypatch: pytest
         client.call(word * 100)
         client.frames()
     assert client.session.unsent_tokens == ["d" * 100]
-    client.hear(results(1, "A"))
+    client.receive(results(1, "A"))
     assert client.sent_batches() == [(4, ["d" * 100])]
 
 
@@ -208,10 +208,10 @@ def test_command_batch_size_adapts_to_result_size(client: Client) -> None:
     client.call(*map(str, range(40)))
     sizes = [len(said) for _, said in client.sent_batches()]
     assert sizes == [16, 16, 8]
-    client.hear(results(1, *[None] * 16))
+    client.receive(results(1, *[None] * 16))
     client.call(*map(str, range(40)))
     assert [len(said) for _, said in client.sent_batches()] == [32, 8]
-    client.hear(results(17, *["x" * 100_000] * 8, *[None] * 8))
+    client.receive(results(17, *["x" * 100_000] * 8, *[None] * 8))
     client.call(*map(str, range(12)))
     assert [len(said) for _, said in client.sent_batches()] == [10, 2]
 
@@ -225,7 +225,7 @@ def test_idle_session_sends_three_keep_alives_per_timeout(client: Client) -> Non
         client.now += 1.0
         assert client.sent() == [("KEEP_ALIVE", 7, 0)]
         assert client.is_waiting()
-        assert client.hear(kept(5, 7)) == [KeepAliveConfirmed()]
+        assert client.receive(kept(5, 7)) == [KeepAliveConfirmed()]
         assert not client.is_waiting()
 
 
@@ -235,7 +235,7 @@ def test_answered_command_postpones_the_keep_alive_from_its_send_time(client: Cl
     client.frames()
     sent_at = client.now
     client.now += 0.05
-    client.hear(results(1, "A"))
+    client.receive(results(1, "A"))
     assert client.session.next_send_at == sent_at + 1.0
 
 
@@ -247,25 +247,25 @@ def test_unanswered_command_does_not_postpone_the_keep_alive(client: Client) -> 
 
 
 def test_keep_alive_response_for_other_sessions_is_ignored(client: Client) -> None:
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     client.frames()
-    assert client.hear(kept(5, 8), kept()) == []
+    assert client.receive(kept(5, 8), kept()) == []
     assert not client.is_bound()
-    client.hear(kept(7))
+    client.receive(kept(7))
     assert client.is_bound()
 
 
 def test_session_is_unconfirmed_until_the_new_leader_responds(client: Client) -> None:
     assert client.is_bound()
-    client.hear(leader())
+    client.receive(leader())
     assert client.is_bound()
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     assert not client.is_bound()
     client.call("a")
     client.frames()
-    client.hear(results(1, "A"))
+    client.receive(results(1, "A"))
     assert client.is_bound()
-    client.hear(leader("", 3))
+    client.receive(leader("", 3))
     assert not client.is_bound()
 
 
@@ -275,16 +275,16 @@ def test_session_is_unconfirmed_until_the_new_leader_responds(client: Client) ->
 def test_session_reports_waiting_until_all_requests_are_answered() -> None:
     client = Client()
     assert client.is_waiting()
-    client.hear(leader())
+    client.receive(leader())
     assert client.is_waiting()
     client.register()
     assert not client.is_waiting()
     client.call("a")
     client.ask("q")
     client.frames()
-    client.hear(results(1, "A"))
+    client.receive(results(1, "A"))
     assert client.is_waiting()
-    client.hear(answer(1, 1, "Q"))
+    client.receive(answer(1, 1, "Q"))
     assert not client.is_waiting()
     client.session.suspend()
     assert client.is_waiting()
@@ -299,12 +299,12 @@ def test_session_end_classifies_commands_as_resolved_sent_or_unsent(client: Clie
     for word in "abc":
         client.call(word)
         client.frames()
-    client.hear(results(1, "A"), results(3, "C"))
+    client.receive(results(1, "A"), results(3, "C"))
     client.session.suspend()
     client.call("d")
-    client.hear(leader("b", 2))
-    client.hear(rejected(2, Reason.OVERLOADED))  # so that d stays
-    assert client.hear(ended(SessionEndReason.EXPIRED)) == [
+    client.receive(leader("b", 2))
+    client.receive(rejected(2, Reason.OVERLOADED))  # so that d stays
+    assert client.receive(ended(SessionEndReason.EXPIRED)) == [
         resolved("c"),
         SessionEndReport(why="expired", commands_in_doubt=["b"], unapplied_commands=["d"], refused_commands=[]),
     ]
@@ -314,29 +314,29 @@ def test_results_delivered_at_session_end_raise_the_minimum_read_index(client: C
     for word in "ab":
         client.call(word)
         client.frames()
-    client.hear(results(2, "B", index=50))
-    client.hear(ended())
+    client.receive(results(2, "B", index=50))
+    client.receive(ended())
     assert client.session.highest_seen_index == 50
 
 
 def test_new_session_resets_nonce_and_sequence_but_keeps_the_minimum_read_index(client: Client) -> None:
     first_nonce = Client()
-    first_nonce.hear(leader())
+    first_nonce.receive(leader())
     client.call("a")
     client.frames()
-    client.hear(results(1, "A", index=30))
+    client.receive(results(1, "A", index=30))
     client.call("lost")
     client.frames()
-    client.hear(ended())
+    client.receive(ended())
     assert (client.session.id, client.session.highest_seen_index, client.is_bound()) == (0, 30, False)
     client.call("b")
     nonce = client.nonce()
     assert nonce != first_nonce.nonce()
-    client.hear(registered(nonce, 40))
+    client.receive(registered(nonce, 40))
     client.ask("q")
     assert client.sent() == [("BATCH", 1, 0, ["b"]), ("QUERY", 1, 1, 30, SERIALIZABLE, ["q"])]
-    assert client.hear(results(1, "?"), rejected(1, Reason.TOO_LARGE), ended()) == []
-    assert client.hear(results(1, "B", session=40, index=41)) == [resolved("b")]
+    assert client.receive(results(1, "?"), rejected(1, Reason.TOO_LARGE), ended()) == []
+    assert client.receive(results(1, "B", session=40, index=41)) == [resolved("b")]
 
 
 def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(client: Client) -> None:
@@ -346,7 +346,7 @@ def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(c
         why="the test says so", commands_in_doubt=[], unapplied_commands=[], refused_commands=[]
     )
     assert client.frames() == []
-    client.hear(leader())
+    client.receive(leader())
     client.register(9)
     assert client.session.id == 9
 
@@ -364,7 +364,7 @@ def test_session_ended_without_a_leader_registers_again_once_a_leader_is_known(c
 def test_session_ends_when_the_server_does_not_recognize_it(client: Client, frame: bytes, why: str) -> None:
     client.call("a")
     client.frames()
-    assert client.hear(frame) == [
+    assert client.receive(frame) == [
         SessionEndReport(why=why, commands_in_doubt=["a"], unapplied_commands=[], refused_commands=[])
     ]
 
@@ -373,8 +373,8 @@ def test_query_refused_for_an_unknown_session_is_retried_in_the_next_session(cli
     client.call("a")
     client.ask("q")
     client.frames()
-    assert client.hear(query_refused(9, Reason.UNKNOWN_SESSION)) == []
-    assert client.hear(query_refused(1, Reason.UNKNOWN_SESSION, "session 7 has ended")) == [
+    assert client.receive(query_refused(9, Reason.UNKNOWN_SESSION)) == []
+    assert client.receive(query_refused(1, Reason.UNKNOWN_SESSION, "session 7 has ended")) == [
         SessionEndReport(why="session 7 has ended", commands_in_doubt=["a"], unapplied_commands=[], refused_commands=[])
     ]
     client.register(9)
@@ -390,7 +390,7 @@ def test_permanently_rejected_batch_ends_the_session_and_later_commands_count_as
         client.frames()
     client.session.suspend()
     client.call("d")
-    assert client.hear(rejected(2, reason, "too much")) == [
+    assert client.receive(rejected(2, reason, "too much")) == [
         SessionEndReport(
             why="too much",
             commands_in_doubt=["a"],
@@ -407,16 +407,16 @@ def test_leave_unregisters_after_sent_commands_and_sends_no_new_commands(client:
     client.call("b")
     client.session.start_closing()
     assert client.sent() == [("UNREGISTER", 7)]
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     again = client.frames()
     assert names(again) == ["KEEP_ALIVE", "BATCH", "UNREGISTER"]
     assert again[1:2] == batch
     assert client.is_waiting()
-    assert client.hear(results(1, "A"), ended(SessionEndReason.UNREGISTERED)) == [
+    assert client.receive(results(1, "A"), ended(SessionEndReason.UNREGISTERED)) == [
         resolved("a"),
         SessionEndReport(why="unregistered", commands_in_doubt=[], unapplied_commands=["b"], refused_commands=[]),
     ]
-    client.hear(leader("c", 3))
+    client.receive(leader("c", 3))
     assert client.frames() == []
 
 
@@ -424,14 +424,14 @@ def test_leave_without_a_leader_sends_unregister_to_the_next_leader(client: Clie
     client.session.suspend()
     client.session.start_closing()
     assert client.frames() == []
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     assert names(client.frames()) == ["KEEP_ALIVE", "UNREGISTER"]
 
 
 def test_leave_before_registration_sends_nothing() -> None:
     client = Client()
     client.session.start_closing()
-    client.hear(leader())
+    client.receive(leader())
     assert client.frames() == []
 
 
@@ -441,7 +441,7 @@ def test_withdrawing_unsent_commands_renumbers_the_remaining_commands(client: Cl
     client.ask("q")
     client.session.withdraw_unsent_commands({"a", "c"}.__contains__)
     assert client.session.unsent_tokens == ["b"]
-    client.hear(leader("b", 2))
+    client.receive(leader("b", 2))
     assert client.sent()[1:] == [("BATCH", 1, 0, ["b"]), ("QUERY", 1, 1, 0, SERIALIZABLE, ["q"])]
 
 
@@ -450,7 +450,7 @@ def test_sent_commands_cannot_be_withdrawn(client: Client) -> None:
     client.frames()
     client.session.withdraw_unsent_commands({"a"}.__contains__)
     assert list(client.session.sent_tokens()) == [["a"]]
-    assert client.hear(results(1, "A")) == [resolved("a")]
+    assert client.receive(results(1, "A")) == [resolved("a")]
 
 
 # -- results in parts --------------------------------------------------------------------------------------------------
@@ -462,7 +462,7 @@ def test_sent_commands_cannot_be_withdrawn(client: Client) -> None:
 def halfway() -> Client:
     """A session that waits for the results of four commands in a batch."""
     halfway = Client()
-    halfway.hear(leader())
+    halfway.receive(leader())
     halfway.register()
     halfway.call("a", "b", "c", "d")
     assert halfway.sent_batches() == [(1, ["a", "b", "c", "d"])]
@@ -470,7 +470,7 @@ def halfway() -> Client:
 
 
 def test_partial_results_are_delivered_once_the_batch_is_complete(halfway: Client) -> None:
-    assert halfway.hear(results(1, "A", index=11), results(2, "B", "C", index=13)) == []
+    assert halfway.receive(results(1, "A", index=11), results(2, "B", "C", index=13)) == []
 
     assert halfway.session.receive(results(4, "D", index=14), halfway.now) == [
         ResultsReady(["a", "b", "c", "d"], ["A", "B", "C", "D"], True, 14)
@@ -478,24 +478,24 @@ def test_partial_results_are_delivered_once_the_batch_is_complete(halfway: Clien
 
 
 def test_partial_results_are_acknowledged_before_the_batch_is_resent(halfway: Client) -> None:
-    halfway.hear(results(1, "A", "B"), rejected(3, Reason.OVERLOADED))
+    halfway.receive(results(1, "A", "B"), rejected(3, Reason.OVERLOADED))
     halfway.wait_for_retry()
 
     assert halfway.sent() == [("KEEP_ALIVE", 7, 2), ("BATCH", 1, 0, ["a", "b", "c", "d"])]
-    assert halfway.hear(results(3, "C", "D")) == [resolved("a", "b", "c", "d")]
+    assert halfway.receive(results(3, "C", "D")) == [resolved("a", "b", "c", "d")]
 
 
 def test_duplicate_and_out_of_order_partial_results_are_reassembled(halfway: Client) -> None:
-    halfway.hear(results(1, "A"), results(4, "D"), results(1, "A"))
-    halfway.hear(leader("b", term=2))
+    halfway.receive(results(1, "A"), results(4, "D"), results(1, "A"))
+    halfway.receive(leader("b", term=2))
 
     assert ("KEEP_ALIVE", 7, 1) in halfway.sent()
-    assert halfway.hear(results(2, "B", "C")) == [resolved("a", "b", "c", "d")]
+    assert halfway.receive(results(2, "B", "C")) == [resolved("a", "b", "c", "d")]
 
 
 def test_more_results_than_commands_raises_protocol_error(halfway: Client) -> None:
     with pytest.raises(ProtocolError, match="4 commands were answered with 2 results, starting at command 4"):
-        halfway.hear(results(4, "D", "E"))
+        halfway.receive(results(4, "D", "E"))
 
 
 # -- keep alive --------------------------------------------------------------------------------------------------------
@@ -565,10 +565,10 @@ def test_keep_alive_timestamp_never_rounds_up() -> None:
 
 def test_resent_registration_confirms_the_session_from_its_first_send_time() -> None:
     client = Client(timeout_ms=3000)
-    client.hear(leader())
+    client.receive(leader())
     client.frames()
     client.now += 1
-    client.hear(leader("b", 2))  # it is sent again
+    client.receive(leader("b", 2))  # it is sent again
     client.now += 1
     client.register()
 
@@ -577,23 +577,23 @@ def test_resent_registration_confirms_the_session_from_its_first_send_time() -> 
 
 def test_resent_command_confirms_the_session_from_its_first_send_time() -> None:
     client = Client(timeout_ms=3000)
-    client.hear(leader())
+    client.receive(leader())
     client.register()
     client.now += 0.5
     client.call("a")
     client.frames()
     client.now += 0.25
-    client.hear(leader("b", 2))  # it is sent again, behind a keep-alive
+    client.receive(leader("b", 2))  # it is sent again, behind a keep-alive
     client.frames()
     client.now += 0.1
-    client.hear(results(1, "A"))
+    client.receive(results(1, "A"))
 
     assert client.session.keep_alive.confirmed_at == 100.5
 
 
 def test_unanswered_requests_do_not_extend_the_session_deadline() -> None:
     client = Client(timeout_ms=3000)
-    client.hear(leader())
+    client.receive(leader())
     client.register()
     client.now += 1
     assert [each[0] for each in client.sent()] == ["KEEP_ALIVE"]
@@ -605,13 +605,13 @@ def test_unanswered_requests_do_not_extend_the_session_deadline() -> None:
 
 def test_session_uses_only_its_own_timestamp_from_a_keep_alive_response() -> None:
     client = Client(timeout_ms=3000)
-    client.hear(leader())
+    client.receive(leader())
     client.register()
     client.now += 1
     client.frames()
     client.now += 0.5
     stamps = [KEEP_ALIVE_ACK_ENTRY.pack(8, 2**63), KEEP_ALIVE_ACK_ENTRY.pack(7, int(101.0 * 1e6))]
-    client.hear(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2) + b"".join(stamps))
+    client.receive(HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, 2) + b"".join(stamps))
 
     assert client.session.keep_alive.confirmed_at == pytest.approx(101.0)
     assert not client.session.keep_alive.is_awaiting_response
@@ -629,7 +629,7 @@ NONCE = b"n" * 16
 def waiting() -> Client:
     """A session that waits for one result of two commands, and for the answer to one query."""
     made = Client()
-    made.hear(leader())
+    made.receive(leader())
     made.register()
     made.call("a", "b")
     made.ask("q", ConsistencyLevel.SERIALIZABLE)
@@ -674,28 +674,28 @@ def test_malformed_frame_raises_protocol_error_and_leaves_the_session_unchanged(
     waiting: Client, frame: bytes, message: str
 ) -> None:
     with pytest.raises(ProtocolError, match=message):
-        waiting.hear(frame)
-    waiting.hear(leader())
+        waiting.receive(frame)
+    waiting.receive(leader())
     assert waiting.sent() == [
         ("KEEP_ALIVE", 7, 0),
         ("BATCH", 1, 0, ["a", "b"]),
         ("QUERY", 2, 2, 0, ConsistencyLevel.SERIALIZABLE, ["q"]),
     ]
-    outcomes = waiting.hear(results(1, "A", "B"), answer(2, 2, "Q"))
+    outcomes = waiting.receive(results(1, "A", "B"), answer(2, 2, "Q"))
     assert outcomes == [resolved("a", "b"), ResultsReady(["q"], ["Q"], are_commands=False)]
 
 
 def test_a_registration_refused_for_an_unknown_reason_raises() -> None:
     waiting = Client()
-    waiting.hear(leader())
+    waiting.receive(leader())
     with pytest.raises(ProtocolError, match="reason 99"):
-        waiting.hear(register_refused(waiting.nonce(), 99))
+        waiting.receive(register_refused(waiting.nonce(), 99))
 
 
 @pytest.mark.parametrize("length", range(30))
 def test_truncated_frames_raise_only_protocol_error(waiting: Client, length: int) -> None:
     for frame in (leader(), registered(NONCE), results(1, "A", "B"), rejected(1, 2), kept(7), ended(), answer(1, 1, 2)):
         try:
-            waiting.hear(frame[:length])
+            waiting.receive(frame[:length])
         except ProtocolError:
             pass

@@ -129,7 +129,7 @@ class Member:
         self.watch.check(self.raft, effects)
         return effects
 
-    def hear(self, member: str, message: Message, *, after: int = 0) -> list[Effect]:
+    def receive(self, member: str, message: Message, *, after: int = 0) -> list[Effect]:
         """One turn with one message."""
         return self.step(Received(member, message), after=after)
 
@@ -144,7 +144,7 @@ class Member:
     def follow(self, leader: str = "b", *, term: int | None = None, lease_ms: int = 0) -> None:
         """Follow `leader` in `term`, durably, with nothing yet verified."""
         number = self.raft.term if term is None else term
-        self.hear(leader, append_to((), term=number, round=1, lease_ms=lease_ms))
+        self.receive(leader, append_to((), term=number, round=1, lease_ms=lease_ms))
         self.persist()
 
     def campaign(self) -> list[Effect]:
@@ -153,7 +153,7 @@ class Member:
         granted = PreVoteResponse(term=self.raft.term, proposed_term=self.raft.term + 1, granted=True)
         effects: list[Effect] = []
         for member in self.raft.peers[: len(self.raft.voters) // 2]:
-            effects = self.hear(member, granted)
+            effects = self.receive(member, granted)
         return effects
 
     def lead(self) -> list[Effect]:
@@ -161,7 +161,7 @@ class Member:
         self.campaign()
         effects = self.persist()
         for member in self.raft.peers[: len(self.raft.voters) // 2]:
-            effects = self.hear(member, VoteResponse(term=self.raft.term, granted=True))
+            effects = self.receive(member, VoteResponse(term=self.raft.term, granted=True))
         return effects
 
     def answer(
@@ -176,7 +176,7 @@ class Member:
             hint_index=0,
             sent_ms=sent_ms,
         )
-        return self.hear(member, response, after=after)
+        return self.receive(member, response, after=after)
 
     def refuse(self, member: str, hint: int, *, refilling: bool = False) -> list[Effect]:
         """`member` agrees with the log up to `hint` at most."""
@@ -189,7 +189,7 @@ class Member:
             sent_ms=0,
             is_recovering=refilling,
         )
-        return self.hear(member, response)
+        return self.receive(member, response)
 
     @property
     def leading(self) -> Leader:

@@ -10,7 +10,7 @@ from copycat.raft.core.full_disks import find_followers_with_full_disk
 from copycat.raft.core.leader import Leader
 from copycat.raft.protocol.messages import AppendResponse
 from tests.raft.core.member import HISTORY, Member, answers, append_to, blocks_of, committed, ready
-from tests.raft.core.transfers import taken
+from tests.raft.core.transfers import snapshot_id_of
 
 MORE = blocks_of(2, 2, 2, after=HISTORY)
 
@@ -19,7 +19,7 @@ def full() -> Member:
     """A follower that agrees with its leader's log, as far as it goes, and has no room for more."""
     member = Member(HISTORY, term=2)
     member.follow()
-    member.hear("b", append_to(HISTORY, term=2, round=2))
+    member.receive("b", append_to(HISTORY, term=2, round=2))
     member.step(DiskSpaceChanged(False))
     return member
 
@@ -27,7 +27,7 @@ def full() -> Member:
 def test_full_follower_skips_new_blocks_without_rejecting_the_append() -> None:
     member = full()
     for held, blocks in ((HISTORY, MORE[:1]), ([*HISTORY, *MORE[:1]], MORE[1:2]), ([*HISTORY, *MORE], [])):
-        effects = member.hear("b", append_to(held, blocks, term=2, round=3, confirm=True, commit=5))
+        effects = member.receive("b", append_to(held, blocks, term=2, round=3, confirm=True, commit=5))
         (answer,) = answers(effects)
         assert (answer.accepted, answer.round, answer.match_index, answer.hint_index) == (True, 3, 2, 3)
         assert not [effect for effect in effects if isinstance(effect, AppendReceivedBlocks)]
@@ -38,17 +38,17 @@ def test_full_follower_still_commits_entries_that_it_already_has() -> None:
     member = Member([*HISTORY, *MORE], term=2)
     member.follow()
     member.step(DiskSpaceChanged(False))
-    effects = member.hear("b", append_to(HISTORY, MORE, term=2, round=2, commit=4))
+    effects = member.receive("b", append_to(HISTORY, MORE, term=2, round=2, commit=4))
     assert (committed(effects), [answer.match_index for answer in answers(effects)]) == ([4], [5])
 
 
 def test_follower_with_space_again_rejects_the_next_append_to_trigger_catch_up() -> None:
     member = full()
-    member.hear("b", append_to(HISTORY, MORE[:1], term=2, round=3))
+    member.receive("b", append_to(HISTORY, MORE[:1], term=2, round=3))
     member.step(DiskSpaceChanged(True))
-    (answer,) = answers(member.hear("b", append_to([*HISTORY, *MORE[:1]], MORE[1:], term=2, round=4)))
+    (answer,) = answers(member.receive("b", append_to([*HISTORY, *MORE[:1]], MORE[1:], term=2, round=4)))
     assert (answer.accepted, answer.hint_index) == (False, 2)
-    effects = member.hear("b", append_to(HISTORY, MORE, term=2, round=5, confirm=True))
+    effects = member.receive("b", append_to(HISTORY, MORE, term=2, round=5, confirm=True))
     assert member.raft.log.last_index == 5
     assert [(answer.accepted, answer.hint_index) for answer in answers(effects)] == [(True, 0)]
 
@@ -58,9 +58,9 @@ def test_full_follower_still_truncates_a_tail_that_conflicts_with_a_new_leader()
     member.step(DiskSpaceChanged(False))
     theirs = blocks_of(3, 3, after=HISTORY)
     member.follow("c", term=3)
-    (answer,) = answers(member.hear("c", append_to([*HISTORY, *theirs], term=3, round=2)))
+    (answer,) = answers(member.receive("c", append_to([*HISTORY, *theirs], term=3, round=2)))
     assert (answer.accepted, answer.hint_index) == (False, 1)
-    effects = member.hear("c", append_to(HISTORY, theirs, term=3, round=3, confirm=True))
+    effects = member.receive("c", append_to(HISTORY, theirs, term=3, round=3, confirm=True))
     assert [effect.index for effect in effects if isinstance(effect, Truncate)] == [2]
     assert [(answer.match_index, answer.hint_index) for answer in answers(effects)] == [(2, 3)]
 
@@ -69,7 +69,7 @@ def test_full_follower_still_truncates_a_tail_that_conflicts_with_a_new_leader()
 
 
 def says_full(member: Member, name: str) -> None:
-    member.hear(
+    member.receive(
         name,
         AppendResponse(
             term=member.raft.term,
@@ -107,7 +107,7 @@ def test_silent_follower_counts_against_the_quorum_but_is_not_reported_as_full()
 
 def test_follower_that_cannot_store_a_snapshot_counts_as_full() -> None:
     member = ready(3)
-    snapshot = taken(member)
+    snapshot = snapshot_id_of(member)
     member.step(SnapshotTaken(snapshot, snapshot.index))
     member.refuse("c", 1)
     transfer = member.leading.members["c"].outgoing_snapshot

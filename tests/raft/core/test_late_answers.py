@@ -65,7 +65,7 @@ def test_first_heartbeat_response_cannot_be_deferred() -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "disturb",
     [
         lambda member: propose(member),
         lambda member: member.step(ReadRequested("read")),
@@ -75,11 +75,11 @@ def test_first_heartbeat_response_cannot_be_deferred() -> None:
     ids=["something is not committed", "a read waits", "another is to lead", "the member is probed"],
 )
 def test_append_response_cannot_be_deferred_while_the_leader_has_pending_work(
-    spoil: Callable[[Member], object],
+    disturb: Callable[[Member], object],
 ) -> None:
     member = committed()
     assert member.raft.can_defer_message("c", answer(member))
-    spoil(member)
+    disturb(member)
     assert not member.raft.can_defer_message("c", answer(member, round=1))
 
 
@@ -96,5 +96,5 @@ def test_only_a_plain_successful_append_response_can_be_deferred() -> None:
 def test_only_a_leader_defers_append_responses() -> None:
     member = committed()
     late = answer(member)
-    member.hear("b", answer(member, term=member.raft.term + 1))
+    member.receive("b", answer(member, term=member.raft.term + 1))
     assert not member.raft.can_defer_message("c", late)

@@ -100,7 +100,7 @@ def test_log_time_keeps_advancing_while_nothing_is_written() -> None:
     member = Member(HISTORY, term=2)
     member.follow()
     for _ in range(36_000):
-        member.hear("b", append_to(HISTORY, term=2), after=100)
+        member.receive("b", append_to(HISTORY, term=2), after=100)
     (first,) = [effect for effect in member.lead() if isinstance(effect, AppendToLog)]
     assert first.time == 20 + member.now - START
 
@@ -354,11 +354,11 @@ def test_repeatedly_stalled_leader_still_steps_down_without_a_quorum() -> None:
 
 def test_leader_rejects_appends_of_older_terms_and_raises_on_its_own_term() -> None:
     member = ready()
-    (answer,) = answers(member.hear("b", append_to((), term=2, round=5)))
+    (answer,) = answers(member.receive("b", append_to((), term=2, round=5)))
     assert (answer.term, answer.round, answer.accepted, answer.hint_index) == (3, 5, False, 3)
     assert member.raft.is_leader
     with pytest.raises(InvariantError, match="two leaders in one term"):
-        member.hear("b", append_to((), term=3))
+        member.receive("b", append_to((), term=3))
 
 
 def test_a_later_term_ends_leadership_and_refuses_all_waiting_reads() -> None:
@@ -366,7 +366,7 @@ def test_a_later_term_ends_leadership_and_refuses_all_waiting_reads() -> None:
     member.step(ReadRequested("sent"))
     response = AppendResponse(term=8, round=1, accepted=False, match_index=0, hint_index=0, sent_ms=0)
     member.raft.role.new_reads.append("unsent")  # type: ignore[attr-defined]  # it leads
-    effects = member.hear("c", response)
+    effects = member.receive("c", response)
     assert ReadRefused(["unsent", "sent"]) in effects
     assert roles(effects) == [("follower", 8, None)]
 
@@ -374,7 +374,7 @@ def test_a_later_term_ends_leadership_and_refuses_all_waiting_reads() -> None:
 def test_step_down_without_pending_reads_emits_no_read_refusal() -> None:
     member = ready()
     response = AppendResponse(term=8, round=1, accepted=False, match_index=0, hint_index=0, sent_ms=0)
-    assert not any(isinstance(effect, ReadRefused) for effect in member.hear("c", response))
+    assert not any(isinstance(effect, ReadRefused) for effect in member.receive("c", response))
 
 
 # -- reads -----------------------------------------------------------------------------------------------------------

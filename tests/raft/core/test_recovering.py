@@ -60,26 +60,26 @@ def test_recovering_member_never_campaigns(hurt: Member) -> None:
 
 def test_recovering_member_refuses_votes_but_adopts_higher_terms(hurt: Member) -> None:
     hurt.step(after=600)
-    effects = hurt.hear("c", PreVoteRequest(term=9, last_index=99, last_term=9))
+    effects = hurt.receive("c", PreVoteRequest(term=9, last_index=99, last_term=9))
     assert messages(effects) == [("c", PreVoteResponse(term=2, proposed_term=9, granted=False))]
-    effects = hurt.hear("c", VoteRequest(term=9, last_index=99, last_term=9))
+    effects = hurt.receive("c", VoteRequest(term=9, last_index=99, last_term=9))
     assert messages(effects) == [("c", VoteResponse(term=9, granted=False))]
     assert roles(effects) == [("passive", 9, None)]
     assert hurt.raft.role.name == "passive"
 
 
 def test_recovering_member_flags_every_append_response_as_catching_up(hurt: Member) -> None:
-    (accepted,) = answers(hurt.hear("b", append_to(HISTORY[:1], term=2, round=3, confirm=True)))
-    (refused,) = answers(hurt.hear("b", append_to(HISTORY, term=2, round=4)))
+    (accepted,) = answers(hurt.receive("b", append_to(HISTORY[:1], term=2, round=3, confirm=True)))
+    (refused,) = answers(hurt.receive("b", append_to(HISTORY, term=2, round=4)))
     assert (accepted.accepted, accepted.is_recovering) == (True, True)
     assert (refused.accepted, refused.is_recovering, refused.hint_index) == (False, True, 1)
 
 
 def test_recovering_member_becomes_a_voter_once_the_target_index_is_durable(hurt: Member) -> None:
-    hurt.hear("b", append_to(HISTORY[:1], HISTORY[1:3], term=2, last_index=4))
+    hurt.receive("b", append_to(HISTORY[:1], HISTORY[1:3], term=2, last_index=4))
     assert ClearFaultMarker() not in hurt.flush()
-    hurt.hear("b", append_to(HISTORY[:3], term=2, settled=True, last_index=4))
-    hurt.hear("b", append_to(HISTORY[:3], HISTORY[3:], term=2, settled=True, last_index=9))
+    hurt.receive("b", append_to(HISTORY[:3], term=2, settled=True, last_index=4))
+    hurt.receive("b", append_to(HISTORY[:3], HISTORY[3:], term=2, settled=True, last_index=9))
     assert passive(hurt).target_index == 4
     effects = hurt.flush()
     assert ClearFaultMarker() in effects
@@ -90,32 +90,32 @@ def test_recovering_member_becomes_a_voter_once_the_target_index_is_durable(hurt
     assert roles(effects) == [("follower", 2, "b")]
     assert answers(effects) == []
     assert hurt.raft.deadline_ms == hurt.now + 500
-    (answer,) = answers(hurt.hear("b", append_to(HISTORY, term=2, round=9, confirm=True)))
+    (answer,) = answers(hurt.receive("b", append_to(HISTORY, term=2, round=9, confirm=True)))
     assert (answer.match_index, answer.round, answer.is_recovering) == (4, 9, False)
 
 
 def test_unverified_entries_do_not_count_toward_the_catch_up_target() -> None:
     member = Member(HISTORY, term=2, voting=False)
     member.follow("b")
-    assert ClearFaultMarker() not in member.hear("b", append_to(HISTORY[:2], term=2, settled=True, last_index=4))
-    assert ClearFaultMarker() in member.hear("b", append_to(HISTORY, term=2, settled=True, last_index=4))
+    assert ClearFaultMarker() not in member.receive("b", append_to(HISTORY[:2], term=2, settled=True, last_index=4))
+    assert ClearFaultMarker() in member.receive("b", append_to(HISTORY, term=2, settled=True, last_index=4))
 
 
 def test_catch_up_target_is_not_set_until_the_leader_commits_in_its_term(hurt: Member) -> None:
-    hurt.hear("b", append_to(HISTORY[:1], term=2, settled=False, last_index=1))
+    hurt.receive("b", append_to(HISTORY[:1], term=2, settled=False, last_index=1))
     assert passive(hurt).target_index is None
 
 
 def test_leader_of_an_earlier_term_sets_no_catch_up_target(hurt: Member) -> None:
-    hurt.hear("c", append_to(HISTORY[:1], term=1, settled=True, last_index=1))
+    hurt.receive("c", append_to(HISTORY[:1], term=1, settled=True, last_index=1))
     assert passive(hurt).target_index is None
     assert hurt.raft.leader == "b"
 
 
 def test_new_leader_resets_the_catch_up_target_and_verified_index(hurt: Member) -> None:
-    hurt.hear("b", append_to(HISTORY[:1], HISTORY[1:], term=2, round=7, settled=True, last_index=9))
+    hurt.receive("b", append_to(HISTORY[:1], HISTORY[1:], term=2, round=7, settled=True, last_index=9))
     hurt.flush()
-    hurt.hear("c", append_to(HISTORY[:1], term=3, round=1, settled=False))
+    hurt.receive("c", append_to(HISTORY[:1], term=3, round=1, settled=False))
     role = passive(hurt)
     assert role.target_index is None
     assert (role.verified_index, role.reported_match_index, role.heartbeat_round) == (1, 0, 1)
@@ -126,8 +126,8 @@ def test_new_leader_resets_the_catch_up_target_and_verified_index(hurt: Member) 
 def test_catch_up_target_of_a_former_leader_does_not_end_recovery() -> None:
     member = Member(HISTORY[:1], term=2, voting=False)
     member.follow("b")
-    member.hear("b", append_to(HISTORY[:1], HISTORY[1:], term=2, settled=True, last_index=4))
-    member.hear("c", VoteRequest(term=3, last_index=9, last_term=9), after=600)
+    member.receive("b", append_to(HISTORY[:1], HISTORY[1:], term=2, settled=True, last_index=4))
+    member.receive("c", VoteRequest(term=3, last_index=9, last_term=9), after=600)
     assert member.raft.term == 3
     assert ClearFaultMarker() not in member.step(Flushed(4, 1))
 
@@ -136,9 +136,9 @@ def refilled_by_a_leader_gone_by() -> Member:
     """`b` has refilled it and sent more; while the disk notes that, `d` is elected in term 4."""
     member = Member(HISTORY[:1], term=2, voting=False)
     member.follow("b")
-    member.hear("b", append_to(HISTORY[:1], HISTORY[1:], term=2, round=70, settled=True, last_index=4))
+    member.receive("b", append_to(HISTORY[:1], HISTORY[1:], term=2, round=70, settled=True, last_index=4))
     assert ClearFaultMarker() in member.flush()
-    member.hear("d", VoteRequest(term=4, last_index=9, last_term=3), after=600)
+    member.receive("d", VoteRequest(term=4, last_index=9, last_term=3), after=600)
     member.persist()
     assert roles(member.step(FaultMarkerCleared())) == [("follower", 4, None)]
     return member
@@ -147,19 +147,19 @@ def refilled_by_a_leader_gone_by() -> Member:
 def test_follower_state_from_a_former_leader_is_not_reported_to_the_next_leader() -> None:
     member = refilled_by_a_leader_gone_by()
     assert member.raft.role == replace(follower.create_role(member.raft), deadline_ms=member.raft.role.deadline_ms)
-    (answer,) = answers(member.hear("d", append_to(HISTORY[:2], term=4, round=1, confirm=True)))
+    (answer,) = answers(member.receive("d", append_to(HISTORY[:2], term=4, round=1, confirm=True)))
     assert (answer.match_index, answer.round) == (2, 1)
 
 
 def test_member_that_finishes_catching_up_in_a_later_term_votes_again() -> None:
     member = refilled_by_a_leader_gone_by()
-    effects = member.hear("d", VoteRequest(term=5, last_index=9, last_term=3), after=400)
+    effects = member.receive("d", VoteRequest(term=5, last_index=9, last_term=3), after=400)
     assert roles(effects) == [("follower", 5, None)]
     assert messages(member.persist()) == [("d", VoteResponse(term=5, granted=True))]
 
 
 def test_recovering_member_honors_the_leader_lease(hurt: Member) -> None:
-    hurt.hear("b", append_to(HISTORY[:1], term=2, lease_ms=300))
+    hurt.receive("b", append_to(HISTORY[:1], term=2, lease_ms=300))
     assert hurt.raft.vote_lockout_until_ms == START + 300
     assert hurt.raft.deadline_ms == NEVER
 
@@ -174,20 +174,20 @@ def test_rolled_back_member_does_not_vote_in_the_term_it_forgot() -> None:
     assert (member.raft.term, member.raft.vote) == (4, "a")
     assert roles(effects)[-1] == ("passive", 4, None)
     assert messages(member.step(Persisted(4, "a"))) == []
-    effects = member.hear("c", VoteRequest(term=4, last_index=99, last_term=3))
+    effects = member.receive("c", VoteRequest(term=4, last_index=99, last_term=3))
     assert messages(effects) == [("c", VoteResponse(term=4, granted=False))]
 
 
 def test_rolled_back_member_does_not_send_a_vote_awaiting_persistence() -> None:
     member = Member(HISTORY[:2], term=2)
     member.step(after=300)
-    member.hear("c", VoteRequest(term=3, last_index=9, last_term=2))
+    member.receive("c", VoteRequest(term=3, last_index=9, last_term=2))
     assert member.raft.vote == "c"
     assert messages(member.step(RollbackDetected(0), Persisted(3, "c"))) == []
 
 
 def test_recovering_member_restarts_catch_up_when_it_learns_of_a_rollback(hurt: Member) -> None:
-    hurt.hear("b", append_to(HISTORY[:1], HISTORY[1:], term=2, settled=True))
+    hurt.receive("b", append_to(HISTORY[:1], HISTORY[1:], term=2, settled=True))
     assert ClearFaultMarker() in hurt.flush()
     hurt.step(RollbackDetected(2))
     hurt.step(FaultMarkerCleared())  # of what was wanted before
@@ -315,27 +315,27 @@ def test_leader_keeps_its_record_of_votes_and_acknowledgements_after_stepping_do
     (voter,) = latest_peer_acknowledgements(member.raft)
     term, last = member.raft.term, member.raft.log.last_index
     assert latest_peer_acknowledgements(member.raft) == {voter: Acknowledgement(term, 0, True)}
-    member.hear("c", acknowledged(member, last))
+    member.receive("c", acknowledged(member, last))
     assert latest_peer_acknowledgements(member.raft)["c"] == Acknowledgement(term, last, voter == "c")
     before = latest_peer_acknowledgements(member.raft)
-    member.hear("b", VoteResponse(term=term + 1, granted=False))
+    member.receive("b", VoteResponse(term=term + 1, granted=False))
     assert member.raft.role.name == "follower"
     assert latest_peer_acknowledgements(member.raft) == before
 
 
 def test_follower_records_the_term_of_each_leader() -> None:
     member = Member(HISTORY, term=2)
-    member.hear("b", append_to(HISTORY, term=5))
+    member.receive("b", append_to(HISTORY, term=5))
     assert latest_peer_acknowledgements(member.raft) == {"b": Acknowledgement(5, 0, False)}
 
 
 def test_follower_records_the_durable_index_reported_by_its_leader() -> None:
     member = Member(HISTORY, term=2)
     for held, known in [(0, 0), (3, 3), (0, 3), (2, 3), (4, 4)]:  # 0: by a leader of an earlier release; 2: a late one
-        member.hear("b", append_to(HISTORY, term=2, held_index=held))
+        member.receive("b", append_to(HISTORY, term=2, held_index=held))
         assert latest_peer_acknowledgements(member.raft) == {"b": Acknowledgement(2, known, False)}
-    member.hear("c", append_to(HISTORY, term=3, held_index=1))
-    member.hear("b", append_to(HISTORY, term=2, held_index=9))  # which does not know that it leads no more
+    member.receive("c", append_to(HISTORY, term=3, held_index=1))
+    member.receive("b", append_to(HISTORY, term=2, held_index=9))  # which does not know that it leads no more
     assert latest_peer_acknowledgements(member.raft) == {
         "b": Acknowledgement(2, 4, False),
         "c": Acknowledgement(3, 1, False),
@@ -372,7 +372,7 @@ def test_recovering_member_and_remembered_vote_are_not_mistaken_for_a_rollback()
 
 def test_entries_truncated_by_a_new_leader_are_not_mistaken_for_a_rollback() -> None:
     member = Member(blocks_of(1, 2, 2), term=2)
-    member.hear("c", append_to(HISTORY[:1], blocks_of(3, after=HISTORY[:1]), term=3))
+    member.receive("c", append_to(HISTORY[:1], blocks_of(3, after=HISTORY[:1]), term=3))
     member.flush()
     assert not has_lost_acknowledged_state(member.raft, Acknowledgement(2, 3, False))
 

@@ -9,14 +9,22 @@ from copycat.raft.core.effects import InstallSnapshot
 from copycat.raft.core.events import Applied, RepairRequested, SnapshotReceived, SnapshotTaken
 from copycat.raft.protocol.messages import SnapshotId
 from tests.raft.core.member import Member, append_to, appends, blocks_of, committed, elected, propose
-from tests.raft.core.transfers import ABC, leading, piece, respond, sent, stored, taken
+from tests.raft.core.transfers import (
+    ABC,
+    install_chunk,
+    leader_with_applied_log,
+    respond,
+    sent_chunks,
+    snapshot_id_of,
+    stored_chunks,
+)
 
 LOG = blocks_of(1, 2, 2, 2)
 
 
 def follower(commit):
     member = Member(LOG, term=2)
-    member.hear("b", append_to(LOG, term=2, commit=commit))
+    member.receive("b", append_to(LOG, term=2, commit=commit))
     member.step(Applied(2))
     member.raft.role.awaits_repair = True
     return member
@@ -35,7 +43,7 @@ def installs(member, snapshot):
 def test_repair_replaces_the_state_and_keeps_the_whole_log(commit):
     member = follower(commit)
     snapshot = snapshot_at(member, 3)
-    assert stored(member.hear("b", piece(0, snapshot=snapshot))) == [(0, 40)]
+    assert stored_chunks(member.receive("b", install_chunk(0, snapshot=snapshot))) == [(0, 40)]
     assert installs(member, snapshot) == [InstallSnapshot(snapshot, "state", keeps_log=True)]
     raft = member.raft
     assert (raft.log.base_index, raft.applied_index, raft.commit_index, raft.log.last_index) == (
@@ -50,7 +58,7 @@ def test_repair_replaces_the_state_and_keeps_the_whole_log(commit):
 def test_repair_never_takes_the_applied_index_back():
     member = follower(4)
     snapshot = snapshot_at(member, 2)
-    assert stored(member.hear("b", piece(0, snapshot=snapshot))) == []
+    assert stored_chunks(member.receive("b", install_chunk(0, snapshot=snapshot))) == []
     assert installs(member, snapshot) == []
     assert member.raft.awaits_repair
 
@@ -58,23 +66,23 @@ def test_repair_never_takes_the_applied_index_back():
 def test_new_term_ends_the_repair_before_the_former_leaders_snapshot_is_installed():
     member = follower(4)
     snapshot = snapshot_at(member, 3)
-    member.hear("b", piece(0, snapshot=snapshot))
-    member.hear("c", append_to(LOG, term=3, commit=4))
+    member.receive("b", install_chunk(0, snapshot=snapshot))
+    member.receive("c", append_to(LOG, term=3, commit=4))
     assert not member.raft.awaits_repair
     assert installs(member, snapshot) == []
 
 
 def test_follower_that_is_being_repaired_still_gets_entries_and_completes_a_quorum():
-    member = leading()
+    member = leader_with_applied_log()
     member.answer("c")
-    snapshot = taken(member)
+    snapshot = snapshot_id_of(member)
     member.step(SnapshotTaken(snapshot, 0))
-    assert sent(member.step(RepairRequested("c"))) == [("c", 1, 0, 40)]
-    assert sent(member.step(RepairRequested("c"), RepairRequested("removed"))) == []
+    assert sent_chunks(member.step(RepairRequested("c"))) == [("c", 1, 0, 40)]
+    assert sent_chunks(member.step(RepairRequested("c"), RepairRequested("removed"))) == []
     assert [each.last_index for each in appends(propose(member, b"more"), "c")] == [snapshot.index + 1]
     member.flush()
     assert committed(member.answer("c")) == [snapshot.index + 1]
-    assert sent(respond(member, 1, 40, index=snapshot.index)) == [("c", 2, 40, 40)]
+    assert sent_chunks(respond(member, 1, 40, index=snapshot.index)) == [("c", 2, 40, 40)]
 
 
 @pytest.mark.parametrize("has_users_classes", [False, True])
@@ -84,5 +92,5 @@ def test_empty_member_gets_the_snapshot_instead_of_a_complete_log_only_with_user
     member.answer("b")
     member.step(Applied(member.raft.commit_index))
     member.raft.avoids_full_replays = has_users_classes
-    member.step(SnapshotTaken(taken(member), 0))
-    assert bool(sent(member.refuse("c", 0))) == has_users_classes
+    member.step(SnapshotTaken(snapshot_id_of(member), 0))
+    assert bool(sent_chunks(member.refuse("c", 0))) == has_users_classes

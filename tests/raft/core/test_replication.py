@@ -174,7 +174,7 @@ def test_responses_from_non_members_and_earlier_terms_are_ignored() -> None:
         sent_ms=5,
         is_recovering=True,
     )
-    assert member.hear("b", old) == []
+    assert member.receive("b", old) == []
     assert (progress_of(member, "b").match_index, progress_of(member, "b").is_recovering) == (3, False)
     assert member.answer("z", match=4) == []
     assert member.raft.commit_index == 3
@@ -210,7 +210,7 @@ def test_accepted_response_never_lowers_the_match_index() -> None:
     response = AppendResponse(
         term=3, round=1, accepted=True, match_index=0, hint_index=0, sent_ms=0, is_recovering=True
     )
-    member.hear("b", response)
+    member.receive("b", response)
     assert progress_of(member, "b").match_index == 3
 
 

@@ -38,7 +38,16 @@ from copycat.raft.core.raft import Raft
 from copycat.raft.core.snapshot_transfer import BACKOFF_MS_MAX, PROGRESS_TIMEOUT_MS
 from copycat.raft.protocol.messages import Install, InstallResponse, SnapshotId, VoteResponse
 from tests.raft.core.member import HISTORY, Member, answers, append_to, appends, blocks_of, messages, propose
-from tests.raft.core.transfers import ABC, FAR, leading, piece, respond, sent, stored, taken
+from tests.raft.core.transfers import (
+    ABC,
+    FAR,
+    install_chunk,
+    leader_with_applied_log,
+    respond,
+    sent_chunks,
+    snapshot_id_of,
+    stored_chunks,
+)
 
 PIECES = RaftConfig(notice_ms=0, install_bytes_max=40)
 
@@ -57,37 +66,37 @@ def discarded(effects: list[Effect]) -> list[int]:
 
 def transferring() -> tuple[Member, SnapshotId]:
     """A leader that has begun to send its snapshot to `c`."""
-    member = leading()
-    snapshot = taken(member)
+    member = leader_with_applied_log()
+    snapshot = snapshot_id_of(member)
     member.step(SnapshotTaken(snapshot, snapshot.index))
-    assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
+    assert sent_chunks(member.refuse("c", 1)) == [("c", 1, 0, 40)]
     return member, snapshot
 
 
 def test_snapshot_compacts_the_log_up_to_the_applied_index() -> None:
-    member = leading()
+    member = leader_with_applied_log()
     last = member.raft.log.last_index
     propose(member, b"not applied")
-    effects = member.step(SnapshotTaken(taken(member), last + 1))
+    effects = member.step(SnapshotTaken(snapshot_id_of(member), last + 1))
     assert discarded(effects) == [last]
     assert member.raft.log.base_index == last
-    assert discarded(member.step(SnapshotTaken(taken(member), last))) == []
+    assert discarded(member.step(SnapshotTaken(snapshot_id_of(member), last))) == []
 
 
 def test_compaction_can_retain_entries_before_the_snapshot_index() -> None:
-    member = leading()
-    snapshot = taken(member)
+    member = leader_with_applied_log()
+    snapshot = snapshot_id_of(member)
     assert discarded(member.step(SnapshotTaken(snapshot, snapshot.index - 2))) == [snapshot.index - 2]
 
 
 @pytest.mark.paper("5.3")
 def test_follower_behind_the_log_start_receives_the_snapshot_in_chunks() -> None:
     member, snapshot = transferring()
-    assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
-    assert sent(respond(member, 2, 80)) == [("c", 3, 80, 20)]
+    assert sent_chunks(respond(member, 1, 40)) == [("c", 2, 40, 40)]
+    assert sent_chunks(respond(member, 2, 80)) == [("c", 3, 80, 20)]
     propose(member, b"behind it")
     effects = respond(member, 3, 100)
-    assert sent(effects) == []
+    assert sent_chunks(effects) == []
     (append,) = appends(effects, "c")
     assert (append.previous_index, append.last_index) == (snapshot.index, snapshot.index + 1)
 
@@ -95,13 +104,16 @@ def test_follower_behind_the_log_start_receives_the_snapshot_in_chunks() -> None
 def test_stale_or_mismatched_install_responses_are_ignored() -> None:
     member, snapshot = transferring()
     respond(member, 1, 40)
-    assert sent(respond(member, 1, 40)) == []
-    assert sent(respond(member, 2, 80, index=snapshot.index - 1)) == []
-    assert sent(respond(member, 2, 80, term=member.raft.term - 1)) == []
+    assert sent_chunks(respond(member, 1, 40)) == []
+    assert sent_chunks(respond(member, 2, 80, index=snapshot.index - 1)) == []
+    assert sent_chunks(respond(member, 2, 80, term=member.raft.term - 1)) == []
     assert (
-        sent(member.hear("b", InstallResponse(term=member.raft.term, index=snapshot.index, serial=2, offset=80))) == []
+        sent_chunks(
+            member.receive("b", InstallResponse(term=member.raft.term, index=snapshot.index, serial=2, offset=80))
+        )
+        == []
     )
-    assert sent(respond(member, 2, 80)) == [("c", 3, 80, 20)]
+    assert sent_chunks(respond(member, 2, 80)) == [("c", 3, 80, 20)]
 
 
 def test_offset_beyond_the_snapshot_size_raises_invariant_error() -> None:
@@ -113,15 +125,15 @@ def test_offset_beyond_the_snapshot_size_raises_invariant_error() -> None:
 def test_leader_asks_for_the_offset_and_resends_after_a_missed_chunk_response() -> None:
     member, _ = transferring()
     effects = member.step(after=PIECES.heartbeat_ms)
-    assert sent(effects) == [("c", 2, 0, 0)]
+    assert sent_chunks(effects) == [("c", 2, 0, 0)]
     assert [append.last_index < append.first_index for append in appends(effects, "c")] == [True]
-    assert sent(respond(member, 2, 0)) == [("c", 3, 0, 40)]
+    assert sent_chunks(respond(member, 2, 0)) == [("c", 3, 0, 40)]
 
 
 def test_snapshot_transfer_suppresses_entries_and_duplicate_transfers() -> None:
     member, _ = transferring()
     propose(member, b"more")
-    assert sent(member.refuse("c", 1)) == []
+    assert sent_chunks(member.refuse("c", 1)) == []
     assert [append.last_index < append.first_index for append in appends(member.step(after=100), "c")] == [True]
 
 
@@ -130,13 +142,13 @@ def test_transfer_is_cancelled_when_the_follower_already_has_the_entries() -> No
     propose(member, b"more")
     effects = member.answer("c", match=snapshot.index)
     assert [append.first_index for append in appends(effects, "c")] == [snapshot.index + 1]
-    assert sent(respond(member, 1, 40)) == []
+    assert sent_chunks(respond(member, 1, 40)) == []
 
 
 def test_stale_append_response_does_not_end_a_snapshot_transfer() -> None:
     member, _ = transferring()
     member.answer("c", match=1)
-    assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
+    assert sent_chunks(respond(member, 1, 40)) == [("c", 2, 40, 40)]
 
 
 def test_entries_after_an_in_flight_snapshot_are_not_compacted() -> None:
@@ -145,12 +157,12 @@ def test_entries_after_an_in_flight_snapshot_are_not_compacted() -> None:
     member.flush()
     member.answer("b")
     member.step(Applied(member.raft.commit_index))
-    later = taken(member)
+    later = snapshot_id_of(member)
     assert discarded(member.step(SnapshotTaken(later, later.index))) == []
     member.step(Unreachable("c", is_connection_refused=False))
     assert discarded(member.step(SnapshotTaken(later, later.index))) == [later.index]
     member.step(Reachable("c"))
-    assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
+    assert sent_chunks(member.refuse("c", 1)) == [("c", 1, 0, 40)]
     assert snapshot.index < later.index
 
 
@@ -162,16 +174,16 @@ def test_snapshot_transfer_resumes_at_its_offset_after_a_reconnect() -> None:
     member.flush()
     member.answer("b")
     member.step(Applied(member.raft.commit_index))
-    later = taken(member)
+    later = snapshot_id_of(member)
     assert discarded(member.step(SnapshotTaken(later, later.index))) == []
     member.step(Reachable("c"))
-    assert sent(member.step(after=100)) == [("c", 3, 40, 0)]
-    assert sent(respond(member, 3, 40, index=snapshot.index)) == [("c", 4, 40, 40)]
+    assert sent_chunks(member.step(after=100)) == [("c", 3, 40, 0)]
+    assert sent_chunks(respond(member, 3, 40, index=snapshot.index)) == [("c", 4, 40, 40)]
 
 
 def test_probe_of_a_compacted_index_moves_to_the_log_start() -> None:
-    member = leading()
-    snapshot = taken(member)
+    member = leader_with_applied_log()
+    snapshot = snapshot_id_of(member)
     member.step(Reachable("c"))
     member.step(SnapshotTaken(snapshot, snapshot.index))
     assert [append.previous_index for append in appends(member.step(after=100), "c")] == [snapshot.index]
@@ -183,15 +195,15 @@ def test_transfer_of_an_unreadable_snapshot_stops_until_the_next_rejection() -> 
     member, snapshot = transferring()
     other = SnapshotId(index=1, term=1, chain=1, time=0, size=1)
     member.step(SnapshotUnreadable(other))
-    assert sent(respond(member, 1, 40)) == [("c", 2, 40, 40)]
-    assert sent(member.step(SnapshotUnreadable(snapshot))) == []
-    assert sent(respond(member, 2, 80)) == []
-    assert sent(member.refuse("c", 1)) == [("c", 1, 0, 40)]
+    assert sent_chunks(respond(member, 1, 40)) == [("c", 2, 40, 40)]
+    assert sent_chunks(member.step(SnapshotUnreadable(snapshot))) == []
+    assert sent_chunks(respond(member, 2, 80)) == []
+    assert sent_chunks(member.refuse("c", 1)) == [("c", 1, 0, 40)]
 
 
 def test_slow_local_snapshot_does_not_replace_a_newer_snapshot() -> None:
-    member = leading()
-    newer = taken(member)
+    member = leader_with_applied_log()
+    newer = snapshot_id_of(member)
     member.step(SnapshotReceived(newer, ABC))
     older = SnapshotId(index=newer.index - 1, term=newer.term, chain=1, time=0, size=50)
     assert discarded(member.step(SnapshotTaken(older, 1))) == [1]
@@ -205,16 +217,16 @@ def test_slow_local_snapshot_does_not_replace_a_newer_snapshot() -> None:
 
 def test_delayed_install_response_still_advances_the_transfer() -> None:
     member, _ = transferring()
-    assert [sent(member.step(after=100)) for _ in range(3)] == [[("c", serial, 0, 0)] for serial in (2, 3, 4)]
-    assert sent(respond(member, 1, 40)) == [("c", 5, 40, 40), ("c", 6, 80, 20)]
-    assert [sent(respond(member, serial, 40)) for serial in (2, 3, 4)] == [[], [], []]  # sent before that piece
-    assert sent(respond(member, 5, 80)) == []
+    assert [sent_chunks(member.step(after=100)) for _ in range(3)] == [[("c", serial, 0, 0)] for serial in (2, 3, 4)]
+    assert sent_chunks(respond(member, 1, 40)) == [("c", 5, 40, 40), ("c", 6, 80, 20)]
+    assert [sent_chunks(respond(member, serial, 40)) for serial in (2, 3, 4)] == [[], [], []]  # sent before that piece
+    assert sent_chunks(respond(member, 5, 80)) == []
 
 
 def far_away(snapshot_size: int = 1_000) -> Member:
     """A leader whose `c` is 100 ms away, so that several pieces of its snapshot are on the way there."""
-    member = leading()
-    snapshot = taken(member, snapshot_size)
+    member = leader_with_applied_log()
+    snapshot = snapshot_id_of(member, snapshot_size)
     member.step(SnapshotTaken(snapshot, snapshot.index))
     member.refuse("c", 1)
     wait(member)
@@ -230,23 +242,23 @@ def wait(member: Member) -> None:
 
 def test_chunks_are_pipelined_and_a_lost_chunk_is_resent_once() -> None:
     member = far_away()
-    pieces = sent(respond(member, 1, 40))
+    pieces = sent_chunks(respond(member, 1, 40))
     assert [offset for _, _, offset, _ in pieces] == list(range(40, 480, 40))
     first = pieces[0][1]
     wait(member)
-    assert [offset for _, _, offset, _ in sent(respond(member, first, 80))] == [480]
+    assert [offset for _, _, offset, _ in sent_chunks(respond(member, first, 80))] == [480]
     # The second was lost. The member says so for it, and for each that follows.
-    again = sent(respond(member, first + 2, 80))
+    again = sent_chunks(respond(member, first + 2, 80))
     assert [offset for _, _, offset, _ in again] == [80]
-    assert [sent(respond(member, first + number, 80)) for number in range(3, 10)] == [[]] * 7
-    assert [offset for _, _, offset, _ in sent(respond(member, again[0][1], 120))] == [120]
+    assert [sent_chunks(respond(member, first + number, 80)) for number in range(3, 10)] == [[]] * 7
+    assert [offset for _, _, offset, _ in sent_chunks(respond(member, again[0][1], 120))] == [120]
 
 
 def test_one_install_response_acknowledges_several_chunks() -> None:
     member = far_away()
-    pieces = sent(respond(member, 1, 40))
+    pieces = sent_chunks(respond(member, 1, 40))
     wait(member)
-    assert [offset for _, _, offset, _ in sent(respond(member, pieces[4][1], 240))] == list(range(480, 680, 40))
+    assert [offset for _, _, offset, _ in sent_chunks(respond(member, pieces[4][1], 240))] == list(range(480, 680, 40))
 
 
 def test_stuck_transfer_retries_with_backoff_and_does_not_block_compaction() -> None:
@@ -256,10 +268,12 @@ def test_stuck_transfer_retries_with_backoff_and_does_not_block_compaction() -> 
     assert transfer is not None
     for _ in range(300):
         effects = member.step(after=100)
-        tries += [(member.now, length) for _, _, _, length in sent(effects) if length]
+        tries += [(member.now, length) for _, _, _, length in sent_chunks(effects) if length]
         member.answer("b")
         while transfer.inflight_chunks:
-            tries += [(member.now, length) for _, _, _, length in sent(respond(member, transfer.serial, 0)) if length]
+            tries += [
+                (member.now, length) for _, _, _, length in sent_chunks(respond(member, transfer.serial, 0)) if length
+            ]
     pauses = [later - earlier for (earlier, _), (later, _) in pairwise(tries)]
     assert pauses == sorted(pauses)
     assert pauses[-1] == BACKOFF_MS_MAX
@@ -267,14 +281,14 @@ def test_stuck_transfer_retries_with_backoff_and_does_not_block_compaction() -> 
     member.flush()
     member.answer("b")
     member.step(Applied(member.raft.commit_index))
-    later = taken(member)
+    later = snapshot_id_of(member)
     assert discarded(member.step(SnapshotTaken(later, later.index))) == [later.index]
     for _ in range(BACKOFF_MS_MAX // 100 + 1):
         member.step(after=100)
         member.answer("b")
     assert transfer.snapshot == later
     effects = respond(member, transfer.serial, 40, index=later.index)
-    assert [offset for _, _, offset, _ in sent(effects)] == [40, 80]
+    assert [offset for _, _, offset, _ in sent_chunks(effects)] == [40, 80]
 
 
 def test_silent_transfer_stops_blocking_compaction_after_a_timeout() -> None:
@@ -332,13 +346,13 @@ def test_snapshot_transfer_completes_whether_followers_buffer_or_drop_chunks(
 
 
 def test_leader_answers_an_install_from_an_earlier_term_with_its_own_term() -> None:
-    member = leading()
-    effects = member.hear("c", piece(0, term=member.raft.term - 1))
+    member = leader_with_applied_log()
+    effects = member.receive("c", install_chunk(0, term=member.raft.term - 1))
     assert [message.term for _, message in messages(effects) if isinstance(message, InstallResponse)] == [
         member.raft.term
     ]
     with pytest.raises(InvariantError, match="two leaders"):
-        member.hear("c", piece(0, term=member.raft.term))
+        member.receive("c", install_chunk(0, term=member.raft.term))
 
 
 # -- what a member does ------------------------------------------------------------------------------------------------
@@ -352,46 +366,46 @@ def following(*, voting: bool = True) -> Member:
 
 def test_follower_acknowledges_each_chunk_after_storing_it() -> None:
     member = following()
-    effects = member.hear("b", piece(0))
-    assert (stored(effects), told(effects)) == ([(0, 40)], [])
+    effects = member.receive("b", install_chunk(0))
+    assert (stored_chunks(effects), told(effects)) == ([(0, 40)], [])
     assert told(member.step(ChunkStored(FAR, 40))) == [(20, 1, 40)]
-    assert stored(member.hear("b", piece(40, serial=2))) == [(40, 40)]
+    assert stored_chunks(member.receive("b", install_chunk(40, serial=2))) == [(40, 40)]
     assert told(member.step(ChunkStored(FAR, 80))) == [(20, 2, 80)]
 
 
 def test_out_of_order_chunk_is_answered_with_the_expected_offset() -> None:
     member = following()
-    assert told(member.hear("b", piece(40))) == [(20, 1, 0)]
-    assert told(member.hear("b", piece(0, size=0, serial=2))) == [(20, 2, 0)]
-    member.hear("b", piece(0, serial=3))
+    assert told(member.receive("b", install_chunk(40))) == [(20, 1, 0)]
+    assert told(member.receive("b", install_chunk(0, size=0, serial=2))) == [(20, 2, 0)]
+    member.receive("b", install_chunk(0, serial=3))
     member.step(ChunkStored(FAR, 40))
-    for request in (piece(0, serial=4), piece(80, serial=5), piece(40, size=0, serial=6)):
-        effects = member.hear("b", request)
-        assert (told(effects), stored(effects)) == ([(20, request.serial, 40)], [])
+    for request in (install_chunk(0, serial=4), install_chunk(80, serial=5), install_chunk(40, size=0, serial=6)):
+        effects = member.receive("b", request)
+        assert (told(effects), stored_chunks(effects)) == ([(20, request.serial, 40)], [])
 
 
 def test_follower_answers_only_the_latest_offset_request_after_a_disk_write() -> None:
     member = following()
-    member.hear("b", piece(0))
-    effects = member.hear("b", piece(0, size=0, serial=2))
-    assert (told(effects), stored(effects)) == ([], [])
+    member.receive("b", install_chunk(0))
+    effects = member.receive("b", install_chunk(0, size=0, serial=2))
+    assert (told(effects), stored_chunks(effects)) == ([], [])
     assert told(member.step(ChunkStored(FAR, 40))) == [(20, 2, 40)]
 
 
 def test_chunks_received_during_a_disk_write_are_stored_afterwards_in_order() -> None:
     member = following()
-    member.hear("b", piece(0))
+    member.receive("b", install_chunk(0))
     for offset, size, serial in ((40, 40, 2), (80, 0, 3), (80, 20, 4), (80, 0, 5)):
-        assert stored(member.hear("b", piece(offset, size=size, serial=serial))) == []
+        assert stored_chunks(member.receive("b", install_chunk(offset, size=size, serial=serial))) == []
     effects = member.step(ChunkStored(FAR, 40))
-    assert (told(effects), stored(effects)) == ([(20, 1, 40)], [(40, 40)])
+    assert (told(effects), stored_chunks(effects)) == ([(20, 1, 40)], [(40, 40)])
     effects = member.step(ChunkStored(FAR, 80))
-    assert (told(effects), stored(effects)) == ([(20, 3, 80)], [(80, 20)])
+    assert (told(effects), stored_chunks(effects)) == ([(20, 3, 80)], [(80, 20)])
     assert told(member.step(SnapshotReceived(FAR, ABC, "state"))) == [(20, 5, 100)]
 
 
 def receive(member: Member, snapshot: SnapshotId = FAR) -> list[Effect]:
-    member.hear("b", piece(0, snapshot=snapshot, size=snapshot.size))
+    member.receive("b", install_chunk(0, snapshot=snapshot, size=snapshot.size))
     return member.step(SnapshotReceived(snapshot, ABC, "state"))
 
 
@@ -412,7 +426,7 @@ def test_complete_snapshot_replaces_log_and_state_atomically() -> None:
     follows.previous_index, follows.previous_term, follows.previous_chain = 20, 2, 200
     follows.blocks[0].first_index = 21
     follows.blocks[0].time = FAR.time
-    assert [effect.index for effect in member.hear("b", follows) if isinstance(effect, Committed)] == [21]
+    assert [effect.index for effect in member.receive("b", follows) if isinstance(effect, Committed)] == [21]
 
 
 @pytest.mark.paper("5.3")
@@ -430,22 +444,22 @@ def test_follower_skips_a_snapshot_that_it_has_already_committed() -> None:
     member = following()
     receive(member)
     older = SnapshotId(index=20, term=2, chain=200, time=2_000, size=90)
-    effects = member.hear("b", piece(0, serial=7, snapshot=older))
-    assert (stored(effects), told(effects)) == ([], [(20, 7, 90)])
+    effects = member.receive("b", install_chunk(0, serial=7, snapshot=older))
+    assert (stored_chunks(effects), told(effects)) == ([], [(20, 7, 90)])
 
 
 def test_corrupt_snapshot_restarts_from_zero_on_the_leaders_next_request() -> None:
     member = following()
-    member.hear("b", piece(0))
+    member.receive("b", install_chunk(0))
     assert told(member.step(SnapshotReceiveFailed(FAR))) == []
-    assert told(member.hear("b", piece(0, size=0, serial=2))) == [(20, 2, 0)]
-    assert stored(member.hear("b", piece(0, serial=3))) == [(0, 40)]
+    assert told(member.receive("b", install_chunk(0, size=0, serial=2))) == [(20, 2, 0)]
+    assert stored_chunks(member.receive("b", install_chunk(0, serial=3))) == [(0, 40)]
 
 
 def test_storage_events_for_another_snapshot_are_ignored() -> None:
     member = following()
     other = SnapshotId(index=30, term=2, chain=1, time=0, size=1)
-    member.hear("b", piece(0))
+    member.receive("b", install_chunk(0))
     assert told(member.step(ChunkStored(other, 1), SnapshotReceiveFailed(other))) == []
     assert told(member.step(ChunkStored(FAR, 40))) == [(20, 1, 40)]
     assert told(member.step(ChunkStored(FAR, 40))) == []
@@ -455,50 +469,50 @@ def test_storage_events_for_another_snapshot_are_ignored() -> None:
 def test_complete_snapshot_is_installed_even_after_a_leader_change(then: str) -> None:
     """The next leader's snapshot may be older, and a member refuses a snapshot that is older than its own."""
     member = following()
-    member.hear("b", piece(0, size=100))
+    member.receive("b", install_chunk(0, size=100))
     older = SnapshotId(index=19, term=2, chain=190, time=1_900, size=80)
     if then == "an election":
         member.campaign()
     else:
-        member.hear("c", VoteResponse(term=3, granted=False))
+        member.receive("c", VoteResponse(term=3, granted=False))
     if then.startswith("another"):
-        member.hear("c", append_to(HISTORY, (), term=3))
+        member.receive("c", append_to(HISTORY, (), term=3))
         member.persist()
     if then == "another that sends":
-        assert stored(member.hear("c", piece(0, term=3, snapshot=older))) == [(0, 40)]
+        assert stored_chunks(member.receive("c", install_chunk(0, term=3, snapshot=older))) == [(0, 40)]
     effects = member.step(SnapshotReceived(FAR, ABC, "state"))
     assert [effect.snapshot for effect in effects if isinstance(effect, InstallSnapshot)] == [FAR]
     assert member.raft.commit_index == FAR.index
     member.persist()
-    member.hear("c", append_to(HISTORY, (), term=member.raft.term + 1))
+    member.receive("c", append_to(HISTORY, (), term=member.raft.term + 1))
     member.persist()
-    assert told(member.hear("c", piece(0, term=member.raft.term, serial=9, snapshot=older))) == [(19, 9, 80)]
+    assert told(member.receive("c", install_chunk(0, term=member.raft.term, serial=9, snapshot=older))) == [(19, 9, 80)]
 
 
 def test_transfer_restarts_from_zero_under_a_new_leader() -> None:
     member = following()
-    member.hear("b", piece(0))
+    member.receive("b", install_chunk(0))
     member.step(ChunkStored(FAR, 40))
-    effects = member.hear("c", piece(40, term=3))
-    assert (stored(effects), told(effects)) == ([], [])  # not before the term is durable
+    effects = member.receive("c", install_chunk(40, term=3))
+    assert (stored_chunks(effects), told(effects)) == ([], [])  # not before the term is durable
     member.persist()
-    assert told(member.hear("c", piece(40, term=3))) == [(20, 1, 0)]
-    assert stored(member.hear("c", piece(0, term=3, serial=2))) == [(0, 40)]
+    assert told(member.receive("c", install_chunk(40, term=3))) == [(20, 1, 0)]
+    assert stored_chunks(member.receive("c", install_chunk(0, term=3, serial=2))) == [(0, 40)]
 
 
 def test_follower_does_not_store_chunks_from_an_earlier_term() -> None:
     member = following()
-    effects = member.hear("c", piece(0, term=1))
-    assert (stored(effects), told(effects)) == ([], [(20, 1, 0)])
+    effects = member.receive("c", install_chunk(0, term=1))
+    assert (stored_chunks(effects), told(effects)) == ([], [(20, 1, 0)])
 
 
 def test_candidate_becomes_follower_on_a_snapshot_chunk_of_its_term() -> None:
     member = Member(HISTORY, term=2, config=PIECES)
     member.campaign()
-    assert told(member.hear("b", piece(0, term=2))) == []
+    assert told(member.receive("b", install_chunk(0, term=2))) == []
     member.persist()
-    assert told(member.hear("b", piece(0, term=2))) == [(20, 1, 0)]
-    member.hear("b", piece(0, term=3))
+    assert told(member.receive("b", install_chunk(0, term=2))) == [(20, 1, 0)]
+    member.receive("b", install_chunk(0, term=3))
     assert (member.raft.role.name, member.raft.leader) == ("follower", "b")
 
 
@@ -508,12 +522,12 @@ def test_recovering_member_can_catch_up_from_a_snapshot() -> None:
     assert member.raft.log.base_index == 20
     assert isinstance(member.raft.role, Follower)
     assert member.raft.role.name == "passive"
-    effects = member.hear("c", piece(0, term=3))
+    effects = member.receive("c", install_chunk(0, term=3))
     assert [type(effect) for effect in effects] == [Persist, RoleChanged, RoleChanged]
 
 
 def test_leader_does_not_install_a_received_snapshot() -> None:
-    member = leading()
+    member = leader_with_applied_log()
     effects = member.step(
         ChunkStored(FAR, 40), SnapshotReceiveFailed(FAR), SnapshotUnreadable(FAR), SnapshotReceived(FAR, ABC)
     )
@@ -567,7 +581,7 @@ def test_chunk_size_must_be_positive() -> None:
 
 def test_install_responses_wait_until_the_term_is_persisted() -> None:
     member = following()
-    member.hear("c", piece(0, term=3))
+    member.receive("c", install_chunk(0, term=3))
     member.step(ChunkStored(FAR, 40))
     member.step(Persisted(3, ""))
-    assert told(member.hear("c", piece(0, size=0, term=3, serial=4))) == [(20, 4, 40)]
+    assert told(member.receive("c", install_chunk(0, size=0, term=3, serial=4))) == [(20, 4, 40)]

@@ -52,7 +52,7 @@ def test_starting_member_refuses_a_candidate_behind_an_announced_log(
     request_of: Callable[..., PreVoteRequest | VoteRequest], last_index: int, is_enough: bool
 ) -> None:
     member = outdone()
-    effects = member.hear("c", request_of(last_index=last_index))
+    effects = member.receive("c", request_of(last_index=last_index))
     assert granted(effects + member.persist()) is is_enough
 
 
@@ -73,10 +73,10 @@ def test_starting_member_defers_to_a_longer_log_only_while_that_peer_is_electabl
     elif end == "it can no longer be elected":
         member.step(PeerLogEndReported("b", 0, 0))
     elif end == "a leader came":
-        member.hear("c", append_to(blocks_of(1, 2), term=2))
+        member.receive("c", append_to(blocks_of(1, 2), term=2))
     else:
         member.step(after=DEFER_TO_NEWER_LOG_ELECTION_TIMEOUTS * member.raft.config.election_timeout_ms)
-    assert granted(member.hear("c", poll()))
+    assert granted(member.receive("c", poll()))
 
 
 # -- being asked -----------------------------------------------------------------------------------------------------
@@ -85,7 +85,7 @@ def test_starting_member_defers_to_a_longer_log_only_while_that_peer_is_electabl
 def test_pre_vote_is_answered_without_changing_term_vote_or_deadline() -> None:
     member = idle()
     before = (member.raft.term, member.raft.vote, member.raft.deadline_ms)
-    effects = member.hear("b", poll(term=7))
+    effects = member.receive("b", poll(term=7))
     assert effects == [Send("b", PreVoteResponse(term=2, proposed_term=7, granted=True))]
     assert (member.raft.term, member.raft.vote, member.raft.deadline_ms) == before
 
@@ -96,24 +96,24 @@ def test_simultaneous_pre_votes_are_resolved_by_member_id(rival: str, role: str)
     member.step(after=member.raft.deadline_ms - member.now)
     assert member.raft.role.name == "candidate"
     assert PreVoteResponse(term=2, proposed_term=3, granted=True) in [
-        message for _, message in messages(member.hear(rival, poll()))
+        message for _, message in messages(member.receive(rival, poll()))
     ]
     assert member.raft.role.name == role
 
 
 def test_pre_vote_is_granted_only_for_a_later_term() -> None:
-    assert granted(idle().hear("b", poll(term=3)))
-    assert not granted(idle().hear("b", poll(term=2)))
-    assert not granted(idle().hear("b", poll(term=1)))
+    assert granted(idle().receive("b", poll(term=3)))
+    assert not granted(idle().receive("b", poll(term=2)))
+    assert not granted(idle().receive("b", poll(term=1)))
 
 
 @pytest.mark.parametrize(
     ("last_index", "last_term", "fresh"), [(2, 2, True), (3, 2, True), (1, 2, False), (1, 3, True), (9, 1, False)]
 )
 def test_pre_vote_and_vote_are_refused_to_an_outdated_log(last_index: int, last_term: int, fresh: bool) -> None:
-    assert granted(idle().hear("b", poll(last_index=last_index, last_term=last_term))) is fresh
+    assert granted(idle().receive("b", poll(last_index=last_index, last_term=last_term))) is fresh
     member = idle()
-    effects = member.hear("b", ask(last_index=last_index, last_term=last_term))
+    effects = member.receive("b", ask(last_index=last_index, last_term=last_term))
     assert (effects == [Persist(2, "b")]) is fresh
     assert fresh or not granted(effects)
 
@@ -121,19 +121,19 @@ def test_pre_vote_and_vote_are_refused_to_an_outdated_log(last_index: int, last_
 def test_vote_is_sent_once_persisted_and_repeated_on_request() -> None:
     member = idle()
     member.random = 0.2
-    effects = member.hear("b", ask(), after=40)
+    effects = member.receive("b", ask(), after=40)
     assert effects == [Persist(2, "b")]
     assert (member.raft.vote, member.raft.deadline_ms) == ("b", member.now + 600)
-    assert messages(member.hear("b", ask())) == []
+    assert messages(member.receive("b", ask())) == []
     assert messages(member.persist()) == [("b", VoteResponse(term=2, granted=True))]
-    assert member.hear("b", ask()) == [Send("b", VoteResponse(term=2, granted=True))]
+    assert member.receive("b", ask()) == [Send("b", VoteResponse(term=2, granted=True))]
 
 
 def test_member_votes_only_once_per_term() -> None:
     member = idle()
-    member.hear("b", ask())
+    member.receive("b", ask())
     member.persist()
-    assert member.hear("c", ask()) == [Send("c", VoteResponse(term=2, granted=False))]
+    assert member.receive("c", ask()) == [Send("c", VoteResponse(term=2, granted=False))]
     assert member.raft.vote == "b"
 
 
@@ -141,7 +141,7 @@ def test_pre_candidate_grants_its_vote_to_a_candidate() -> None:
     member = idle()
     member.step(after=member.raft.deadline_ms - member.now)
     assert member.raft.role.name == "candidate"
-    effects = member.hear("b", ask())
+    effects = member.receive("b", ask())
     assert roles(effects) == [("follower", 2, None)]
     assert granted(member.persist())
 
@@ -150,11 +150,11 @@ def test_election_timeout_doubles_after_each_failed_election() -> None:
     member = idle()
     waits = []
     for term in range(3, 9):
-        member.hear("b", ask(term=term))
+        member.receive("b", ask(term=term))
         member.persist()
         waits.append(member.raft.deadline_ms - member.now)
         poll = PreVoteRequest(term=term + 1, last_index=9, last_term=9)
-        (asked_by_another, asked_again) = (member.hear(name, poll) for name in ("c", "b"))
+        (asked_by_another, asked_again) = (member.receive(name, poll) for name in ("c", "b"))
         assert granted(asked_by_another) is (term == 3)
         assert granted(asked_again)
     assert waits == [500, 1000, 2000, 4000, 4000, 4000]
@@ -162,23 +162,23 @@ def test_election_timeout_doubles_after_each_failed_election() -> None:
 
 def test_member_that_missed_elections_grants_a_pre_vote_once_the_leader_is_dead() -> None:
     member = idle()
-    member.hear("b", append_to(blocks_of(1, 2), term=9))
-    assert not granted(member.hear("c", poll(term=10)))
+    member.receive("b", append_to(blocks_of(1, 2), term=9))
+    assert not granted(member.receive("c", poll(term=10)))
     member.random = 0.5
     member.step(Unreachable("b", is_connection_refused=True))
-    assert granted(member.hear("c", poll(term=10)))
+    assert granted(member.receive("c", poll(term=10)))
 
 
 def test_vote_is_still_binding_after_a_restart() -> None:
     member = Member(blocks_of(1, 2), term=2, vote="b")
     member.step(after=250)
-    assert not granted(member.hear("c", ask()))
-    assert granted(member.hear("b", ask()))
+    assert not granted(member.receive("c", ask()))
+    assert granted(member.receive("b", ask()))
 
 
 def test_vote_in_a_later_term_is_sent_after_term_and_vote_are_persisted() -> None:
     member = idle()
-    effects = member.hear("b", ask(term=5))
+    effects = member.receive("b", ask(term=5))
     assert [effect for effect in effects if isinstance(effect, Persist)] == [Persist(5, "b")]
     assert roles(effects) == [("follower", 5, None)]
     assert messages(member.step(Persisted(5, ""))) == []
@@ -187,20 +187,20 @@ def test_vote_in_a_later_term_is_sent_after_term_and_vote_are_persisted() -> Non
 
 def test_later_term_is_adopted_even_if_the_vote_is_refused() -> None:
     member = idle()
-    effects = member.hear("b", ask(term=5, last_index=1, last_term=1))
+    effects = member.receive("b", ask(term=5, last_index=1, last_term=1))
     assert messages(effects) == [("b", VoteResponse(term=5, granted=False))]
     assert (member.raft.term, member.raft.vote) == (5, "")
 
 
 def test_vote_request_from_an_earlier_term_is_refused_with_the_current_term() -> None:
-    effects = idle().hear("b", ask(term=1))
+    effects = idle().receive("b", ask(term=1))
     assert messages(effects) == [("b", VoteResponse(term=2, granted=False))]
 
 
 def test_vote_persisted_for_an_earlier_term_is_not_sent() -> None:
     member = idle()
-    member.hear("b", ask())
-    member.hear("c", append_to((), term=6))
+    member.receive("b", ask())
+    member.receive("c", append_to((), term=6))
     assert messages(member.step(Persisted(2, "b"))) == []
     assert (member.raft.persisted_term, member.raft.persisted_vote) == (2, "b")
 
@@ -218,33 +218,33 @@ def following(*, lease_ms: int = 250) -> Member:
 def test_follower_ignores_votes_and_higher_terms_during_the_leader_lease() -> None:
     member = following()
     member.step(Unreachable("b", is_connection_refused=True), after=249)
-    assert not granted(member.hear("c", poll()))
-    assert not granted(member.hear("c", ask(term=9)))
+    assert not granted(member.receive("c", poll()))
+    assert not granted(member.receive("c", ask(term=9)))
     assert member.raft.term == 2
 
 
 def test_follower_grants_an_early_pre_vote_only_if_the_leader_is_known_dead() -> None:
     member = following()
     member.step(after=250)
-    assert not granted(member.hear("c", poll()))
-    assert not granted(member.hear("c", ask(term=9)))
+    assert not granted(member.receive("c", poll()))
+    assert not granted(member.receive("c", ask(term=9)))
     assert member.raft.term == 2
     member.random = 0.9
     member.step(Unreachable("b", is_connection_refused=True))
-    assert granted(member.hear("c", poll()))
+    assert granted(member.receive("c", poll()))
 
 
 def test_follower_grants_a_pre_vote_after_the_election_timeout() -> None:
     member = following()
     member.random = 0.9
-    member.hear("b", append_to((), term=2), after=1)
-    assert not granted(member.hear("c", poll(), after=499))
-    assert granted(member.hear("c", poll(), after=1))
+    member.receive("b", append_to((), term=2), after=1)
+    assert not granted(member.receive("c", poll(), after=499))
+    assert granted(member.receive("c", poll(), after=1))
 
 
 def test_follower_grants_a_pre_vote_to_its_current_leader() -> None:
     member = following()
-    assert granted(member.hear("b", poll(), after=250))
+    assert granted(member.receive("b", poll(), after=250))
 
 
 def test_leader_grants_a_pre_vote_after_a_lease_without_quorum_contact() -> None:
@@ -252,8 +252,8 @@ def test_leader_grants_a_pre_vote_after_a_lease_without_quorum_contact() -> None
     member.lead()
     member.answer("b")
     stronger = poll(term=9, last_index=9, last_term=9)
-    assert not granted(member.hear("c", stronger, after=249))
-    assert granted(member.hear("c", stronger, after=1))
+    assert not granted(member.receive("c", stronger, after=249))
+    assert granted(member.receive("c", stronger, after=1))
     assert member.raft.is_leader
 
 
@@ -274,13 +274,13 @@ def polling(size: int = 5) -> Member:
 def test_pre_vote_winner_requests_votes_after_persisting_its_own_vote() -> None:
     member = polling(size=3)
     member.random = 0.4
-    effects = member.hear("c", PreVoteResponse(term=2, proposed_term=3, granted=True), after=5)
+    effects = member.receive("c", PreVoteResponse(term=2, proposed_term=3, granted=True), after=5)
     assert [effect for effect in effects if isinstance(effect, Persist)] == [Persist(3, "a")]
     assert (messages(effects), roles(effects)) == ([], [("candidate", 3, None)])
     assert member.raft.deadline_ms == member.now + 700
     request = VoteRequest(term=3, last_index=2, last_term=2)
     assert messages(member.persist()) == [("b", request), ("c", request)]
-    assert roles(member.hear("b", VoteResponse(term=3, granted=True))) == [("leader", 3, "a")]
+    assert roles(member.receive("b", VoteResponse(term=3, granted=True))) == [("leader", 3, "a")]
 
 
 def test_pre_vote_tally_ignores_duplicate_and_stale_responses() -> None:
@@ -295,9 +295,9 @@ def test_pre_vote_tally_ignores_duplicate_and_stale_responses() -> None:
         ("z", yes),
         ("a", yes),
     ):
-        assert member.hear(name, response) == []
+        assert member.receive(name, response) == []
     assert candidate_of(member).granted == {"a", "b"}
-    assert Persist(3, "a") in member.hear("d", yes)
+    assert Persist(3, "a") in member.receive("d", yes)
 
 
 def test_vote_tally_ignores_duplicate_and_stale_responses() -> None:
@@ -312,9 +312,9 @@ def test_vote_tally_ignores_duplicate_and_stale_responses() -> None:
         ("c", VoteResponse(term=2, granted=True)),
         ("z", yes),
     ):
-        assert member.hear(name, response) == []
+        assert member.receive(name, response) == []
     assert candidate_of(member).granted == {"a", "b"}
-    assert roles(member.hear("c", yes)) == [("leader", 3, "a")]
+    assert roles(member.receive("c", yes)) == [("leader", 3, "a")]
 
 
 def test_split_vote_is_retried_after_one_to_two_heartbeats() -> None:
@@ -324,10 +324,10 @@ def test_split_vote_is_retried_after_one_to_two_heartbeats() -> None:
     member.campaign()
     member.persist()
     member.random = 0.5
-    member.hear("b", VoteResponse(term=3, granted=False))
+    member.receive("b", VoteResponse(term=3, granted=False))
     assert member.raft.deadline_ms == member.now + 150
     member.random = 0.0
-    member.hear("b", VoteResponse(term=3, granted=False), after=10)
+    member.receive("b", VoteResponse(term=3, granted=False), after=10)
     assert member.raft.deadline_ms == member.now + 140
     effects = member.step(after=140)
     assert [message for _, message in messages(effects)] == [PreVoteRequest(term=4, last_index=0, last_term=0)] * 2
@@ -349,7 +349,7 @@ def test_election_is_lost_when_a_quorum_becomes_impossible(refusals: list[tuple[
     member.persist()
     deadline = member.raft.deadline_ms
     for name, term in refusals:
-        member.hear(name, VoteResponse(term=term, granted=False))
+        member.receive(name, VoteResponse(term=term, granted=False))
     assert candidate_of(member).is_election_lost is is_lost
     assert (member.raft.deadline_ms < deadline) is is_lost
 
@@ -378,10 +378,10 @@ def test_rival_candidates_do_not_split_the_vote_after_the_leader_dies(
 
 def test_vote_and_pre_vote_responses_are_not_interchangeable() -> None:
     member = polling(size=3)
-    assert member.hear("b", VoteResponse(term=2, granted=True)) == []
-    member.hear("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
+    assert member.receive("b", VoteResponse(term=2, granted=True)) == []
+    member.receive("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
     member.persist()
-    assert member.hear("c", PreVoteResponse(term=3, proposed_term=4, granted=True)) == []
+    assert member.receive("c", PreVoteResponse(term=3, proposed_term=4, granted=True)) == []
     assert not member.raft.is_leader
 
 
@@ -389,7 +389,7 @@ def test_candidate_does_not_lead_before_its_own_vote_is_persisted() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     for name in ("b", "c"):
-        member.hear(name, VoteResponse(term=3, granted=True))
+        member.receive(name, VoteResponse(term=3, granted=True))
     assert not member.raft.is_leader
     assert member.step(Persisted(3, "")) == []
     assert roles(member.persist()) == [("leader", 3, "a")]
@@ -406,7 +406,7 @@ def test_candidate_repeats_its_request_to_a_reconnected_peer() -> None:
     member.step(after=member.raft.deadline_ms - member.now)
     poll = PreVoteRequest(term=3, last_index=2, last_term=2)
     assert messages(member.step(Reachable("c"))) == [("c", poll)]
-    member.hear("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
+    member.receive("b", PreVoteResponse(term=2, proposed_term=3, granted=True))
     assert messages(member.step(Reachable("c"))) == []  # its own vote is not durable yet
     member.persist()
     assert messages(member.step(Reachable("c"))) == [("c", VoteRequest(term=3, last_index=2, last_term=2))]
@@ -430,7 +430,7 @@ def test_election_timeout_starts_after_a_slow_disk_persists_the_vote() -> None:
     effects = member.persist()
     assert [name for name, _ in messages(effects)] == ["b", "c"]
     assert (member.raft.term, member.raft.deadline_ms) == (3, member.now + 600)
-    assert roles(member.hear("b", VoteResponse(term=3, granted=True))) == [("leader", 3, "a")]
+    assert roles(member.receive("b", VoteResponse(term=3, granted=True))) == [("leader", 3, "a")]
 
 
 def test_a_single_member_leads_although_its_disk_is_slower_than_its_timeout() -> None:
@@ -446,7 +446,7 @@ def test_candidate_becomes_follower_on_an_append_of_its_term() -> None:
     member = Member(term=2, size=3)
     member.campaign()
     member.persist()
-    effects = member.hear("b", append_to((), blocks_of(3), term=3, round=4, confirm=True))
+    effects = member.receive("b", append_to((), blocks_of(3), term=3, round=4, confirm=True))
     assert roles(effects)[-1] == ("follower", 3, "b")
     assert [(answer.round, answer.accepted) for answer in answers(effects)] == [(4, True)]
     assert member.raft.log.last_index == 1
@@ -456,7 +456,7 @@ def test_candidate_rejects_an_append_from_an_earlier_term() -> None:
     member = Member(blocks_of(1), term=2, size=3)
     member.campaign()
     member.persist()
-    (answer,) = answers(member.hear("b", append_to((), term=2, round=6)))
+    (answer,) = answers(member.receive("b", append_to((), term=2, round=6)))
     assert (answer.term, answer.round, answer.accepted, answer.hint_index) == (3, 6, False, 1)
     assert candidate_of(member).is_pre_vote is False
 
@@ -464,7 +464,7 @@ def test_candidate_rejects_an_append_from_an_earlier_term() -> None:
 def test_candidate_refuses_to_vote_for_a_rival_in_its_term() -> None:
     member = Member(term=2, size=3)
     member.campaign()
-    assert not granted(member.hear("b", ask(term=3)))
+    assert not granted(member.receive("b", ask(term=3)))
 
 
 def test_member_does_not_send_a_vote_response_to_itself() -> None:
@@ -475,7 +475,7 @@ def test_member_does_not_send_a_vote_response_to_itself() -> None:
 def test_flushes_and_broken_links_do_not_change_a_candidates_deadline() -> None:
     blocks = blocks_of(1)
     member = Member(term=1, size=3)
-    member.hear("b", append_to((), blocks, term=1))
+    member.receive("b", append_to((), blocks, term=1))
     member.step(after=500)
     deadline = member.raft.deadline_ms
     assert member.step(Flushed(1, 1), Unreachable("b", is_connection_refused=True)) == []

@@ -12,7 +12,9 @@ ABC = decode_configuration(0, b"a,b,c")
 FAR = SnapshotId(index=20, term=2, chain=200, time=2_000, size=100)
 
 
-def piece(offset: int, *, term: int = 2, serial: int = 1, size: int = 40, snapshot: SnapshotId = FAR) -> Install:
+def install_chunk(
+    offset: int, *, term: int = 2, serial: int = 1, size: int = 40, snapshot: SnapshotId = FAR
+) -> Install:
     return Install(
         term=term,
         index=snapshot.index,
@@ -26,16 +28,16 @@ def piece(offset: int, *, term: int = 2, serial: int = 1, size: int = 40, snapsh
     )
 
 
-def sent(effects: list[Effect]) -> list[tuple[str, int, int, int]]:
+def sent_chunks(effects: list[Effect]) -> list[tuple[str, int, int, int]]:
     """Member, serial, offset and length of each piece or question."""
     return [(e.member, e.serial, e.offset, e.length) for e in effects if isinstance(e, SendSnapshot)]
 
 
-def stored(effects: list[Effect]) -> list[tuple[int, int]]:
+def stored_chunks(effects: list[Effect]) -> list[tuple[int, int]]:
     return [(e.offset, len(e.data)) for e in effects if isinstance(e, StoreChunk)]
 
 
-def leading() -> Member:
+def leader_with_applied_log() -> Member:
     """A leader whose log, applied to its end, `b` holds too; `c` has said nothing."""
     member = ready(install_bytes_max=40)
     for number in range(3):
@@ -46,7 +48,7 @@ def leading() -> Member:
     return member
 
 
-def taken(member: Member, size: int = 100) -> SnapshotId:
+def snapshot_id_of(member: Member, size: int = 100) -> SnapshotId:
     log = member.raft.log
     return SnapshotId(index=log.last_index, term=log.last_term, chain=log.last_checksum, time=0, size=size)
 
@@ -54,7 +56,7 @@ def taken(member: Member, size: int = 100) -> SnapshotId:
 def respond(
     member: Member, serial: int, offset: int, *, index: int | None = None, term: int | None = None
 ) -> list[Effect]:
-    return member.hear(
+    return member.receive(
         "c",
         InstallResponse(
             term=member.raft.term if term is None else term,

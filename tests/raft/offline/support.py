@@ -19,15 +19,15 @@ def machines(kind: type[StateMachine] = Notebook) -> MakeMachines:
     return lambda context, codec: SingleMachine(kind(), context, codec)
 
 
-def found_in(directory: Path, *names: str) -> list[Inspection]:
+def inspect_members(directory: Path, *names: str) -> list[Inspection]:
     return [inspect_directory(ReadOnlyDisk(), str(directory / name)) for name in names]
 
 
-def judged(directory: Path, *names: str) -> RepairPlan:
-    return plan_repair(ReadOnlyDisk(), found_in(directory, *names))
+def repair_plan_of(directory: Path, *names: str) -> RepairPlan:
+    return plan_repair(ReadOnlyDisk(), inspect_members(directory, *names))
 
 
-def saved(salvage: RepairPlan, path: Path) -> Notebook:
+def state_after_repair(salvage: RepairPlan, path: Path) -> Notebook:
     """The state in the backup that is written."""
     target = BackupFile(OsDisk(), str(path), force=False)
     file = write_backup(ReadOnlyDisk(), salvage, machines(), Serializer(), target)
@@ -38,7 +38,7 @@ def saved(salvage: RepairPlan, path: Path) -> Notebook:
     return machine
 
 
-async def written(directory: Path, size: int = 3, count: int = 10) -> None:
+async def write_directories(directory: Path, size: int = 3, count: int = 10) -> None:
     """Directories of members that held the same when they stopped."""
     async with LoopCluster(size, directory) as cluster:
         client = await cluster.client()

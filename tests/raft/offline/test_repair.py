@@ -10,7 +10,7 @@ from msgspec import structs
 from copycat.errors import ConfigurationError, LogError
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.raft.offline.repair import plan_repair
-from tests.raft.offline.support import found_in, judged, saved, written
+from tests.raft.offline.support import inspect_members, repair_plan_of, state_after_repair, write_directories
 from tests.support.loop_cluster import LoopCluster, add, put
 from tests.support.seeds import seeds
 
@@ -31,24 +31,24 @@ def rot(directory: Path, name: str, share: float, *, pattern: str = "*.log") -> 
 @pytest.mark.long
 @pytest.mark.parametrize("names", ["abc", "ab", "bc"])
 async def test_repair_from_a_majority_of_intact_directories_loses_nothing(tmp_path: Path, names: str) -> None:
-    await written(tmp_path)
+    await write_directories(tmp_path)
 
-    salvage = judged(tmp_path, *names)
+    salvage = repair_plan_of(tmp_path, *names)
 
     assert salvage.possible_losses == []
-    assert saved(salvage, tmp_path / "backup").total == 10
+    assert state_after_repair(salvage, tmp_path / "backup").total == 10
 
 
 @pytest.mark.long
 async def test_repair_from_one_of_three_directories_warns_of_possible_loss(tmp_path: Path) -> None:
-    await written(tmp_path)
+    await write_directories(tmp_path)
 
-    salvage = judged(tmp_path, "b")
+    salvage = repair_plan_of(tmp_path, "b")
 
     assert "2 of their directories must be intact" in salvage.possible_losses[0]
     assert f"after index {salvage.best_candidate.log_end.index} are lost" in salvage.possible_losses[0]
-    assert saved(salvage, tmp_path / "backup").total == 10
-    twice = judged(tmp_path, "b", "b")
+    assert state_after_repair(salvage, tmp_path / "backup").total == 10
+    twice = repair_plan_of(tmp_path, "b", "b")
     assert len(twice.possible_losses) == 1  # a copy is no second vote
 
 
@@ -69,19 +69,19 @@ def found_to_differ(directory: Path, name: str, *, by_file_only: bool = False) -
 async def test_state_of_a_diverged_member_is_used_only_as_a_last_resort_with_a_warning(
     tmp_path: Path, by_file_only: bool
 ) -> None:
-    await written(tmp_path)
+    await write_directories(tmp_path)
     found_to_differ(tmp_path, "a", by_file_only=by_file_only)
 
     for names in ("ab", "ba", "abc", "cab"):  # its log counts all the same
-        salvage = judged(tmp_path, *names)
+        salvage = repair_plan_of(tmp_path, *names)
         assert salvage.best_candidate.member != "a"
         assert salvage.possible_losses == []
-    alone = judged(tmp_path, "a")
+    alone = repair_plan_of(tmp_path, "a")
     assert "at index 7 the state of this member differed from the other members' states" in alone.possible_losses[0]
 
     for name in "bc":
         found_to_differ(tmp_path, name)
-    assert "restore from the .diverged file of the leader" in judged(tmp_path, *"abc").possible_losses[0]
+    assert "restore from the .diverged file of the leader" in repair_plan_of(tmp_path, *"abc").possible_losses[0]
 
 
 @pytest.mark.slow
@@ -96,7 +96,7 @@ async def test_entries_held_only_by_a_diverged_member_are_reported_as_lost(tmp_p
         await cluster.level()
     found_to_differ(tmp_path, differs)
 
-    salvage = judged(tmp_path, behind, differs)
+    salvage = repair_plan_of(tmp_path, behind, differs)
 
     assert salvage.best_candidate.member == behind
     (loss,) = salvage.possible_losses
@@ -118,38 +118,38 @@ async def test_most_up_to_date_directory_is_chosen_regardless_of_argument_order(
         ahead = sorted(cluster.servers)
 
     for names in ([behind, *ahead], [*ahead, behind], [behind, ahead[0]]):
-        salvage = judged(tmp_path, *names)
+        salvage = repair_plan_of(tmp_path, *names)
         assert salvage.best_candidate.member != behind
         assert salvage.possible_losses == []
-        assert saved(salvage, tmp_path / f"backup-{'-'.join(names)}").total == 7
+        assert state_after_repair(salvage, tmp_path / f"backup-{'-'.join(names)}").total == 7
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.8])
 async def test_repair_saves_the_log_before_a_corrupt_range_and_reports_the_rest(tmp_path: Path, share: float) -> None:
-    await written(tmp_path, 1, 40)
+    await write_directories(tmp_path, 1, 40)
     rot(tmp_path, "a", share)
 
-    salvage = judged(tmp_path, "a")
+    salvage = repair_plan_of(tmp_path, "a")
 
     fault = salvage.best_candidate.inspection.faulty_from
     assert fault is not None
     assert salvage.best_candidate.log_end.index == fault - 1
     (loss,) = salvage.possible_losses
     assert f"indices {fault} to " in loss
-    assert 0 <= saved(salvage, tmp_path / "backup").total < 40
+    assert 0 <= state_after_repair(salvage, tmp_path / "backup").total < 40
 
 
 @pytest.mark.slow
 async def test_corrupt_log_in_one_of_three_directories_loses_nothing(tmp_path: Path) -> None:
-    await written(tmp_path, 3, 40)
+    await write_directories(tmp_path, 3, 40)
     rot(tmp_path, "a", 0.4)
 
-    assert judged(tmp_path, "a", "b", "c").possible_losses == []
-    partial = judged(tmp_path, "a", "b")
+    assert repair_plan_of(tmp_path, "a", "b", "c").possible_losses == []
+    partial = repair_plan_of(tmp_path, "a", "b")
     assert partial.best_candidate.member == "b"
     assert "found 1" in partial.possible_losses[-1]
-    assert saved(partial, tmp_path / "backup").total == 40
+    assert state_after_repair(partial, tmp_path / "backup").total == 40
 
 
 async def test_repair_saves_the_snapshot_and_the_log_after_it(tmp_path: Path) -> None:
@@ -159,49 +159,51 @@ async def test_repair_saves_the_snapshot_and_the_log_after_it(tmp_path: Path) ->
         await add(client, 3)
         await cluster.servers["a"].take_snapshot()
         await add(client, 4)
-    notebook = saved(judged(tmp_path, "a"), tmp_path / "backup")
+    notebook = state_after_repair(repair_plan_of(tmp_path, "a"), tmp_path / "backup")
     assert (notebook.total, notebook.values) == (7, {"k": "v"})
 
 
 async def test_repair_saves_a_single_member_with_corrupt_metadata(tmp_path: Path) -> None:
-    await written(tmp_path, 1)
+    await write_directories(tmp_path, 1)
     for name in ("metadata-a", "metadata-b"):
         rot(tmp_path, "a", 0.5, pattern=name)
 
-    salvage = judged(tmp_path, "a")
+    salvage = repair_plan_of(tmp_path, "a")
 
     assert salvage.possible_losses == []
-    assert saved(salvage, tmp_path / "backup").total == 10
+    assert state_after_repair(salvage, tmp_path / "backup").total == 10
 
 
 async def test_corrupt_snapshot_newer_than_the_log_is_reported_as_a_loss(
     tmp_path: Path,
 ) -> None:
-    await written(tmp_path, 1)
+    await write_directories(tmp_path, 1)
     (path,) = [tmp_path / "a" / f"copycat-{10**6:020}-1.snapshot"]
     path.write_bytes(b"rotten")
 
-    salvage = judged(tmp_path, "a")
+    salvage = repair_plan_of(tmp_path, "a")
 
     assert len(salvage.possible_losses) == 1
-    assert saved(salvage, tmp_path / "backup").total == 10
+    assert state_after_repair(salvage, tmp_path / "backup").total == 10
 
 
 async def test_repair_raises_log_error_when_nothing_can_be_saved(tmp_path: Path) -> None:
-    await written(tmp_path, 1)
+    await write_directories(tmp_path, 1)
     rot(tmp_path, "a", 0.0)
     with pytest.raises(LogError, match="nothing can be saved"):
-        judged(tmp_path, "a")
+        repair_plan_of(tmp_path, "a")
 
 
 @pytest.mark.slow
 async def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None:
     (tmp_path / "one").mkdir()
     (tmp_path / "other").mkdir()
-    await written(tmp_path / "one", 1)
-    await written(tmp_path / "other", 1)
+    await write_directories(tmp_path / "one", 1)
+    await write_directories(tmp_path / "other", 1)
     with pytest.raises(ConfigurationError, match="several clusters"):
-        plan_repair(ReadOnlyDisk(), [*found_in(tmp_path / "one", "a"), *found_in(tmp_path / "other", "a")])
+        plan_repair(
+            ReadOnlyDisk(), [*inspect_members(tmp_path / "one", "a"), *inspect_members(tmp_path / "other", "a")]
+        )
 
 
 @pytest.mark.long
@@ -220,7 +222,7 @@ async def test_any_majority_of_directories_contains_all_acknowledged_writes(tmp_
             acknowledged = await add(client, 1)
     left = chooser.sample("abc", 2)
 
-    salvage = judged(tmp_path, *left)
+    salvage = repair_plan_of(tmp_path, *left)
 
     assert salvage.possible_losses == [], f"seed {seed}"
-    assert saved(salvage, tmp_path / "backup").total >= acknowledged, f"seed {seed}"
+    assert state_after_repair(salvage, tmp_path / "backup").total >= acknowledged, f"seed {seed}"

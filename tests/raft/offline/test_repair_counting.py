@@ -17,7 +17,7 @@ from copycat.raft.core.events import ChangeProposed
 from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.members import Change, decode_configuration, parse_members
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
-from tests.raft.offline.support import found_in, judged, machines, saved, written
+from tests.raft.offline.support import inspect_members, machines, repair_plan_of, state_after_repair, write_directories
 from tests.raft.server.storage.restarts import NOTED_SECONDS, fail_to_start, numbers, restart
 from tests.support.loop_cluster import LoopCluster, add
 
@@ -44,7 +44,7 @@ def play(scenario: Callable[[SimulatedCluster], Awaitable[None]], members: int, 
 
 
 def losses(directory: Path, *names: str) -> str:
-    return "\n".join(judged(directory, *names).possible_losses)
+    return "\n".join(repair_plan_of(directory, *names).possible_losses)
 
 
 async def join(cluster: SimulatedCluster, name: str, *, vote: bool) -> None:
@@ -174,7 +174,7 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
     play(scenario, 1, tmp_path)
     play(continue_alone, 1, tmp_path / "alone")  # the same seed gives the same cluster
 
-    salvage = judged(tmp_path, "alone/a", "b", "c")
+    salvage = repair_plan_of(tmp_path, "alone/a", "b", "c")
 
     assert salvage.best_candidate.member == "b"
     assert "has continued alone" in salvage.possible_losses[0]
@@ -188,7 +188,7 @@ def test_copy_from_before_peers_joined_is_not_chosen_despite_a_higher_term(tmp_p
 async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unreliable(
     tmp_path: Path, changes: dict[str, object], why: str
 ) -> None:
-    await written(tmp_path)
+    await write_directories(tmp_path)
     keeper = Storage(tmp_path / "b").open_metadata()
     metadata = keeper.load()
     assert metadata is not None
@@ -196,7 +196,7 @@ async def test_repair_does_not_count_a_directory_whose_metadata_marks_it_unrelia
 
     assert why in losses(tmp_path, "a", "b")
     assert losses(tmp_path, "a", "b", "c") == ""
-    assert ("older copy" in "".join(found_in(tmp_path, "b")[0].notes)) is ("outdated" in changes)
+    assert ("older copy" in "".join(inspect_members(tmp_path, "b")[0].notes)) is ("outdated" in changes)
 
 
 @pytest.mark.slow
@@ -213,8 +213,8 @@ async def test_log_that_contradicts_its_snapshot_is_reported_as_damaged(tmp_path
 
 @pytest.mark.slow
 async def test_restored_directory_cannot_be_combined_with_directories_of_the_old_cluster(tmp_path: Path) -> None:
-    await written(tmp_path)
-    saved(judged(tmp_path, "a", "b"), tmp_path / "backup")
+    await write_directories(tmp_path)
+    state_after_repair(repair_plan_of(tmp_path, "a", "b"), tmp_path / "backup")
     restored = read_backup(OsDisk(), str(tmp_path / "backup"), machines(), Serializer(), 0)
     members = parse_members("a=127.0.0.1:1,b=127.0.0.1:2,c=127.0.0.1:3")
     for member in members:
@@ -223,7 +223,7 @@ async def test_restored_directory_cannot_be_combined_with_directories_of_the_old
         )
 
     with pytest.raises(ConfigurationError, match="new-c was restored from a backup for a different cluster"):
-        judged(tmp_path, "a", "b", "new-c")
+        repair_plan_of(tmp_path, "a", "b", "new-c")
     assert losses(tmp_path, "new-a", "new-b") == ""
 
 
@@ -233,7 +233,7 @@ def test_learner_reveals_that_a_copy_predates_its_joining(tmp_path: Path) -> Non
     play(lambda cluster: join(cluster, "b", vote=False), 1, tmp_path)
     play(lambda cluster: restart(cluster, "a", 3), 1, tmp_path / "alone")  # the same seed gives the same cluster
 
-    assert judged(tmp_path, "alone/a", "b").best_candidate.member == "b"
+    assert repair_plan_of(tmp_path, "alone/a", "b").best_candidate.member == "b"
     assert "it is an older copy, from before b joined" in losses(tmp_path, "alone/a", "b")
 
 

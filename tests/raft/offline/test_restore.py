@@ -434,11 +434,11 @@ async def test_interrupted_restore_never_yields_a_partially_restored_member(tmp_
 async def test_corrupt_restored_state_is_detected_at_the_first_start(tmp_path: Path) -> None:
     await backed_up(tmp_path / "backup")
     restored = read(tmp_path / "backup")
-    for spoil in (_rot, _exchange):
+    for corrupt in (_rot, _exchange):
         cluster = restored_cluster(restored, 1, names="a")
         disk = cluster.disks["a"].inner
         assert isinstance(disk, FaultyDisk)
-        spoil(disk, restored, cluster)
+        corrupt(disk, restored, cluster)
         with pytest.raises(CorruptionError, match="restore the backup again"):
             await cluster.new_server("a").open()
         await cluster.close()

@@ -12,7 +12,7 @@ import sys
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from tests.canaries.canary import SOURCE, Canary, let_in
+from tests.canaries.canary import SOURCE, Canary, inject
 from tests.canaries.forgetting import HASTE
 from tests.canaries.registry import CANARIES
 
@@ -189,7 +189,7 @@ def by_name(name: str) -> Canary:
 def _find(
     name: str, where: list[str], mishaps: int, kinds: str, begin: str, first_fault: str, seconds: float
 ) -> Finding:
-    let_in(by_name(name))
+    inject(by_name(name))
     from tools.search.plan import Plan, PlanError  # only now: with the mistake in it
     from tools.search.search import TARGETS, FaultFilter, explore, run
 

@@ -21,7 +21,7 @@ def follower() -> Member:
     blocks = blocks_of(1, 1, 1)
     member = Member(blocks, term=2, vote="b")
     member.follow("b")
-    member.hear("b", append_to(blocks, term=2, commit=2))
+    member.receive("b", append_to(blocks, term=2, commit=2))
     return member
 
 
@@ -174,7 +174,7 @@ def test_match_index_may_decrease_during_catch_up_and_resets_on_step_down() -> N
     member.leading.members["b"].is_recovering = True
     member.watch.check(member.raft, [])
     member = ready()
-    member.hear("b", append_to((), term=9))
+    member.receive("b", append_to((), term=9))
     assert member.watch.match_indices == {}
 
 

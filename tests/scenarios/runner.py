@@ -1,6 +1,6 @@
-"""Several cores on a stage: time, network and disks do only what a scenario says, and everything is told in words.
+"""Runs a scenario on several cores, whose time, network and disks do only what it says, and describes the effects.
 
-Commands are the methods of `Stage`; tests/scenarios/README.md lists them. Every step is checked by the invariants.
+Commands are the methods of `ScenarioRunner`, and README.md lists them. The invariants are checked after each step.
 """
 
 import fnmatch
@@ -101,7 +101,7 @@ class Flight:
         return f"{self.sender}->{self.receiver} {message_in_words(self.message)}"
 
 
-class Stage:
+class ScenarioRunner:
     """What a script's commands act on. `perform` returns what a command has led to, line by line."""
 
     def __init__(self) -> None:
@@ -354,7 +354,7 @@ class Stage:
         assert event is not None, f"{name} has applied nothing since its last snapshot"
         self.step(self.actors[name], event)
 
-    def do_spoil(self, name: str) -> None:
+    def do_corrupt(self, name: str) -> None:
         aside = self.actors[name].partial_snapshot
         assert aside, f"nothing is aside at {name}"
         self.actors[name].partial_snapshot = aside[:-1] + bytes([aside[-1] ^ 1])
