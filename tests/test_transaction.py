@@ -43,7 +43,7 @@ from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.resource import Command, Commit, Entry, Executor, PersistenceMode, Resource, StateMachine, command, query
 from copycat.retry_locks import ENTRY_LOCKS_PATH
 from copycat.testing import local_client
-from tests.coordination.walk import Walk
+from tests.coordination.cancellation import CancelAtAwait
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
@@ -623,10 +623,10 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
                 await theirs.put("apples", there + 10)
             t.use(stock).put("apples", there + 1)
 
-        walk = Walk(cc.transaction(buy), place, way)
-        buying = asyncio.ensure_future(_awaited(walk))
+        canceller = CancelAtAwait(cc.transaction(buy), place, way)
+        buying = asyncio.ensure_future(_awaited(canceller))
         await asyncio.wait([buying])
-        is_reached = walk.reached
+        is_reached = canceller.reached
         place += 1
 
         for _ in range(20):
@@ -647,8 +647,8 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
     assert place > 10
 
 
-async def _awaited(walk: Walk) -> Any:
-    return await walk
+async def _awaited(canceller: CancelAtAwait) -> Any:
+    return await canceller
 
 
 @pytest.mark.slow

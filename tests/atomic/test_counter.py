@@ -19,7 +19,7 @@ from copycat.errors import (
 )
 from copycat.testing import StateMachineHarness
 from copycat.testing.state_dump import dump
-from tests.support.claims import client, handles, listening
+from tests.support.claims import client, handles, listening_sessions
 from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
@@ -126,7 +126,7 @@ async def test_wait_for_returns_immediately_if_condition_already_holds(
     await counter.set(3)
 
     assert await counter.wait_for(lambda number: number > 2) == 3
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["", "session lost at the beginning"])
@@ -145,7 +145,7 @@ async def test_wait_for_sees_a_transient_count(
 
     assert await waiting == 2
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 @pytest.mark.parametrize("are_others", [True, False])
@@ -212,14 +212,14 @@ async def test_wait_for_propagates_exception_from_condition(counter: Distributed
     with pytest.raises(ZeroDivisionError):
         await counter.wait_for(lambda number: 1 / number)
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_wait_for_raises_query_timeout_error_on_timeout(counter: DistributedCounter, replicas: Replicas) -> None:
     with pytest.raises(QueryTimeoutError, match=r"wait_for on 'the one': the condition was not met within 0\.01 s"):
         await counter.wait_for(lambda number: number > 0, timeout=0.01)
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_wait_for_raises_when_handle_is_closed_or_counter_is_deleted(counters: list[DistributedCounter]) -> None:

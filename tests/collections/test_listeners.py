@@ -12,7 +12,7 @@ from copycat.collections import DistributedMap, DistributedSet
 from copycat.errors import ClosedError, UnknownResourceError
 from copycat.resource import Resource
 from copycat.testing.state_dump import dump
-from tests.support.claims import PATH, client, handles, listening, machine
+from tests.support.claims import PATH, client, handles, listening_sessions, machine
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -305,7 +305,7 @@ async def test_session_loss_calls_on_gap_and_listener_resumes(
     await turns()
 
     assert ear.heard == [1, "gap", 2]
-    assert listening(replicas) == [client(programs[0]).session]
+    assert listening_sessions(replicas) == [client(programs[0]).session]
 
 
 async def test_listener_added_during_session_loss_receives_events(programs: list[Any], kind: Kind) -> None:
@@ -347,7 +347,7 @@ async def test_server_removes_listeners_when_their_session_ends(
     await kind.listen(programs[0], print)
     replicas.end(client(programs[0]).session, expired=expired)
 
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
     await kind.cause(programs[1], 1)
 
 
@@ -446,6 +446,6 @@ async def test_log_replay_restores_listener_registrations(programs: list[Any], r
     await kind.cause(programs[0], 1)
     client(programs[1]).expire()
 
-    assert listening(replicas) == [client(handle).session for handle in programs]
+    assert listening_sessions(replicas) == [client(handle).session for handle in programs]
     again = replicas.replay().machine(3)
     assert dump(again) == dump(machine(replicas))

@@ -21,7 +21,7 @@ from copycat.resource import PersistenceMode
 from copycat.resource import event_stream as watch
 from copycat.resource import state as history
 from copycat.testing.state_dump import dump
-from tests.support.claims import PATH, client, handles, listening, machine
+from tests.support.claims import PATH, client, handles, listening_sessions, machine
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -190,7 +190,7 @@ async def test_cancelling_anext_loses_no_changes(maps: list[DistributedMap[Any, 
     assert seen == [*range(13, 60)]
     await watch.aclose()
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_watch_continues_after_anext_raises_a_timeout(

@@ -31,7 +31,7 @@ from copycat.coordination import (
 from copycat.coordination.claims import LockRequester
 from copycat.coordination.wait_queue import ExclusiveLockMachine
 from copycat.errors import IndeterminateError, SessionError
-from tests.coordination.walk import Walk
+from tests.coordination.cancellation import CancelAtAwait
 from tests.support.claims import PATH, client, machine
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import TURNS, turns
@@ -284,10 +284,10 @@ PROGRAMS: list[tuple[Any, Program]] = [
 ]
 
 
-# -- the walk ----------------------------------------------------------------------------------------------------------
+# -- cancellation at each await ----------------------------------------------------------------------------------------
 
 
-async def walked(kind: Any, program: Program, at: int, way: str, is_busy: bool) -> bool:
+async def cancel_at(kind: Any, program: Program, at: int, way: str, is_busy: bool) -> bool:
     """Run it once, cancelled at one place; returns whether it came there."""
     replicas = Replicas(kind)
     handle, other = [await (await connect(replicas)).create(PATH, kind) for _ in range(2)]
@@ -299,20 +299,20 @@ async def walked(kind: Any, program: Program, at: int, way: str, is_busy: bool) 
         "after closing": lambda: closing.append(loop.create_task(handle.close())),
         "after the session": client(handle).expire,
     }
-    walk = Walk(program(handle), at, way, before.get(way, lambda: None))
-    task = loop.create_task(awaited(walk))
+    canceller = CancelAtAwait(program(handle), at, way, before.get(way, lambda: None))
+    task = loop.create_task(awaited(canceller))
     done, _ = await asyncio.wait([task], timeout=20)
     assert done, "it waits for ever"
     await asyncio.gather(neighbour, *closing)
     await turns()
-    if walk.reached:
+    if canceller.reached:
         ends = (SessionError, IndeterminateError) if way in before else ()
         assert task.cancelled() or task.exception() is None or isinstance(task.exception(), ends)
     else:
         task.result()
     assert_nothing_is_left_behind(replicas, handle)
     assert not await is_taken(other)
-    return walk.reached
+    return canceller.reached
 
 
 async def neighbours(other: Any, is_busy: bool) -> None:
@@ -375,8 +375,8 @@ def timers(replicas: Replicas) -> list[str]:
     return [timer.method for timer in running if timer.method != "_forget"]
 
 
-async def awaited(walk: Walk) -> Any:
-    return await walk
+async def awaited(canceller: CancelAtAwait) -> Any:
+    return await canceller
 
 
 @pytest.mark.long
@@ -387,7 +387,7 @@ async def test_cancellation_at_any_await_leaks_no_claims_or_listeners(
     kind: Any, program: Program, way: str, is_busy: bool
 ) -> None:
     places = 0
-    while await walked(kind, program, places, way, is_busy):
+    while await cancel_at(kind, program, places, way, is_busy):
         places += 1
 
     assert places >= 2  # to wait for, and to give back
@@ -445,14 +445,14 @@ async def test_handle_is_closed_even_if_close_is_cancelled(kind: Any, work: Prog
         handle = await (await connect(replicas)).create(PATH, kind)
         working = asyncio.ensure_future(work(handle))
         await turns()
-        walk = Walk(handle.close(), place, way)
-        await asyncio.wait([asyncio.ensure_future(awaited(walk))])
+        canceller = CancelAtAwait(handle.close(), place, way)
+        await asyncio.wait([asyncio.ensure_future(awaited(canceller))])
         await turns()
 
         assert handle.is_closed
         assert_nothing_is_left_behind(replicas, handle)
         working.cancel()
         await asyncio.wait([working])
-        is_reached = walk.reached
+        is_reached = canceller.reached
         place += 1
     assert place > 1

@@ -43,7 +43,7 @@ def cut(cluster: LoopCluster, *names: str) -> None:
     cluster.network.separate(names, cluster.members)
 
 
-async def for_ever(_: Any = None) -> None:
+async def wait_forever(_: Any = None) -> None:
     await asyncio.get_running_loop().create_future()
 
 
@@ -56,7 +56,7 @@ async def hold_until_lost(lock: DistributedLock, diary: list[str], held: asyncio
             diary.append("held")
             held.set()
             try:
-                await for_ever()
+                await wait_forever()
             finally:
                 diary.append("cancelled")
     except LockLostError:
@@ -151,7 +151,7 @@ async def test_locks_elections_and_wait_queues_survive_raft_leader_failover() ->
 
         async def lead(term: Term) -> None:
             terms.append(term)
-            await for_ever()
+            await wait_forever()
 
         leading = asyncio.create_task(election.run(lead))
         async with lock.hold() as held:
@@ -246,7 +246,7 @@ async def test_closing_client_fails_all_pending_waits_with_closed_error() -> Non
 
         async def hold() -> None:
             async with other.hold():
-                await for_ever()
+                await wait_forever()
 
         await lock.lock()
         tasks = [asyncio.create_task(each) for each in (iterate(), hold(), hold())]
@@ -270,7 +270,7 @@ async def test_session_expiry_with_close_recovery_fails_all_pending_waits() -> N
         await lock.lock()
         tasks: list[asyncio.Future[Any]] = [
             asyncio.ensure_future(other.lock()),
-            asyncio.create_task(election.run(for_ever)),
+            asyncio.create_task(election.run(wait_forever)),
         ]
         await wait_until(lambda: election._grants)
         cut(cluster, "strict")

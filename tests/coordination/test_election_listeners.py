@@ -19,12 +19,12 @@ from copycat.testing.simulator.loop import VirtualLoop
 from tests.support.claims import (
     assert_nothing_is_left,
     call_first,
+    cancel_and_wait,
     client,
     handles,
     holder,
-    running,
-    stopped,
-    waiting,
+    start_candidate,
+    waiting_sessions,
 )
 from tests.support.replicas import Replicas
 from tests.support.waiting import turns
@@ -127,13 +127,13 @@ async def test_waiting_listener_campaigns_again_after_session_expiry(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     ear = EventRecorder()
-    leading = await running(elections[0])
+    leading = await start_candidate(elections[0])
     await elections[1].on_election(ear.elected)
     client(elections[1]).expire()
     await turns()
 
-    assert waiting(replicas) == [client(elections[1]).session]
-    await stopped(leading)
+    assert waiting_sessions(replicas) == [client(elections[1]).session]
+    await cancel_and_wait(leading)
     await turns()
     assert ear.words == ["elected"]
 
@@ -160,13 +160,13 @@ async def test_resign_calls_on_lost_and_campaigns_again(
 ) -> None:
     ear = EventRecorder()
     await elections[0].on_election(ear.elected, on_lost=ear.lost)
-    leading = await running(elections[1])
+    leading = await start_candidate(elections[1])
     assert await elections[0].resign() is True
     await turns()
 
     assert ear.words == ["elected", "lost"]
-    assert waiting(replicas) == [client(elections[0]).session]
-    await stopped(leading)
+    assert waiting_sessions(replicas) == [client(elections[0]).session]
+    await cancel_and_wait(leading)
     await turns()
     assert ear.words == ["elected", "lost", "elected"]
 
@@ -175,24 +175,24 @@ async def test_later_listeners_skip_election_event_if_first_listener_resigns(
     elections: list[DistributedLeaderElection],
 ) -> None:
     second = EventRecorder()
-    leading = await running(elections[1])
+    leading = await start_candidate(elections[1])
     await elections[0].on_election(elections[0].resign)
     await elections[0].on_election(second.elected, on_lost=second.lost)
-    behind = await running(elections[2])
-    await stopped(leading)
+    behind = await start_candidate(elections[2])
+    await cancel_and_wait(leading)
     await turns()
 
     assert second.words == ["lost"]
-    await stopped(behind)
+    await cancel_and_wait(behind)
 
 
 async def test_a_listener_may_close_itself_when_elected(
     elections: list[DistributedLeaderElection], replicas: Replicas
 ) -> None:
     listeners: list[Any] = []
-    leading = await running(elections[1])
+    leading = await start_candidate(elections[1])
     listeners.append(await elections[0].on_election(lambda _: listeners[0].close()))
-    await stopped(leading)
+    await cancel_and_wait(leading)
     await turns()
 
     assert_nothing_is_left(replicas, *elections)
@@ -214,7 +214,7 @@ async def test_replacing_listeners_inside_on_lost_leaves_a_single_candidacy(
     client(election).resume()
     await turns()
 
-    assert (len(election._pending_requests) + len(election._grants), waiting(replicas)) == (1, [])
+    assert (len(election._pending_requests) + len(election._grants), waiting_sessions(replicas)) == (1, [])
     (await added[0]).close()
     await turns()
     assert_nothing_is_left(replicas, election)

@@ -18,7 +18,7 @@ from copycat.errors import (
     NotHeldError,
     Outcome,
 )
-from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting
+from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting_sessions
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import now, virtual
 from tests.support.waiting import turns
@@ -98,7 +98,7 @@ async def test_try_lock_returns_none_while_lock_is_held(locks: list[DistributedL
 
     assert token is not None
     assert await locks[1].try_lock() is None
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_lock_with_zero_timeout_raises_while_lock_is_held(locks: list[DistributedLock]) -> None:
@@ -116,7 +116,7 @@ async def test_client_side_timeout_removes_waiter_from_queue(locks: list[Distrib
         await locks[1].lock(timeout=0.01)
     assert isinstance(caught.value, TimeoutError)
     assert await locks[2].try_lock(timeout=0.01) is None
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_server_side_timeout_removes_waiter_from_queue(locks: list[DistributedLock], replicas: Replicas) -> None:
@@ -130,7 +130,7 @@ async def test_server_side_timeout_removes_waiter_from_queue(locks: list[Distrib
     assert not tries.done()
     replicas.advance(1)
     assert await tries is None
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_grant_racing_with_timeout_is_released(locks: list[DistributedLock], replicas: Replicas) -> None:
@@ -236,7 +236,7 @@ async def test_cancelling_lock_call_removes_waiter_from_queue(locks: list[Distri
     waits.cancel()
     await turns()
 
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_cancelling_task_right_after_grant_releases_the_lock(

@@ -14,7 +14,7 @@ from copycat.errors import (
     NotHeldError,
     UnknownResourceError,
 )
-from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting
+from tests.support.claims import PATH, assert_nothing_is_left, client, handles, holder, waiting_sessions
 from tests.support.replicas import Replicas
 from tests.support.virtual_time import virtual
 from tests.support.waiting import turns
@@ -54,7 +54,7 @@ async def test_waiter_rejoins_at_back_of_queue_after_session_loss(
     for _ in range(2):
         client(locks[1]).expire()
         await turns()
-    assert waiting(replicas) == [client(locks[2]).session, client(locks[1]).session]
+    assert waiting_sessions(replicas) == [client(locks[2]).session, client(locks[1]).session]
 
     await locks[0].unlock()
     await locks[2].unlock(await others)
@@ -88,7 +88,7 @@ async def test_closing_client_fails_pending_lock_call_with_closed_error(
         await waits
     with pytest.raises(ClosedError):
         locks[1].lock()
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_lock_considered_lost_is_released_if_session_survives(
@@ -188,7 +188,7 @@ async def test_closing_handle_releases_lock_and_withdraws_waiters(
     await locks[0].close()
 
     await behind
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
     for call in (locks[0].lock, locks[0].try_lock, locks[0].unlock, locks[0].is_locked):
         with pytest.raises(ClosedError):
             call()
@@ -203,7 +203,7 @@ async def test_with_timeout_handle_cannot_lock_after_original_handle_closes(
 
     with pytest.raises(ClosedError):
         twin.lock()  # it would wait for ever: nobody tells a closed handle of its grants
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_lock_request_can_be_cancelled_after_with_timeout_handle_closes(
@@ -216,7 +216,7 @@ async def test_lock_request_can_be_cancelled_after_with_timeout_handle_closes(
     waits.cancel()
     await turns()
 
-    assert waiting(replicas) == []
+    assert waiting_sessions(replicas) == []
 
 
 async def test_hold_releases_lock_after_with_timeout_handle_closes(

@@ -16,7 +16,7 @@ from copycat.coordination import (
     hold_all,
 )
 from copycat.errors import LockTimeoutError, NoAnswerError, NoLeaderError
-from tests.support.claims import client, for_ever, handles
+from tests.support.claims import client, handles, wait_forever
 from tests.support.replicas import Replicas
 from tests.support.virtual_time import now, virtual
 from tests.support.waiting import turns
@@ -37,7 +37,7 @@ OPERATIONS: Final[dict[str, tuple[Any, Callable[[Any], Any] | None, Callable[...
     "hold": (DistributedLock, lambda x: x.hold(), lambda x, **t: entered(x.hold(**t))),
     "hold one of many": (DistributedLocks, lambda x: x.hold(7), lambda x, **t: entered(x.hold(7, **t))),
     "lock one of many": (DistributedLocks, lambda x: x.hold(7), lambda x, **t: x.lock(7, **t)),
-    "run": (DistributedLeaderElection, lambda x: x.lead(), lambda x, **t: x.run(for_ever, **t)),
+    "run": (DistributedLeaderElection, lambda x: x.lead(), lambda x, **t: x.run(wait_forever, **t)),
     "read": (DistributedReadWriteLock, lambda x: x.write(), lambda x, **t: entered(x.read(**t))),
     "write": (DistributedReadWriteLock, lambda x: x.read(), lambda x, **t: entered(x.write(**t))),
     "permits": (DistributedSemaphore, lambda x: x.hold(limit=1), lambda x, **t: entered(x.hold(limit=1, **t))),

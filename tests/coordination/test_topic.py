@@ -15,7 +15,7 @@ from copycat.errors import (
     TooLargeError,
     UnknownResourceError,
 )
-from tests.support.claims import PATH, client, handles, listening
+from tests.support.claims import PATH, client, handles, listening_sessions
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -158,7 +158,7 @@ async def test_closed_listener_stops_receiving_and_last_close_deregisters(
 
     second.close()
     second.close()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
     assert await topics[1].publish("two") == 0
 
 
@@ -204,7 +204,7 @@ async def test_on_message_rejects_non_callable_listener(
     for arguments in ({"callback": nothing}, {"callback": print, "on_gap": nothing}):
         with pytest.raises(TypeError, match="must be callable"):
             topics[0].on_message(**arguments)
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_session_loss_calls_on_gap_and_listener_resumes(
@@ -218,7 +218,7 @@ async def test_session_loss_calls_on_gap_and_listener_resumes(
     await turns()
 
     assert heard == ["one", "gap", "two"]
-    assert listening(replicas) == [client(topics[0]).session]
+    assert listening_sessions(replicas) == [client(topics[0]).session]
 
 
 async def test_on_gap_is_not_called_if_session_survives_disconnection(topics: list[DistributedTopic[Any]]) -> None:
@@ -248,7 +248,7 @@ async def test_messages_iterator_yields_messages_until_cancelled(
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_leaving_messages_loop_unsubscribes(topics: list[DistributedTopic[Any]], replicas: Replicas) -> None:
@@ -262,7 +262,7 @@ async def test_leaving_messages_loop_unsubscribes(topics: list[DistributedTopic[
     await topics[1].publish("one")
     assert await task == "one"
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 @pytest.mark.parametrize("end", ["handle", "client"])
@@ -277,7 +277,7 @@ async def test_messages_iterator_drains_buffer_before_raising_closed_error(
     with pytest.raises(ClosedError):
         await task
     assert heard == ["the last"]
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_messages_iterator_raises_when_topic_is_deleted(topics: list[DistributedTopic[Any]]) -> None:
@@ -312,7 +312,7 @@ async def test_messages_iterator_raises_overloaded_error_when_backlog_exceeds_li
     with pytest.raises(OverloadedError, match="3 messages behind"):
         await task
     assert heard == []
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_messages_iterator_loses_nothing_when_backlog_is_at_limit(
@@ -349,7 +349,7 @@ async def test_closing_handle_closes_listeners_and_cancels_their_tasks(
     twin = topics[0].with_timeout(1)
     await topics[0].close()
 
-    assert (ended, listener.is_closed, listening(replicas)) == ([True], True, [])
+    assert (ended, listener.is_closed, listening_sessions(replicas)) == ([True], True, [])
     for handle in (topics[0], twin):
         with pytest.raises(ClosedError):
             handle.on_message(print)
@@ -367,7 +367,7 @@ async def test_a_listener_may_close_its_handle(topics: list[DistributedTopic[Any
     await turns()
 
     assert done == [True]
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_on_message_raises_closed_error_while_handle_is_closing(
@@ -390,7 +390,7 @@ async def test_on_message_raises_closed_error_while_handle_is_closing(
     with pytest.raises(ClosedError):
         topics[0].on_message(print)
     await closing
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_log_replay_restores_listener_registrations(
@@ -403,7 +403,7 @@ async def test_log_replay_restores_listener_registrations(
     client(topics[1]).expire()
 
     again = replicas.replay().machine(3)._audience._topics_by_session
-    assert list(again) == listening(replicas)
+    assert list(again) == listening_sessions(replicas)
     assert len(again) == 2
 
 

@@ -37,12 +37,12 @@ def machine(replicas: Replicas) -> Any:
     return replicas.replicas[0].machine(RESOURCE_ID)
 
 
-def listening(replicas: Replicas) -> list[int]:
+def listening_sessions(replicas: Replicas) -> list[int]:
     """The sessions that listen, in order."""
     return list(machine(replicas)._audience._topics_by_session)
 
 
-def waiting(replicas: Replicas) -> list[int]:
+def waiting_sessions(replicas: Replicas) -> list[int]:
     """The sessions in line, in order; the holder's is not in it."""
     return [claim.session.id for claim in machine(replicas)._wait_queue.values()]
 
@@ -55,7 +55,7 @@ def holder(replicas: Replicas) -> int | None:
 
 def assert_nothing_is_left(replicas: Replicas, *claimants: Any) -> None:
     """Nobody holds, nobody waits, no timer runs, and the handles remember nothing."""
-    assert (holder(replicas), waiting(replicas)) == (None, [])
+    assert (holder(replicas), waiting_sessions(replicas)) == (None, [])
     assert len(replicas.replicas[0].context.timers) == 0
     for claimant in claimants:
         assert (claimant._pending_requests, claimant._grants) == ({}, {})
@@ -71,12 +71,12 @@ def call_first(future: Any, first: Callable[[Any], object]) -> None:
         future.add_done_callback(callback, context=context)
 
 
-async def for_ever(term: Term) -> None:
+async def wait_forever(term: Term) -> None:
     await asyncio.get_running_loop().create_future()
 
 
-async def running(
-    election: DistributedLeaderElection, function: Callable[[Term], Awaitable[Any]] = for_ever
+async def start_candidate(
+    election: DistributedLeaderElection, function: Callable[[Term], Awaitable[Any]] = wait_forever
 ) -> asyncio.Task[Any]:
     """`run(function)` under way: the function has begun, or this waits to be elected."""
     task = asyncio.ensure_future(election.run(function))
@@ -84,7 +84,7 @@ async def running(
     return task
 
 
-async def stopped(task: asyncio.Task[Any]) -> None:
+async def cancel_and_wait(task: asyncio.Task[Any]) -> None:
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task

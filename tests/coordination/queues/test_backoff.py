@@ -9,7 +9,7 @@ from copycat.coordination import DistributedQueue, Retry
 from copycat.coordination.queue_machine import CLEAR, DONE, PUT, PUT_BACK, REVIVE, QueueMachine
 from copycat.coordination.wait_queue import ACQUIRE
 from copycat.testing import StateMachineHarness, simulate
-from tests.support.claims import handles, stopped
+from tests.support.claims import cancel_and_wait, handles
 from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
@@ -102,6 +102,6 @@ async def test_log_says_when_an_error_did_not_count(caplog, error, is_blameless)
     await hooks.put("bad")
     worker = asyncio.create_task(hooks.run(deliver))
     await turns()
-    await stopped(worker)
+    await cancel_and_wait(worker)
     assert "is retried in 1 s" in caplog.text
     assert ("did not count" in caplog.text) == ("Retry(blameless=())" in caplog.text) == is_blameless

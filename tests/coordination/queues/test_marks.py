@@ -18,7 +18,7 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
-from tests.support.claims import client, handles, machine, stopped
+from tests.support.claims import cancel_and_wait, client, handles, machine
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -233,7 +233,7 @@ async def test_run_serves_several_queues_in_priority_order(
     await usual.put("another")  # while it waits for any
     await turns(100)
     assert done[4:] == [("usual", "another")]
-    await stopped(working)
+    await cancel_and_wait(working)
 
 
 async def test_run_shares_concurrency_limit_across_queues_and_requeues_on_cancel(
@@ -251,7 +251,7 @@ async def test_run_shares_concurrency_limit_across_queues_and_requeues_on_cancel
         await queue.put(f"of {queue.path}")
     await turns(100)
     assert len(begun) == 2
-    await stopped(working)
+    await cancel_and_wait(working)
     await turns()
 
     others = [await (await connect(replicas)).get(queue.path, DistributedQueue[str]) for queue in queues]

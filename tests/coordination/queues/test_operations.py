@@ -23,7 +23,7 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
-from tests.support.claims import PATH, client, handles, listening, stopped
+from tests.support.claims import PATH, cancel_and_wait, client, handles, listening_sessions
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -109,8 +109,8 @@ async def test_taken_lists_items_in_progress_with_session_and_age(mail: list[Mai
 
     assert found == [("film", 1, 4, ann.session.session_id), ("song", 1, 1, bob.session.session_id)]
     assert [each.item for each in await cid.taken(1)] == ["film"]
-    await stopped(first)
-    await stopped(second)
+    await cancel_and_wait(first)
+    await cancel_and_wait(second)
     assert await cid.taken() == []
 
 
@@ -162,7 +162,7 @@ async def by_a_lost_worker(queue: Mail, replicas: Replicas) -> str:
 async def by_a_lease(queue: Mail, replicas: Replicas) -> str:
     task = await working(queue, attempts=1, lease=3600)
     replicas.advance(3602)
-    await stopped(task)
+    await cancel_and_wait(task)
     return ""
 
 
@@ -180,7 +180,7 @@ async def test_on_dead_notifies_every_listener_of_dead_lettered_item(
 
     assert [(dead.item, dead.attempts, dead.why) for dead in heard] == [("letter", 1, why)] * 2
     assert await bob.revive(heard[0].id) == 1
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_on_dead_listener_reports_gap_and_resumes_after_session_loss(mail: list[Mail]) -> None:
@@ -227,7 +227,7 @@ async def test_join_returns_when_no_items_are_pending_or_in_progress(
     await joining
     await bob.join(timeout=0)
     await turns()
-    assert listening(replicas) == []
+    assert listening_sessions(replicas) == []
 
 
 async def test_join_survives_session_expiry(mail: list[Mail]) -> None:

@@ -28,7 +28,7 @@ from copycat.errors import (
 from copycat.opening import open as open_copycat
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.raft.protocol.wire import encode_results
-from tests.support.claims import PATH, client, handles, machine, stopped
+from tests.support.claims import PATH, cancel_and_wait, client, handles, machine
 from tests.support.replicas import LocalClient, Replicas, connect
 from tests.support.virtual_time import virtual
 from tests.support.waiting import turns
@@ -106,7 +106,7 @@ async def test_cancelling_worker_does_not_count_as_an_attempt(mail: list[Distrib
     for _ in range(3):
         working = asyncio.ensure_future(_work_for_ever(ann))
         await turns()
-        await stopped(working)
+        await cancel_and_wait(working)
 
     async with bob.take(timeout=0) as job:
         assert job.attempt == 1
@@ -402,7 +402,7 @@ async def test_run_dead_letters_failing_item_without_blocking_other_items(
     assert (attempts, done) == ([1, 2, 3], ["good", "better"])
     assert "attempt 2 at an item failed; the item is retried in 2 s" in caplog.text
     assert "attempt 3 at an item failed; the item is set aside" in caplog.text
-    await stopped(running)
+    await cancel_and_wait(running)
 
 
 async def test_run_survives_session_loss_and_requeues_item_on_cancellation(
@@ -422,7 +422,7 @@ async def test_run_survives_session_loss_and_requeues_item_on_cancellation(
     client(ann).expire()
     while len(attempts) < 2:
         await turns()
-    await stopped(running)
+    await cancel_and_wait(running)
 
     async with bob.take(timeout=5) as job:
         assert (job.item, job.attempt, attempts) == ("letter", 2, [1, 2])

@@ -12,7 +12,7 @@ from copycat.coordination.queue_machine import WATCH_IF_EMPTY
 from copycat.coordination.queue_selection import WATCH_SECONDS, next_scope
 from copycat.errors import UnknownResourceError
 from copycat.testing.simulator.cluster import simulate
-from tests.support.claims import client, count_commands, stopped
+from tests.support.claims import cancel_and_wait, client, count_commands
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
@@ -48,7 +48,7 @@ def test_an_item_behind_empty_queues_costs_one_command_to_take(monkeypatch, has_
         await asyncio.sleep(1)
         assert done == ["first", *range(20)]
         assert counts.total() == 20 + 2 * has_backlog  # a backlog ends with a refused request and a new watch
-        await stopped(worker)
+        await cancel_and_wait(worker)
 
     simulate(scenario, members=1)
 
@@ -75,7 +75,7 @@ def test_each_item_comes_from_the_first_queue_that_has_one(monkeypatch, level_ma
         await cluster.until(lambda: len(done) == 21, 10, "all items are done")
         assert done == expected
         assert (counts[WATCH_IF_EMPTY] == 5) == bool(level_max)  # a refused watch is not repeated for each item
-        await stopped(worker)
+        await cancel_and_wait(worker)
 
     simulate(scenario, options={"level_max": level_max} if level_max else {})
 
@@ -88,7 +88,7 @@ async def test_items_that_arrive_together_are_taken_in_the_order_of_the_queues()
     await asyncio.gather(*(queues[position].put(position) for position in (2, 1, 0)))
     await turns(200)
     assert done == ["first", 0, 1, 2]
-    await stopped(worker)
+    await cancel_and_wait(worker)
 
 
 @pytest.mark.parametrize("cause", ["puts", "ttl", "delay", "put_back", "revive", "holder expires", "worker expires"])
@@ -121,7 +121,7 @@ async def test_an_idle_worker_notices_each_way_in_which_an_item_becomes_availabl
             await other.put("item")
     await turns(100)
     assert done[:1] == ["item"]
-    await stopped(worker)
+    await cancel_and_wait(worker)
 
 
 async def test_a_busy_worker_reserves_no_item_of_a_watched_queue():
@@ -135,7 +135,7 @@ async def test_a_busy_worker_reserves_no_item_of_a_watched_queue():
     assert await urgent.size() == 1
     replicas.advance(2)
     assert await urgent.size() == 0
-    await stopped(worker)
+    await cancel_and_wait(worker)
 
 
 @pytest.mark.parametrize("end", ["delete", "close", "close copy", "close client"])
@@ -164,7 +164,7 @@ def test_watches_last_while_a_worker_waits_and_then_leave_nothing_behind(monkeyp
         worker = asyncio.create_task(next_scope(queues, lambda queue, timeout: queue.take(timeout=timeout)))
         await asyncio.sleep(2.5)
         assert audience.by_topic
-        await stopped(worker)
+        await cancel_and_wait(worker)
         handle = weakref.ref(queues[1])
         del queues, worker
         await asyncio.sleep(1)
@@ -201,6 +201,6 @@ def test_no_item_is_left_waiting_after_failovers_and_lost_sessions(monkeypatch, 
             await asyncio.gather(*puts)
             await asyncio.gather(*(each.join(timeout=15) for each in producers))
             assert set(done) == set(range(count)), seed
-        await stopped(worker)
+        await cancel_and_wait(worker)
 
     simulate(scenario, seed=seed, options={"level_max": LEVEL_WITHOUT_WATCHES} if seed % 4 == 3 else {})

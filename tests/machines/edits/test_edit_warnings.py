@@ -20,7 +20,7 @@ from tests.deploy.drill import Runbook
 from tests.machines.edits.edit_grid import EDITS, EXPECTED
 from tests.machines.edits.headings import DIFFERING, EDITED
 from tests.machines.edits.support import HARMFUL, buy, problems, program, run
-from tests.raft.server.checks.diverging import halted
+from tests.raft.server.checks.diverging import wait_until_halted
 from tests.web.support import ask
 
 IMPORTABLE = {
@@ -111,7 +111,7 @@ def test_divergence_names_the_resource_before_the_timers(members):
 
     async def scenario(cluster):
         await buy(await cluster.client(), release)
-        errors = await halted(cluster, *("ab" if members == 2 else "a"))
+        errors = await wait_until_halted(cluster, *("ab" if members == 2 else "a"))
         assert re.search(r"(hashes of|majority's:) resource 'shop'.*(more|the timers)", str(errors[0]))
 
     simulate(scenario, members, resources=[(release := program(uneven)).Shop], options={"check_interval": 1.0})

@@ -25,7 +25,7 @@ class Caller:
         self.frames: list[bytes] = []
         self.connection: Connection
 
-    def hear(self, _connection: Connection, frames: list[bytes]) -> None:
+    def receive(self, _connection: Connection, frames: list[bytes]) -> None:
         self.frames += frames
 
     def send(self, *frames: bytes) -> None:
@@ -54,7 +54,7 @@ async def call(cluster: LoopCluster, member: str, hello: Hello | bytes = CLIENT)
     caller = Caller()
     greeting = hello if isinstance(hello, bytes) else encode_hello(hello)
     address = Address(cluster.members[member].host, cluster.members[member].port)
-    caller.connection = await cluster.network.transport("stranger").connect(address, greeting, caller.hear)
+    caller.connection = await cluster.network.transport("stranger").connect(address, greeting, caller.receive)
     return caller
 
 

@@ -98,11 +98,11 @@ def test_load_resources_reads_copycat_resources_list_of_module(monkeypatch: pyte
         ("", "'' names no module: write package.module:Class or package.module"),
         (":Bank", "':Bank' names no module"),
         ("no.such.module:Bank", "resources 'no.such.module:Bank': No module named 'no'"),
-        ("tests.support.machines:Nope", r"module 'tests\.resource\.machines' has no Nope"),
+        ("tests.support.machines:Nope", r"module 'tests\.support\.machines' has no Nope"),
         (
             "tests.support.machines",
-            r"has no COPYCAT_RESOURCES, nor does 'tests\.resource\.machines' name a class, as in "
-            r"tests\.resource\.machines:Class",
+            r"has no COPYCAT_RESOURCES, nor does 'tests\.support\.machines' name a class, as in "
+            r"tests\.support\.machines:Class",
         ),
     ],
 )

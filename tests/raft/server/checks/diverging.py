@@ -69,13 +69,13 @@ def failure(cluster: SimulatedCluster, name: str) -> BaseException | None:
     return cluster.nodes[name].failure
 
 
-async def opened(cluster: SimulatedCluster) -> tuple[CopycatClient, Box]:
+async def open_box(cluster: SimulatedCluster) -> tuple[CopycatClient, Box]:
     """A box, and a leader who has not been asked for a check yet."""
     client = await cluster.client()
     return client, await client.create("dice", Box)
 
 
-async def halted(cluster: SimulatedCluster, *names: str, seconds: float = 30.0) -> list[DivergenceError]:
+async def wait_until_halted(cluster: SimulatedCluster, *names: str, seconds: float = 30.0) -> list[DivergenceError]:
     """Wait until these members have halted, because their state differs, and nobody else has; the test meant it."""
     found: list[DivergenceError] = []
     end = cluster.loop.now + seconds
@@ -92,7 +92,7 @@ async def halted(cluster: SimulatedCluster, *names: str, seconds: float = 30.0) 
     return found
 
 
-async def checked(cluster: SimulatedCluster, *names: str, seconds: float = 30.0) -> int:
+async def wait_for_state_check(cluster: SimulatedCluster, *names: str, seconds: float = 30.0) -> int:
     """Wait until these members, or all, know of an index at which they agree that comes after all there is now."""
     chosen = names or tuple(cluster.nodes)
     newest = max(status(cluster, name).last_index for name in chosen)
@@ -102,7 +102,7 @@ async def checked(cluster: SimulatedCluster, *names: str, seconds: float = 30.0)
     return newest
 
 
-def shown(cluster: SimulatedCluster, name: str, path: str) -> list[Any]:
+def rolls_in_dump(cluster: SimulatedCluster, name: str, path: str) -> list[Any]:
     """What the dice had shown, by the state that this member has put aside."""
     node = cluster.nodes[name]
     assert node.server is not None
@@ -118,7 +118,7 @@ class Cup(StateMachine, name="test.cup"):
     """As Dice, with attributes that are the state."""
 
     rolls: int = 0
-    shown: dict[str, int]
+    rolls_in_dump: dict[str, int]
 
     def __init__(self) -> None:
         self.shown = {}

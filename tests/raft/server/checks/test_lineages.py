@@ -18,7 +18,7 @@ from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.checks.diverging import checked, status
+from tests.raft.server.checks.diverging import status, wait_for_state_check
 from tests.raft.server.checks.repairs import by_role, deploy, driver, hand_over, repairs
 from tests.support.seeds import seeds
 
@@ -138,12 +138,12 @@ def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(see
             await bank.deposit()
             told = await bank.balance()
             await deploy(cluster, name, is_orderly=is_orderly, cls=new)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {told if is_orderly else await bank.balance()}
         before = repairs(cluster)
         await bank.deposit()
         await bank.balance()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert repairs(cluster) == before
         assert [status(cluster, name).check_problem for name in names] == [None] * 3
 
@@ -161,10 +161,10 @@ def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
         bank = None if case == "first resource" else await opened(cluster, old, "plain")
         if case == "timer":
             await bank.deposit_later()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         canary = by_role(cluster)[1]
         await deploy(cluster, canary, cls=new)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         bank = await client.create("bank", old) if bank else await opened(cluster, old, "plain")
         if case == "leads":
             await hand_over(cluster, canary)
@@ -183,7 +183,7 @@ def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
             await deploy(cluster, canary, cls=old)
             await cluster.level()
             await hand_over(cluster, canary)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {100}
 
     simulate(scenario, resources=[old], options=OPTIONS)
@@ -207,7 +207,7 @@ def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
             await bank.deposit()
             await asyncio.sleep(2)
             await deploy(cluster, name, cls=new)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {300}
 
     simulate(scenario, resources=[old], options=OPTIONS)
@@ -228,7 +228,7 @@ def test_repairs_that_an_edit_explains_log_no_error(seed, members, is_orderly, k
             for _ in range(8):
                 await bank.deposit()
                 await asyncio.sleep(1)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert len(balances(cluster)) == 1
 
     simulate(scenario, members, resources=[old], options=OPTIONS, seed=seed)
@@ -245,7 +245,7 @@ def test_repair_without_an_edit_is_an_error_that_names_the_usual_cause(caplog):
         await cluster.level()
         (host,) = driver(cluster, by_role(cluster)[1]).executor.context.user_defined_hosts.values()
         host.machine.accounts[0].cents += 1
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     simulate(scenario, resources=[cls], options=OPTIONS)
 
@@ -265,7 +265,7 @@ def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(lea
         last, *updated = by_role(cluster)
         for name in updated:
             await deploy(cluster, name, cls=new)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
         await hand_over(cluster, updated[0])
         await bank.deposit()
         await asyncio.sleep(60)
@@ -274,7 +274,7 @@ def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(lea
             leader = cluster.nodes[updated[0]]
             await leader.host.start(leader.server.transfer_leadership(last))
         await deploy(cluster, last, cls=new)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {90}
         assert [status(cluster, name).check_problem for name in cluster.nodes] == [None] * 3
 
@@ -297,7 +297,7 @@ def test_no_repair_without_an_edited_call_on_skipped_data(kind, edit, call):
             await deploy(cluster, name, is_orderly=bool(edit), cls=new)
             await getattr(bank, call)()
             await bank.balance()
-            await checked(cluster)
+            await wait_for_state_check(cluster)
             assert not any(repairs(cluster).values())
 
     simulate(scenario, resources=[old], options=OPTIONS)
@@ -317,13 +317,13 @@ def test_lineages_of_a_past_edit_do_not_help_a_damaged_leader(caching_members):
             await deploy(cluster, name, cls=new)
         for _ in range(3):
             await bank.withdraw()
-            await checked(cluster)
+            await wait_for_state_check(cluster)
         for place, name in enumerate(by_role(cluster)[:caching_members]):
             (host,) = driver(cluster, name).executor.context.user_defined_hosts.values()
             host.machine.accounts[0].label = "cached"
             host.machine.accounts[0].cents += place == 0
         await bank.withdraw()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {296}
         assert sum(bool(status(cluster, name).check_problem) for name in cluster.nodes) == 1  # the damaged member
 
@@ -347,7 +347,7 @@ def test_lineages_of_deleted_resources_do_not_help_a_bad_release():
         await deploy(cluster, canary, cls=new)
         await cluster.level()
         await hand_over(cluster, canary)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert balances(cluster) == {100}
 
     simulate(scenario, resources=[old], options={"check_interval": 600})
@@ -365,7 +365,7 @@ def test_harmless_edit_keeps_the_state_that_a_snapshot_would_lose(new_kind, orde
         for name in by_role(cluster)[::order]:
             await bank.deposit()
             await deploy(cluster, name, cls=new)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
         assert balances(cluster) == {300}
 
     simulate(scenario, resources=[old], options=OPTIONS)
@@ -380,7 +380,7 @@ def test_lineages_of_a_past_edit_raise_no_alarm_while_a_voter_is_down():
             await bank.deposit()
             await asyncio.sleep(1)
             await deploy(cluster, name, cls=new)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         *names, lost = by_role(cluster)
         cluster.crash(lost)
         (host,) = driver(cluster, names[0]).executor.context.user_defined_hosts.values()

@@ -19,7 +19,7 @@ import pytest
 from copycat.raft.protocol.levels import Level
 from copycat.resource import EventStream, StateMachine, command
 from copycat.testing.simulator.cluster import simulate
-from tests.raft.server.checks.diverging import checked
+from tests.raft.server.checks.diverging import wait_for_state_check
 from tests.raft.server.checks.repairs import (
     allow_repairs,  # noqa: F401
     by_role,
@@ -139,11 +139,11 @@ def test_rolling_edit_of_an_ignored_detail_ends_with_one_state_and_logs_no_error
             await store.store(case)
             await cluster.level()
             await deploy(cluster, name, cls=NEW)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert len({contents(cluster, name) for name in cluster.nodes}) == 1
         before = repairs(cluster)
         await store.store(case)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert repairs(cluster) == before
 
     simulate(scenario, resources=[OLD], options=OPTIONS)
@@ -157,10 +157,10 @@ def test_leader_with_a_bad_release_does_not_pass_on_its_details():
         store = await opened(cluster)
         canary = by_role(cluster)[1]
         await deploy(cluster, canary, cls=NEW)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await hand_over(cluster, canary)
         await store.store("class of a record")
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert all("Open(number=1)" in contents(cluster, name) for name in cluster.nodes)
 
     simulate(scenario, resources=[OLD], options=OPTIONS)
@@ -174,7 +174,7 @@ def test_harmless_edit_with_equal_details_needs_no_repair(is_orderly, caplog):
             for case in CASES[:-1]:  # the dict of a timer is skipped altogether
                 await store.store(case)
             await deploy(cluster, name, cls=HARMLESS, is_orderly=is_orderly)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
 
     simulate(scenario, resources=[OLD], options=OPTIONS)
 
@@ -189,7 +189,7 @@ def test_edited_class_names_the_level_only_below_it_and_no_misread_data(level_ma
         await cluster.level()
         name = by_role(cluster)[1]
         await deploy(cluster, name, cls=HARMLESS, is_orderly=is_orderly)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         (problem,) = cluster.nodes[name].server.health.problems.current
         assert problem.name == "edited_class"
         for text in (problem.text + problem.todo, caplog.text):

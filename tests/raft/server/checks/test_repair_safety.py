@@ -21,7 +21,7 @@ from copycat.raft.protocol.members import Change
 from copycat.raft.protocol.wire import encode_events, encode_events_part, encode_msgpack
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.checks.diverging import OPTIONS, Box, Dice, checked, opened
+from tests.raft.server.checks.diverging import OPTIONS, Box, Dice, open_box, wait_for_state_check
 from tests.raft.server.checks.repairs import (
     NEW_RELEASE,
     OLD_RELEASE,
@@ -49,7 +49,7 @@ def test_event_that_only_the_leader_has_published_holds_back_no_call(loses_event
         client, drifting = await followers_client(cluster)
         lock = await client.create("lock", DistributedLock)
         async with drifting.changed.watch():
-            await checked(cluster)
+            await wait_for_state_check(cluster)
             call = drifting.with_timeout(None).act("event", ["old"])
             await asyncio.sleep(0.05)
             if loses_event:
@@ -73,14 +73,14 @@ def test_built_in_difference_that_a_users_class_has_caused_is_repaired(members, 
             transaction.submit(drifting, OLD_RELEASE.act("error", [name]))
             transaction.use(values).put("key", 1)
 
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         if cause == "transaction":
             await client.transaction(write)
         else:
             await drifting.act("timer", [name])
             await values.put("key", 1, ttl=1000)
             await (drifting.act("timer", others) if cause == "moved timer" else drifting.delete())
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert repairs(cluster)[name] == 1
         assert await values.get("key") == 1
 
@@ -134,13 +134,13 @@ def test_worker_at_a_follower_that_disagrees_about_a_transaction_gets_the_commit
 
         worker = asyncio.create_task(work())
         others = await (await cluster.client()).create("jobs", DistributedQueue)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         name = server_of(cluster, client)
         call = asyncio.gather(client.transaction(write), return_exceptions=True)
         await asyncio.sleep(0.5)
         await others.put_all(later)
         await call
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         worker.cancel()
         assert taken == ["job"] * commits + later
 
@@ -155,14 +155,14 @@ def test_session_that_overflows_on_one_member_loses_no_grant(place, monkeypatch)
         lock = await client.create("lock", DistributedLock)
         await theirs.lock()
         waiting = asyncio.ensure_future(lock.lock())
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         name = cluster.leader() if place == "leader" else server_of(cluster, client)
         await asyncio.gather(*(drifting.act("events", [name]) for _ in range(20)), return_exceptions=True)
         await theirs.unlock()
         await asyncio.gather(drifting.act("value", []), return_exceptions=True)
         await asyncio.wait([waiting], timeout=90)
         assert waiting.exception() is None or place == "leader"
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     monkeypatch.setattr(sessions, "EVENTS_COUNT_MAX", 8)
     simulate(scenario, resources=[OLD_RELEASE], options=OPTIONS)
@@ -170,10 +170,10 @@ def test_session_that_overflows_on_one_member_loses_no_grant(place, monkeypatch)
 
 async def slow_repair(cluster, count=1):
     """Return a box, the leader, and `count` followers that have begun to receive its snapshot."""
-    client, box = await opened(cluster)
+    client, box = await open_box(cluster)
     leader, *others = by_role(cluster)
     await (await client.create("large", DistributedMap)).put(1, b"x" * 900_000)
-    await checked(cluster)
+    await wait_for_state_check(cluster)
     waiting = others[-count:]
     for name in waiting:
         cluster.slow_link(leader, name, 0.005, 200_000)
@@ -190,7 +190,7 @@ def test_followers_that_both_await_a_repair_elect_a_leader():
         cluster.heal()
         cluster.start(leader)
         await asyncio.sleep(1)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     simulate(scenario, resources=[Dice], options=OPTIONS)
 
@@ -219,7 +219,7 @@ def test_repair_finishes_although_the_log_is_compacted_past_the_follower():
         await values.put(0, bytes(20_000))
         await cluster.nodes[leader].host.call(driver(cluster, leader).snapshots.taker.request_snapshot)
         await cluster.until(lambda: repairs(cluster)[name], 10, "the repair")
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     simulate(scenario, resources=[Dice], options=OPTIONS)
 
@@ -235,7 +235,7 @@ def test_lagging_follower_that_cannot_load_the_snapshot_does_not_halt_at_the_lea
 
 def test_leader_hands_over_to_a_follower_that_awaits_no_repair():
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         leader, name, other = by_role(cluster)
         driver(cluster, name).requests.state_checks.repairs._request = id  # as if the leader's snapshot took long
         await box.roll(**{name: 6})

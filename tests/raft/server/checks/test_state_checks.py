@@ -40,12 +40,12 @@ from tests.raft.server.checks.diverging import (
     Box,
     Cup,
     Dice,
-    checked,
     failure,
-    halted,
-    opened,
-    shown,
+    open_box,
+    rolls_in_dump,
     status,
+    wait_for_state_check,
+    wait_until_halted,
 )
 from tests.support.seeds import seeds
 
@@ -59,10 +59,10 @@ pytestmark = pytest.mark.usefixtures("no_early_snapshots")
 @pytest.mark.parametrize("members", [2, 3, 5])
 def test_identical_states_pass_check_and_idle_cluster_stops_checking(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        client, box = await opened(cluster)
+        client, box = await open_box(cluster)
         for _ in range(20):
             await box.roll()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await client.close()
         await asyncio.sleep(SEVERAL)
         index = await cluster.level()
@@ -75,7 +75,7 @@ def test_identical_states_pass_check_and_idle_cluster_stops_checking(members: in
 @pytest.mark.slow
 def test_single_member_runs_no_state_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll()
         await asyncio.sleep(SEVERAL)
         assert status(cluster, "a").checked_index == 0
@@ -88,7 +88,7 @@ def test_single_member_runs_no_state_checks() -> None:
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
 def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         chooser = cluster.streams["test"]
         for turn in range(24):
             for _ in range(5):
@@ -113,7 +113,7 @@ def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: in
                     await asyncio.sleep(chooser.uniform(0, 3))
                     cluster.resume(name)
             await cluster.elected()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await box.count() == 120
         await cluster.level()
 
@@ -125,7 +125,7 @@ def test_restarts_snapshots_elections_and_lag_cause_no_false_divergence(seed: in
 @pytest.mark.long
 def test_member_restored_from_snapshot_takes_part_in_later_checks() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         away = next(name for name in cluster.nodes if name != cluster.leader())
         cluster.crash(away)
         for _ in range(100):
@@ -135,7 +135,7 @@ def test_member_restored_from_snapshot_takes_part_in_later_checks() -> None:
         cluster.start(away)
         await cluster.level()
         assert status(cluster, away).first_index > 1
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     large = {"snapshot_log_size": 1 << 16}
     simulate(scenario, resources=[Dice], options=OPTIONS, storage=large, seed=1)
@@ -152,11 +152,11 @@ async def _rolled(box: Box) -> None:
 @pytest.mark.parametrize("members", [3, 5])
 def test_diverged_follower_halts_and_dumps_its_state(members: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
-        await checked(cluster)
+        _, box = await open_box(cluster)
+        await wait_for_state_check(cluster)
         name = next(name for name in cluster.nodes if name != cluster.leader())
         await box.roll(**{name: 6})
-        (error,) = await halted(cluster, name)
+        (error,) = await wait_until_halted(cluster, name)
         ((where, (own, theirs)),) = error.differences.items()
         assert where == "resource 'dice' of type 'test.dice' version 1"
         assert len(own) == len(theirs) == 32
@@ -169,8 +169,11 @@ def test_diverged_follower_halts_and_dumps_its_state(members: int) -> None:
         assert await box.count() == 1  # the others go on
         await box.roll()
         others = [other for other in cluster.nodes if other != name]
-        await checked(cluster, *others)
-        assert shown(cluster, name, error.dump) == [6, *[0] * (len(shown(cluster, name, error.dump)) - 1)]
+        await wait_for_state_check(cluster, *others)
+        assert rolls_in_dump(cluster, name, error.dump) == [
+            6,
+            *[0] * (len(rolls_in_dump(cluster, name, error.dump)) - 1),
+        ]
 
     simulate(scenario, members, resources=[Dice], options=OPTIONS, seed=members)
 
@@ -184,7 +187,7 @@ def test_divergence_error_names_the_differing_attribute(wrong: str) -> None:
         leader, *others = sorted(cluster.nodes, key=lambda name: name != cluster.leader())
         names = {"follower": others[:1], "leader": [leader], "all": [leader, *others]}[wrong]
         await cup.roll({name: number for number, name in enumerate(names, 1)})
-        for error in await halted(cluster, *names):
+        for error in await wait_until_halted(cluster, *names):
             assert "resource 'cup' of type 'test.cup' version 1 (self.shown)" in str(error)
         if wrong == "all":
             with pytest.raises(CopycatError, match=f"{leader} has halted: at index .*self.shown"):
@@ -196,15 +199,15 @@ def test_divergence_error_names_the_differing_attribute(wrong: str) -> None:
 @pytest.mark.long
 def test_diverged_leader_halts_and_other_members_continue() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         leader = cluster.leader()
         await box.roll(**{leader: 6})
-        (error,) = await halted(cluster, leader)
+        (error,) = await wait_until_halted(cluster, leader)
         assert f"with {', '.join(name for name in cluster.nodes if name != leader)}" in str(error)
         assert cluster.leader() != leader
         await box.roll()
         assert await box.count() == 2
-        await checked(cluster, *(name for name in cluster.nodes if name != leader))
+        await wait_for_state_check(cluster, *(name for name in cluster.nodes if name != leader))
 
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=7)
 
@@ -212,9 +215,9 @@ def test_diverged_leader_halts_and_other_members_continue() -> None:
 @pytest.mark.long
 def test_two_differently_diverged_members_of_five_both_halt() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll(a=1, d=2)
-        errors = await halted(cluster, "a", "d")
+        errors = await wait_until_halted(cluster, "a", "d")
         assert len({next(iter(error.differences.values())) for error in errors}) == 2
         await box.roll()
 
@@ -224,13 +227,13 @@ def test_two_differently_diverged_members_of_five_both_halt() -> None:
 @pytest.mark.long
 def test_diverged_learners_halt_without_affecting_voters() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         for name in ("p", "q"):
             cluster.join(name, vote=False)
             await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await box.roll(p=6, q=6)  # with one that votes they would be three of five
-        await halted(cluster, "p", "q")
+        await wait_until_halted(cluster, "p", "q")
         await box.roll()
 
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=15)
@@ -239,17 +242,17 @@ def test_diverged_learners_halt_without_affecting_voters() -> None:
 @pytest.mark.long
 def test_replacement_for_diverged_member_passes_state_check() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
         await box.roll(**{wrong: 6})
-        await halted(cluster, wrong)
+        await wait_until_halted(cluster, wrong)
         cluster.crash(wrong)
         cluster.membership.request_change_if_safe(Change.REMOVE, wrong)
         await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
         cluster.join("d")
         await cluster.until(lambda: not cluster.membership.is_changing, 20, "members that are certain")
         await box.roll()
-        await checked(cluster, *(name for name in cluster.nodes if name != wrong))
+        await wait_for_state_check(cluster, *(name for name in cluster.nodes if name != wrong))
 
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=16)
 
@@ -260,12 +263,17 @@ def test_replacement_for_diverged_member_passes_state_check() -> None:
 )
 def test_all_members_halt_if_no_majority_shares_a_state(members: int, faces: dict[str, int]) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll(**faces)
-        errors = await halted(cluster, *cluster.nodes)
+        errors = await wait_until_halted(cluster, *cluster.nodes)
         assert all(re.match(r"at index \d+ no majority of the members holds one state", str(error)) for error in errors)
         assert all(not error.differences for error in errors)
-        assert len({shown(cluster, name, error.dump)[0] for name, error in zip(cluster.nodes, errors, strict=True)}) > 1
+        assert (
+            len(
+                {rolls_in_dump(cluster, name, error.dump)[0] for name, error in zip(cluster.nodes, errors, strict=True)}
+            )
+            > 1
+        )
         with pytest.raises(Exception, match="dice"):
             await box.with_timeout(2).roll()
 
@@ -285,11 +293,11 @@ async def transfer_leadership(cluster: SimulatedCluster) -> str:
 @pytest.mark.slow
 def test_all_halted_members_name_the_leaders_file_even_after_a_restart() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         leader = await transfer_leadership(cluster)
-        await checked(cluster)  # so the first leader no longer matters
+        await wait_for_state_check(cluster)  # so the first leader no longer matters
         await box.roll(a=1, b=2)
-        errors = await halted(cluster, *"abc")
+        errors = await wait_until_halted(cluster, *"abc")
         cluster.crash(*"abc")
         cluster.start(*"abc")
         await asyncio.sleep(1)
@@ -306,7 +314,7 @@ def test_all_halted_members_name_the_leaders_file_even_after_a_restart() -> None
 @pytest.mark.parametrize("restarts", [False, True])
 def test_halted_members_say_that_the_last_leaders_file_may_lack_writes(restarts: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll(a=1, b=2)
         if restarts:
             cluster.crash(*"abc")
@@ -314,7 +322,7 @@ def test_halted_members_say_that_the_last_leaders_file_may_lack_writes(restarts:
             expected = f"No check has passed since {await cluster.elected()} started"
         else:
             expected = f"from the leaders {cluster.leader()}, {await transfer_leadership(cluster)}."
-        for error in await halted(cluster, *"abc"):
+        for error in await wait_until_halted(cluster, *"abc"):
             assert expected in str(error)
 
     simulate(scenario, resources=[Dice], options={"check_interval": 15}, seed=3)
@@ -323,7 +331,7 @@ def test_halted_members_say_that_the_last_leaders_file_may_lack_writes(restarts:
 @pytest.mark.long
 def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         leader = cluster.leader()
         away, wrong = (name for name in cluster.nodes if name != leader)
         cluster.crash(away)
@@ -336,7 +344,7 @@ def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
         assert f"{wrong}: " in problem
         assert not cluster.problems
         cluster.start(away)
-        await halted(cluster, wrong)
+        await wait_until_halted(cluster, wrong)
         assert status(cluster, leader).check_problem is None
 
     simulate(scenario, resources=[Dice], options=OPTIONS, seed=9)
@@ -345,14 +353,14 @@ def test_no_member_halts_while_absent_member_could_break_the_tie() -> None:
 @pytest.mark.long
 def test_divergence_is_detected_after_leader_change() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         first = cluster.leader()
         wrong = next(name for name in cluster.nodes if name != first)
         await box.roll(**{wrong: 6})
         cluster.crash(first)
         await cluster.elected()
         cluster.start(first)
-        await halted(cluster, wrong)
+        await wait_until_halted(cluster, wrong)
 
     simulate(scenario, resources=[Dice], options={"check_interval": 3.0}, seed=10)
 
@@ -363,14 +371,14 @@ def test_divergence_is_detected_after_leader_change() -> None:
 @pytest.mark.slow
 def test_diverged_member_refuses_to_restart_unless_checks_are_disabled() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
         await box.roll(**{wrong: 6})
-        (error,) = await halted(cluster, wrong)
+        (error,) = await wait_until_halted(cluster, wrong)
         for power in (False, True):
             cluster.crash(wrong, power=power)
             cluster.start(wrong)
-            (again,) = await halted(cluster, wrong)
+            (again,) = await wait_until_halted(cluster, wrong)
             assert again.index == error.index
             assert f"copycat member remove {wrong}" in str(again)
         assert cluster.nodes[wrong].disk.exists(error.dump)
@@ -387,7 +395,7 @@ def test_diverged_member_refuses_to_restart_unless_checks_are_disabled() -> None
 @pytest.mark.long
 def test_member_with_checks_disabled_is_not_compared() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
         cluster.crash(wrong)
         cluster._server_options["check_interval"] = 0
@@ -395,7 +403,7 @@ def test_member_with_checks_disabled_is_not_compared() -> None:
         cluster._server_options["check_interval"] = SECONDS
         await cluster.elected()
         await box.roll(**{wrong: 6})
-        await checked(cluster, *(name for name in cluster.nodes if name != wrong))
+        await wait_for_state_check(cluster, *(name for name in cluster.nodes if name != wrong))
         assert status(cluster, wrong).checked_index == 0
         assert failure(cluster, wrong) is None
         cluster.crash(wrong)  # the simulation ends by comparing the states of the running members
@@ -406,14 +414,14 @@ def test_member_with_checks_disabled_is_not_compared() -> None:
 @pytest.mark.long
 def test_diverged_member_halts_even_if_disk_is_too_full_for_dump() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         wrong = next(name for name in cluster.nodes if name != cluster.leader())
         for _ in range(50):
             await box.roll(**{wrong: "6" * 10_000})
         node = cluster.nodes[wrong]
         await cluster.until(lambda: status(cluster, wrong).durable_index == status(cluster, wrong).last_index, 5, "it")
         node.disk.free_bytes = 100_000
-        (error,) = await halted(cluster, wrong)
+        (error,) = await wait_until_halted(cluster, wrong)
         assert not node.disk.exists(error.dump)
         assert not [name for name in node.disk.list(wrong) if "diverged" in name]
 
@@ -423,7 +431,7 @@ def test_diverged_member_halts_even_if_disk_is_too_full_for_dump() -> None:
 @pytest.mark.long
 def test_number_of_retained_state_check_reports_is_bounded() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         for _ in range(40):
             await box.roll()
             await asyncio.sleep(0.5)

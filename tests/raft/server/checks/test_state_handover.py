@@ -13,7 +13,7 @@ from copycat.raft.server.checks import state_handover
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.checks.diverging import Box, Dice, checked
+from tests.raft.server.checks.diverging import Box, Dice, wait_for_state_check
 from tests.raft.server.checks.repairs import (
     OLD,
     allow_repairs,  # noqa: F401
@@ -69,7 +69,7 @@ def test_orderly_deployment_that_also_adds_a_field_keeps_all_results():
             await ledger.add()
             await asyncio.sleep(3)
             await deploy(cluster, name, cls=ADDED)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await ledger.read() == [(1, "kept")] * 3
 
     simulate(scenario, resources=[LEDGER], options={"check_interval": 600})
@@ -91,15 +91,15 @@ def test_member_that_has_dropped_a_field_never_overwrites_two_good_members(case)
         await restart(cluster, bad, DROPPED)
         await hand_over(cluster, bad)
         await box.roll(**{"others differ": {first: 1, second: 2}, "one other differs": {first: 1}}.get(case, {}))
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         if case == "passes a partial check":
             await restart(cluster, first, ADDED)
         await restart(cluster, bad, LEDGER)
         if case == "passes a partial check":
             await hand_over(cluster, bad)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
             await restart(cluster, first, LEDGER)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await ledger.read() == [(1, "kept")]
 
     simulate(scenario, resources=[LEDGER, Dice], options={"check_interval": 5})
@@ -112,12 +112,12 @@ def test_leader_of_five_waits_until_a_quorum_has_its_state():
         for name in others:
             await deploy(cluster, name)
             await cluster.level()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         for name in others[1:]:
             cluster.slow_link(leader, name, 0.15)
         told = await shop.charge(1)
         await deploy(cluster, leader)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await shop.orders() == [(1, told)]
 
     simulate(scenario, 5, resources=[OLD], options={"check_interval": 5})
@@ -133,7 +133,7 @@ def test_leader_that_cannot_pass_on_its_state_says_so_without_stopping_commands_
             await cluster.level()
             if obstacle == "memory":
                 cluster.nodes[name].server.memory.repair_shortage = lambda _size: "it has no memory"
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await shop.charge(0)
         if obstacle == "size":
             monkeypatch.setattr(state_handover, "HANDOVER_BYTES_PER_SECOND_MAX", 1)

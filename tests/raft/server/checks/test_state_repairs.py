@@ -18,7 +18,16 @@ from copycat.raft.protocol.members import Change
 from copycat.resource import command
 from copycat.testing.simulator.cluster import SimulationError, simulate
 from copycat.testing.simulator.releases import Release
-from tests.raft.server.checks.diverging import OPTIONS, Cup, Dice, checked, halted, opened, shown, status
+from tests.raft.server.checks.diverging import (
+    OPTIONS,
+    Cup,
+    Dice,
+    open_box,
+    rolls_in_dump,
+    status,
+    wait_for_state_check,
+    wait_until_halted,
+)
 from tests.raft.server.checks.repairs import FIXED, OLD, by_role, deploy, driver, hand_over, repairs
 from tests.raft.server.checks.repairs import allow_repairs as allow_repairs
 from tests.support.seeds import seeds
@@ -88,7 +97,7 @@ def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(
         for name in names:
             await asyncio.sleep(pause)
             await deploy(cluster, name, is_orderly=is_orderly)
-        await checked(cluster)  # long before the ten minutes are over
+        await wait_for_state_check(cluster)  # long before the ten minutes are over
         stored = await customers.finish()
         assert stored == customers.told or not is_orderly
         assert [status(cluster, name).check_problem for name in names] == [None] * 3
@@ -122,7 +131,7 @@ def test_faults_at_any_point_of_a_repair_lose_no_call_and_no_event(seed):
         for name in "abc":
             await deploy(cluster, name)
             await asyncio.sleep(1)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await customers.finish()
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5}, storage={"snapshot_log_size": 16384}, seed=seed)
@@ -133,16 +142,16 @@ def test_faults_at_any_point_of_a_repair_lose_no_call_and_no_event(seed):
 )
 def test_quorum_wins_without_an_edit_even_after_a_restart_and_otherwise_the_leader(rolled, winner):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         cluster.releases.upgrade(by_role(cluster)[-1])
         await box.count()
         by_name = dict(zip(by_role(cluster), rolled, strict=True))
         await box.roll(**by_name)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert faces(cluster) == {winner}
         await asyncio.sleep(2)
         for name, face in by_name.items():
-            assert [shown(cluster, name, each) for each in saved(cluster, name)] == [[face]] * (face != winner)
+            assert [rolls_in_dump(cluster, name, each) for each in saved(cluster, name)] == [[face]] * (face != winner)
             assert ("states_differ" in [each.name for each in status(cluster, name).problems]) == (face != winner)
 
     simulate(scenario, len(rolled), resources=[Dice], options=OPTIONS)
@@ -154,10 +163,10 @@ def test_one_member_with_edited_code_never_overwrites_a_quorum(case):
         shop = await (await cluster.client()).create("shop", OLD)
         canary = by_role(cluster)[1]
         await deploy(cluster, canary)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         if case in ("leads", "stops"):
             await hand_over(cluster, canary)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
         await shop.charge(1)
         await cluster.level()
         if case in ("stops", "goes back"):
@@ -165,7 +174,7 @@ def test_one_member_with_edited_code_never_overwrites_a_quorum(case):
             await cluster.level()
         if case in ("follows", "goes back"):
             await hand_over(cluster, canary)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await shop.orders() == [(1, 101)]
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
@@ -178,7 +187,7 @@ def test_earlier_code_outvotes_a_quorum_only_if_it_has_computed_the_results(case
         earlier, *others = by_role(cluster)
         for name in others:
             await deploy(cluster, name)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         if case == "edited code leads":
             await hand_over(cluster, others[0])
         told = await shop.charge(1)
@@ -188,7 +197,7 @@ def test_earlier_code_outvotes_a_quorum_only_if_it_has_computed_the_results(case
         for name in others if case == "both go back" else ():
             await deploy(cluster, name, cls=OLD)
             await cluster.level()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await shop.orders() == [(1, told)]
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
@@ -200,7 +209,7 @@ def test_earlier_code_leads_until_its_last_member_stops(place):
         await (await cluster.client()).create("shop", OLD)
         names = by_role(cluster)
         await deploy(cluster, names.pop(place))
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await deploy(cluster, names[0])
         assert await cluster.elected() == names[1]
 
@@ -250,13 +259,13 @@ def test_cluster_that_needed_no_repair_can_go_back():
         for name in "abc":
             await cluster.level()
             await deploy(cluster, name)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         await shop.charge(2)
         await asyncio.sleep(10)
         for name in "abc":
             cluster.releases.upgrade(name, Release.of(OLD))
         await cluster.level()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await shop.orders() == [(1, 101), (2, 101)]
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5, "observer": None})
@@ -272,7 +281,7 @@ def test_repair_names_the_attribute_and_keeps_few_files(age_ms, kept, caplog, mo
         paths = []
         for _ in range(5):
             await cup.roll({name: 6})
-            await checked(cluster)
+            await wait_for_state_check(cluster)
             paths.append(max(saved(cluster, name)))
         assert repairs(cluster)[name] == 5
         assert sorted(saved(cluster, name)) == [paths[each] for each in kept]
@@ -286,7 +295,7 @@ def test_repair_names_the_attribute_and_keeps_few_files(age_ms, kept, caplog, mo
 @pytest.mark.parametrize("outvotes_leader", [False, True])
 def test_class_that_always_differs_is_repaired_ever_less_often(outvotes_leader):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         end = cluster.now + 130
         while cluster.now < end:
             await box.roll(**({await cluster.elected(): 1} if outvotes_leader else {"a": 1, "b": 2}))
@@ -309,7 +318,7 @@ def test_member_that_cannot_be_repaired_reports_it_keeps_serving_and_starts_agai
         raise SnapshotError("it cannot be stored")
 
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         names = by_role(cluster)
         with monkeypatch.context() as patch:
             if hook == "restore":
@@ -322,7 +331,7 @@ def test_member_that_cannot_be_repaired_reports_it_keeps_serving_and_starts_agai
             await cluster.level()
             cluster.releases.upgrade(names[1])
             await cluster.level()
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert faces(cluster) == {0}
 
     simulate(scenario, resources=[Dice], options=OPTIONS)
@@ -330,7 +339,7 @@ def test_member_that_cannot_be_repaired_reports_it_keeps_serving_and_starts_agai
 
 def test_commands_commit_while_both_followers_receive_a_large_state():
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         leader, *others = by_role(cluster)
         for _ in range(10):
             await box.roll(**{leader: "x" * 100_000, others[0]: 1})
@@ -340,7 +349,7 @@ def test_commands_commit_while_both_followers_receive_a_large_state():
         for _ in range(3):
             await box.roll()
         assert all(driver(cluster, each).raft.awaits_repair for each in others)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
 
     simulate(scenario, resources=[Dice], options={"check_interval": 3})
 
@@ -352,7 +361,7 @@ def test_difference_still_halts_in_a_cluster_without_users_classes():
         await cluster.level()
         name = by_role(cluster)[1]
         [*driver(cluster, name).executor.machines.hosts.values()][-1].machine._number += 1
-        await halted(cluster, name)
+        await wait_until_halted(cluster, name)
 
     simulate(scenario, options=OPTIONS)
 
@@ -360,9 +369,9 @@ def test_difference_still_halts_in_a_cluster_without_users_classes():
 @pytest.mark.parametrize("has_quorum", [True, False])
 def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll(a=1, b=0 if has_quorum else 2)
-        await halted(cluster, *("a" if has_quorum else ""))
+        await wait_until_halted(cluster, *("a" if has_quorum else ""))
         assert has_quorum or "needs feature level" in status(cluster, cluster.leader()).check_problem
         await box.roll()
 
@@ -371,7 +380,7 @@ def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum):
 
 def test_users_simulation_fails_instead_of_repairing(monkeypatch):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         await box.roll(a=1)
         await asyncio.sleep(10)
 
@@ -392,7 +401,7 @@ def test_busy_sole_member_keeps_its_results_and_new_members_repeat_no_old_call()
             cluster.releases.upgrade(name, Release.of(FIXED))
             cluster.join(name)
         await asyncio.sleep(3)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await customers.finish() == customers.told
         assert not any(repairs(cluster).values())
 
@@ -401,7 +410,7 @@ def test_busy_sole_member_keeps_its_results_and_new_members_repeat_no_old_call()
 
 def test_member_without_memory_for_a_repair_reports_that_and_keeps_serving(monkeypatch):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         name = by_role(cluster)[1]
         with monkeypatch.context() as patch:
             patch.setattr(cluster.nodes[name].server.memory, "repair_shortage", lambda _size: "it lacks 9 MiB")
@@ -412,7 +421,7 @@ def test_member_without_memory_for_a_repair_reports_that_and_keeps_serving(monke
             await box.roll()
             await cluster.level()
             assert faces(cluster) == {0, 6}
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert faces(cluster) == {0}
 
     simulate(scenario, resources=[Dice], options=OPTIONS)
@@ -421,7 +430,7 @@ def test_member_without_memory_for_a_repair_reports_that_and_keeps_serving(monke
 @pytest.mark.parametrize("winner", [0, 1])
 def test_operator_chooses_the_winner_by_a_transfer_before_removing_a_lost_voter(winner):
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         *names, lost = by_role(cluster)
         cluster.crash(lost)
         await box.roll(**{names[1]: 1})
@@ -441,12 +450,12 @@ def test_operator_chooses_the_winner_by_a_transfer_before_removing_a_lost_voter(
 
 def test_learner_is_repaired_and_never_wins():
     async def scenario(cluster):
-        _, box = await opened(cluster)
+        _, box = await open_box(cluster)
         for name in "bc":
             cluster.join(name, vote=False)
             await asyncio.sleep(3)
         await box.roll(b=6, c=6)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert (faces(cluster), repairs(cluster)) == ({0}, {"a": 0, "b": 1, "c": 1})
 
     simulate(scenario, 1, resources=[Dice], options=OPTIONS)
@@ -463,7 +472,7 @@ def test_damaged_built_in_resource_stays_in_the_status_although_an_edit_explains
         [*driver(cluster, name).executor.machines.hosts.values()][-1].machine._number += 1
         for order in range(2):
             await shop.charge(order)
-            await checked(cluster)
+            await wait_for_state_check(cluster)
         assert repairs(cluster)[name] == 2
         assert "'count'" in status(cluster, name).check_problem
         assert "different code. That has changed a built-in resource" in status(cluster, name).check_problem
@@ -491,7 +500,7 @@ def test_repairs_do_not_repeat_the_warning_of_edited_code(caplog):
         shop = await (await cluster.client()).create("shop", OLD)
         name = by_role(cluster)[1]
         await deploy(cluster, name)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         cluster.slow_disk(name, 0.4)
         while repairs(cluster)[name] < 3:
             await shop.charge(1)

@@ -13,7 +13,7 @@ from copycat.errors import ApplicationError, CopycatError
 from copycat.raft.client.options import ServerSelection
 from copycat.raft.protocol.levels import Level
 from copycat.testing.simulator.cluster import engine_of, simulate
-from tests.raft.server.checks.diverging import checked, status
+from tests.raft.server.checks.diverging import status, wait_for_state_check
 from tests.raft.server.checks.repairs import (
     NEW_RELEASE,
     OLD_RELEASE,
@@ -147,7 +147,7 @@ def test_members_that_agree_keep_their_outcomes_through_snapshots(level):
             await shop.order("old")
             await shop.order()
             await deploy(cluster, name, cls=OLD_RELEASE)
-        await checked(cluster)
+        await wait_for_state_check(cluster)
         assert await shop.finish() == ["job"] * 3
         assert not any(repairs(cluster).values())
         assert bool(driver(cluster, "a").executor.context.transactions.checksum) == (level == Level.STATE_REPAIRS)

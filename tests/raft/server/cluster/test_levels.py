@@ -64,7 +64,7 @@ class Leader:
         self.admission: Any = Asked()
         self.now_ms = 1_000
 
-    def hear(self, name: str, *, level_max: int = 0, start: int = 1, **levels: int) -> None:
+    def receive(self, name: str, *, level_max: int = 0, start: int = 1, **levels: int) -> None:
         self.identity.starts[name] = MemberStart(start, b"")
         hello = Hello(role="member", member_id=name, levels=levels, level_max=level_max)
         self.identity.process_hello(hello)
@@ -79,10 +79,10 @@ class Leader:
 
 def test_common_feature_level_is_proposed_once_after_ten_stable_minutes() -> None:
     leader = Leader(copycat=3)
-    leader.hear("b", copycat=2)
+    leader.receive("b", copycat=2)
     assert leader.asks(0) == leader.asks(700) == []  # nobody knows yet what c can do
 
-    leader.hear("c", copycat=4)
+    leader.receive("c", copycat=4)
     assert leader.asks(0) == leader.asks(599) == []
     assert leader.asks(1) == leader.asks(10) == [[("copycat", 2)]]
     assert leader.asks(1000, copycat=2) == [[("copycat", 2)]]
@@ -91,11 +91,11 @@ def test_common_feature_level_is_proposed_once_after_ten_stable_minutes() -> Non
 @pytest.mark.parametrize("change", ["another start", "a link that fails", "another level"])
 def test_member_restart_level_change_or_link_failure_resets_feature_level_delay(change: str) -> None:
     leader = Leader(copycat=2)
-    leader.hear("b", copycat=2)
-    leader.hear("c", copycat=2)
+    leader.receive("b", copycat=2)
+    leader.receive("c", copycat=2)
     assert leader.asks(0) == leader.asks(500) == []
 
-    leader.hear("c", copycat=3 if change == "another level" else 2, start=2 if change == "another start" else 1)
+    leader.receive("c", copycat=3 if change == "another level" else 2, start=2 if change == "another start" else 1)
     leader.down = {"c"} if change == "a link that fails" else set()
     assert leader.asks(10) == leader.asks(599) == []
     leader.down = set()
@@ -106,8 +106,8 @@ def test_member_restart_level_change_or_link_failure_resets_feature_level_delay(
 
 def test_new_cluster_also_delays_feature_level_rise_after_a_member_restart() -> None:
     leader = Leader(copycat=2)
-    leader.hear("b", copycat=2)
-    leader.hear("c", copycat=2, start=2)
+    leader.receive("b", copycat=2)
+    leader.receive("c", copycat=2, start=2)
 
     assert leader.asks(0, log_time=0) == leader.asks(599, log_time=599_000) == []
     assert leader.asks(1, log_time=600_000) == [[("copycat", 2)]]
@@ -168,8 +168,8 @@ async def test_never_used_directory_raises_feature_level_without_delay() -> None
 
 def test_level_max_of_one_member_caps_cluster_feature_level() -> None:
     leader = Leader(copycat=4)
-    leader.hear("b", copycat=4)
-    leader.hear("c", copycat=4, level_max=2)
+    leader.receive("b", copycat=4)
+    leader.receive("c", copycat=4, level_max=2)
 
     assert leader.asks(0, log_time=0) == [[("copycat", 2)]]
     assert leader.asks(1000, copycat=2) == [[("copycat", 2)]]
@@ -180,14 +180,14 @@ def test_member_below_cluster_feature_level_is_refused_at_handshake(monkeypatch:
     monkeypatch.setattr(type(leader.identity), "active_levels", {"copycat": 2})
 
     with pytest.raises(HandshakeError, match="the cluster is at level 2 of 'copycat', but b supports 1"):
-        leader.hear("b")
-    leader.hear("b", copycat=3, level_max=1)
+        leader.receive("b")
+    leader.receive("b", copycat=3, level_max=1)
 
 
 def test_copycat_feature_level_is_raised_before_resource_type_levels() -> None:
     leader = Leader(**{"acme.bank": 2, "copycat": 2})
     for name in "bc":
-        leader.hear(name, **{"acme.bank": 2, "copycat": 2})
+        leader.receive(name, **{"acme.bank": 2, "copycat": 2})
 
     assert leader.asks(0, log_time=0) == [[("copycat", 2)], [("acme.bank", 2)]]
     assert leader.asks(0, log_time=0, copycat=2) == [[("copycat", 2)], [("acme.bank", 2)]]

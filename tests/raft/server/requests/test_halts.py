@@ -55,7 +55,7 @@ class Fragile(StateMachine, name="test.fragile"):
         self.error = ""
 
     @command
-    def spoil(self, error: str) -> None:
+    def set_error(self, error: str) -> None:
         self.error = error
 
     @query
@@ -81,9 +81,9 @@ class Fragile(StateMachine, name="test.fragile"):
         return self.error
 
 
-async def spoiled(cluster: SimulatedCluster, error: str) -> Any:
+async def broken_resource(cluster: SimulatedCluster, error: str) -> Any:
     resource = await (await cluster.client("client", timeout=10)).create("fragile", Fragile)
-    await resource.spoil(error)
+    await resource.set_error(error)
     return resource
 
 
@@ -95,7 +95,7 @@ def transport_of(cluster: SimulatedCluster) -> Transport:
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_any_exception_in_query_is_returned_as_application_error(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        resource = await spoiled(cluster, error)
+        resource = await broken_resource(cluster, error)
 
         failed, other = await asyncio.gather(resource.read(), resource.ping(), return_exceptions=True)
 
@@ -110,13 +110,13 @@ def test_any_exception_in_query_is_returned_as_application_error(error: str) -> 
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_backup_of_unserializable_state_fails_without_breaking_later_snapshots(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        resource = await spoiled(cluster, error)
+        resource = await broken_resource(cluster, error)
         addresses = [member.address for member in cluster.members]
 
         with pytest.raises(StorageError, match=r"resource 'fragile' .* cannot be put into a snapshot"):
             await fetch_backup(transport_of(cluster), addresses, "backup", disk=FaultyDisk())
 
-        await resource.spoil("")
+        await resource.set_error("")
         leader = cluster.nodes[cluster.leader()].server
         assert leader is not None
         assert await leader.take_snapshot()
@@ -128,7 +128,7 @@ def test_backup_of_unserializable_state_fails_without_breaking_later_snapshots(e
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_state_check_skips_unserializable_resource(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        await spoiled(cluster, error)
+        await broken_resource(cluster, error)
         servers = [node.server for node in cluster.nodes.values() if node.server is not None]
         index = max(server.status().applied_index for server in servers)
 
@@ -141,14 +141,14 @@ def test_state_check_skips_unserializable_resource(error: str) -> None:
 @pytest.mark.parametrize("error", Fragile.ERRORS)
 def test_quota_skips_resource_whose_size_cannot_be_measured(error: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        resource = await spoiled(cluster, error)
+        resource = await broken_resource(cluster, error)
         addresses = [member.endpoint for member in cluster.members]
 
         quota = AccessRequest(AdminCommand.QUOTA, ["path", "fragile", 1000, 100_000, 0, 0])
         await administer(transport_of(cluster), addresses, quota, 10)
         await asyncio.sleep(3)
 
-        await resource.spoil("")
+        await resource.set_error("")
         assert await resource.read() == ""
 
     simulate(scenario, resources=[Fragile], options={"observer": None})
@@ -216,9 +216,9 @@ def test_integer_in_place_of_command_arguments_fails_without_allocating_memory(n
     create = [CATALOG, 0, CREATE, "fragile", "test.fragile", 1, 1]
     log.append(ItemKind.COMMANDS, session, 1, 0, 1, encode_msgpack([create]))
     (host,) = [each for each in log.replicas[0].executor.machines.hosts.values() if each.path == "fragile"]
-    (spoil,) = host.table.commands
+    (set_error,) = host.table.commands
 
-    outcome = log.append(ItemKind.COMMANDS, session, 2, 0, 1, encode_msgpack([[host.target, 0, spoil, number]]))
+    outcome = log.append(ItemKind.COMMANDS, session, 2, 0, 1, encode_msgpack([[host.target, 0, set_error, number]]))
 
     assert isinstance(outcome, Results)
     (failure,) = decode_results(outcome.data)

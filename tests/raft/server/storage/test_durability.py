@@ -136,20 +136,20 @@ def fill(disk: FaultInjectingDisk) -> None:
 @pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 @pytest.mark.parametrize(
-    ("spoil", "number", "hurt"),
+    ("break_disk", "number", "hurt"),
     [(fail_syncs, errno.EIO, "leader"), (fail_syncs, errno.EIO, "follower")],
     ids=["leader-EIO", "follower-EIO"],
 )
 @virtual
 async def test_member_halts_on_disk_failure_and_recovers_after_restart(
-    spoil: Callable[[FaultInjectingDisk], None], number: int, hurt: str
+    break_disk: Callable[[FaultInjectingDisk], None], number: int, hurt: str
 ) -> None:
     async with LoopCluster(3, faulty=True) as cluster:
         client = await cluster.client()
         await put(client, "k", 0)
         leader, follower, _ = await followers_of(cluster)
         name = leader if hurt == "leader" else follower
-        spoil(cluster.disks[name])
+        break_disk(cluster.disks[name])
         assert await put(client, "k", 1) == 0
         await wait_until(lambda: cluster.fatal[name])
         (error,) = cluster.fatal[name]

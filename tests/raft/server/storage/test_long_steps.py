@@ -22,7 +22,7 @@ from copycat.testing.simulator.loop import Host
 from copycat.util.long_steps import StepTimer
 from copycat_trials.seeds.run import run_seed
 from copycat_trials.seeds.settings import Settings
-from tests.raft.server.checks.diverging import checked
+from tests.raft.server.checks.diverging import wait_for_state_check
 from tests.raft.server.checks.repairs import by_role, deploy, driver, repairs
 from tests.support.seeds import seeds
 
@@ -176,7 +176,7 @@ def test_rolling_edit_ends_with_one_state(monkeypatch, seed, edit, seconds):
         for name in reversed(by_role(cluster)):
             await deploy(cluster, name, cls=new)
             await asyncio.sleep(cluster.streams["test"].uniform(2, 15))
-        await checked(cluster, seconds=90)
+        await wait_for_state_check(cluster, seconds=90)
         await stop(holder)
         await cluster.level()
         assert len({ledger(cluster, name).cents for name in cluster.nodes}) == 1

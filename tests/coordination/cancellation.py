@@ -6,7 +6,7 @@ from itertools import count
 from typing import Any
 
 
-class Walk:
+class CancelAtAwait:
     """Awaits a coroutine, and cancels the task around it where it suspends for the `at`th time, from 0.
 
     way: "gone on" cancels when what it waits for has come, "twice" cancels once more at the next place.
