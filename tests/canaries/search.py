@@ -31,7 +31,7 @@ SIMULATIONS = {
     "shared directory": ("tools.host_simulator.run", "run_shared_seed"),
     "cached function": ("tools.host_simulator.caches", "run_function_cache_seed"),
     "get_many": ("tools.host_simulator.caches", "run_get_many_seed"),
-    "fences": ("tests.coordination.test_fences_simulated", "run_fences_seed"),
+    "fences": ("tests.coordination.stalled_holders", "run_fences_seed"),
     "interrupted transfer": ("tests.testing.simulator.interrupted_transfer", "run_interrupted_transfer_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""

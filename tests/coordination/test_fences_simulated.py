@@ -1,23 +1,15 @@
-"""No update under a lock is lost, wherever in its block a holder stalls. Canaries remove the fence from these runs."""
+"""No update under a lock is lost, wherever in its block a holder stalls."""
 
 from collections import Counter
 
 import pytest
 
-from copycat_trials.seeds.run import Report, run_seed
-from copycat_trials.seeds.settings import Settings
 from copycat_trials.workload.fences import STALL_POINTS, WRITERS, FencesWorkload
+from tests.coordination.stalled_holders import run_fences_seed
 
 pytestmark = pytest.mark.simulation
 
 SEEDS_PER_CASE = 25
-
-
-def run_fences_seed(seed: int, seconds: float = 20.0) -> Report:
-    """Simulate the workload, in every second seed with faults of the servers and the network too."""
-    faults = Settings.of_seed(seed).faults if seed % 2 else ()
-    settings = Settings(work=("fences",), session_timeout=1.0, pace=0.1, faults=faults, fault_pause=4.0)
-    return run_seed(seed, seconds=seconds, settings=settings)
 
 
 def check_seeds(seeds: range) -> Counter[str]:

@@ -177,8 +177,10 @@ async def test_launcher_logs_reason_when_keeper_cannot_be_spawned(
 FIRST_PROCESS = """
 import asyncio, ctypes, os, sys
 sys.path.insert(0, os.getcwd())
-from tests.process.shared.test_keeper import DistributedLock, KeeperSpawner, keeper_of, shared
+from copycat.coordination import DistributedLock
 from copycat.shared import holder, keeping
+from copycat.shared.keeping import KeeperSpawner
+from tests.process.shared.support import keeper_of, shared
 holder.KEEPER_EXIT_TIMEOUT_SECONDS = keeping.REAP_TIMEOUT_SECONDS = 100  # for a busy host
 
 async def main(directory, starter, ending):

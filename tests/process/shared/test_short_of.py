@@ -154,7 +154,7 @@ class InterceptedProcess:
         """End the shortage, and have none begin."""
         self._shortage, self._until = replace(self._shortage, number=0), -inf
 
-    async def hear(self) -> str:
+    async def receive(self) -> str:
         while b"\n" not in self._heard:
             self._heard += await asyncio.get_running_loop().sock_recv(self._talk, 4096) or b"ended 1\n"
         line, _, self._heard = self._heard.partition(b"\n")
@@ -167,14 +167,14 @@ class InterceptedProcess:
         """What came of it; None: an error, or its end."""
         if self.status is None:
             self._talk.send(f"{step}\n".encode())
-            said = await self.hear()
+            said = await self.receive()
             return None if said.startswith(("failed", "ended")) else said
         return None
 
     async def end(self) -> None:
         self._talk.shutdown(socket.SHUT_WR)
         while self.status is None:
-            await self.hear()
+            await self.receive()
 
 
 @pytest.fixture(scope="module")
@@ -335,7 +335,7 @@ class Trial:
 
     async def _as_keeper(self) -> None:
         async with self._other() as cc:
-            ending = asyncio.ensure_future((await self._start()).hear())
+            ending = asyncio.ensure_future((await self._start()).receive())
             self._ends.callback(ending.cancel)
             while "(keeper)" not in cc.serving_process and not ending.done():
                 await asyncio.wait([ending], timeout=0.01)
