@@ -45,7 +45,7 @@ WAIT_SECONDS = 30
 
 
 @pytest.fixture(scope="module")
-def _patience():
+def generous_patience():
     """Keep the default timeout, which the other tests of this folder replace."""
 
 

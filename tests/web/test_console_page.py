@@ -125,7 +125,7 @@ def remember_an_hour(replica: CopycatReplica) -> None:
     for _ in range(100_000):
         flushes.record(1_100_000)
     history, now = replica.server.health.write_history, time.time_ns() // 1_000_000
-    history.update = lambda driver: None  # type: ignore[method-assign]  # time is told here
+    history.update = lambda *_, **__: None  # type: ignore[method-assign]  # time is told here
     replica.server.health._check_event_loop_stalls = lambda late: None  # type: ignore[method-assign]  # tests make hosts busy
     for number in range(360):
         wave = 1 + 0.06 * math.sin(number / 28) + 0.05 * math.sin(number * 1.7) * math.cos(number * 0.9)

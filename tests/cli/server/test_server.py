@@ -117,7 +117,7 @@ def test_listening_beyond_loopback_requires_tls_or_the_insecure_flag(tmp_path: P
     assert done.returncode == 1
     assert f"refusing to listen on {address} without TLS" in done.stderr
     assert "give --tls a file that `copycat certificates` makes" in done.stderr
-    assert "say --insecure if the network is trusted" in done.stderr
+    assert "pass --insecure if the network is trusted" in done.stderr
     assert not data.exists() or not list(data.iterdir())  # it can still become another member's
 
 
