@@ -201,7 +201,7 @@ class Shutdown:
 
 
 async def wait_for_due_snapshots(driver: Driver) -> None:
-    """Wait for the snapshots that the entries so far have made due, until one fails or the member halts.
+    """Wait until the snapshots that are now running or due have finished, one fails, or the member halts.
 
     There can be two, because the log may have filled up again during the snapshot in progress.
     """

@@ -209,9 +209,10 @@ def apply_membership_change(configuration: Configuration, change: ChangeRequest)
 
 
 def _with_removal_time(before: Configuration, after: Configuration, now: int) -> Configuration:
-    """Return `after` with the time `now` for the member that it removes, unless `now` is 0.
+    """Return the configuration `after`, with `now` as the removal time of each member that this change removes.
 
-    A member that was removed at a lower feature level gets the time at which its first replacement is added.
+    If `now` is 0, no time is recorded. A member that was removed at a lower feature level gets the time at which its
+    first replacement is added.
     """
     ids = {each.id for each in before.all_members}
     names = [each for each in after.removed if each in ids]
