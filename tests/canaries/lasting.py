@@ -47,4 +47,13 @@ LASTING = (
         danger="a command that takes longer than an election timeout costs elections",
         judges=("34",),
     ),
+    Canary(
+        name="A leader checks its quorum during its grace period",
+        module="copycat.raft.core.leader",
+        before="return max(quorum_activity_ms + raft.config.election_timeout_ms, raft.stall_grace_until_ms)",
+        after="return quorum_activity_ms + raft.config.election_timeout_ms",
+        danger="slow commands cost elections although no member replays any more",
+        judges=("34",),
+        simulation="needed replay",
+    ),
 )

@@ -32,7 +32,8 @@ SIMULATIONS = {
     "cached function": ("tools.host_simulator.caches", "run_function_cache_seed"),
     "get_many": ("tools.host_simulator.caches", "run_get_many_seed"),
     "fences": ("tests.coordination.stalled_holders", "run_fences_seed"),
-    "interrupted transfer": ("tests.testing.simulator.interrupted_transfer", "run_interrupted_transfer_seed"),
+    "interrupted transfer": ("tests.testing.simulator.rare_endings", "run_interrupted_transfer_seed"),
+    "needed replay": ("tests.testing.simulator.rare_endings", "run_needed_replay_seed"),
 }
 """What runs a seed: a module, and its function. All others are directed schedules."""
 
