@@ -42,18 +42,24 @@ def run_interrupted_transfer_seed(seed, *, seconds=20.0):
     return run_scenario(Report(seed=seed, settings=TRANSFER_SETTINGS), play)
 
 
-def run_needed_replay_seed(seed, *, seconds=20.0):
-    """Let one follower miss `seconds` of slow commands, kill the other for good, and check the recovery."""
+async def miss_slow_commands(cluster, seconds):
+    """Crash a follower, and commit slow commands until `seconds`. Return that follower and another one."""
+    leader = await cluster.elected()
+    other, crashed, *_ = (name for name in cluster.nodes if name != leader)
+    cluster.crash(crashed)
+    slow = await (await cluster.client()).create("replayed", SlowCommands)
+    while cluster.now < seconds:
+        await slow.work(1500)
+        await asyncio.sleep(0.5)
+    return crashed, other
+
+
+def run_needed_replay_seed(seed, *, seconds=20.0, settings=REPLAY_SETTINGS):
+    """Let one follower miss `seconds` of slow commands, kill another for good, and check the recovery."""
 
     async def play(cluster, workload):
-        leader = await cluster.elected()
-        dead, replaying = (name for name in cluster.nodes if name != leader)
-        cluster.crash(replaying)
-        slow = await (await cluster.client()).create("replayed", SlowCommands)
-        while cluster.now < seconds:
-            await slow.work(1500)
-            await asyncio.sleep(0.5)
-        cluster.hinder(Hindrance.DEAD, dead)
-        await check_recovery(cluster, workload, REPLAY_SETTINGS)
+        _, other = await miss_slow_commands(cluster, seconds)
+        cluster.hinder(Hindrance.DEAD, other)
+        await check_recovery(cluster, workload, settings)
 
-    return run_scenario(Report(seed=seed, settings=REPLAY_SETTINGS), play)
+    return run_scenario(Report(seed=seed, settings=settings), play)
