@@ -29,6 +29,7 @@ _REFUSAL_KINDS: Final = (UNKNOWN_OPERATION_ERROR_NAME, UnknownResourceTypeError.
 _REFUSAL_KIND_PREFIX: Final = b"Unknown"
 _EXPLAINED_BYTES_MAX: Final = 1 << 20  # larger results could outgrow their frame
 _EXPLAINED_SUBJECTS_MAX: Final = 3
+_SHORT_BYTES_MAX: Final = 4 << 10
 
 
 class AbsentMembers:
@@ -75,7 +76,12 @@ class AbsentMembers:
 
     def explain_results(self, data: bytes) -> bytes:
         """Return the encoded results of a batch, in which `explain` is applied to refusals of something new."""
-        if len(data) > _EXPLAINED_BYTES_MAX or _REFUSAL_KIND_PREFIX not in data or not (prefix := self._explanation()):
+        # Every result passes through here, so the cheaper test goes first. The search takes a millisecond per megabyte.
+        is_short_without_refusal = len(data) <= _SHORT_BYTES_MAX and _REFUSAL_KIND_PREFIX not in data
+        if is_short_without_refusal or len(data) > _EXPLAINED_BYTES_MAX:
+            return data
+        prefix = self._explanation()
+        if not prefix or _REFUSAL_KIND_PREFIX not in data:
             return data
         try:
             decoded = decode_results(data)
