@@ -27,9 +27,9 @@ from copycat.raft.server.identity import Identity
 
 _REFUSAL_KINDS: Final = (UNKNOWN_OPERATION_ERROR_NAME, UnknownResourceTypeError.__name__)
 _REFUSAL_KIND_PREFIX: Final = b"Unknown"
+_SEARCHED_BYTES_MAX: Final = 16 << 10
 _EXPLAINED_BYTES_MAX: Final = 1 << 20  # larger results could outgrow their frame
 _EXPLAINED_SUBJECTS_MAX: Final = 3
-_SHORT_BYTES_MAX: Final = 4 << 10
 
 
 class AbsentMembers:
@@ -75,13 +75,15 @@ class AbsentMembers:
         return self._explanation() + message
 
     def explain_results(self, data: bytes) -> bytes:
-        """Return the encoded results of a batch, in which `explain` is applied to refusals of something new."""
-        # Every result passes through here, so the cheaper test goes first. The search takes a millisecond per megabyte.
-        is_short_without_refusal = len(data) <= _SHORT_BYTES_MAX and _REFUSAL_KIND_PREFIX not in data
-        if is_short_without_refusal or len(data) > _EXPLAINED_BYTES_MAX:
+        """Return the encoded results of a batch, in which `explain` is applied to refusals of something new.
+
+        Every result passes through here, and a search takes up to a millisecond per megabyte. So a batch is explained
+        only if a refusal is among its first `_SEARCHED_BYTES_MAX` bytes.
+        """
+        if data.find(_REFUSAL_KIND_PREFIX, 0, _SEARCHED_BYTES_MAX) < 0 or len(data) > _EXPLAINED_BYTES_MAX:
             return data
-        prefix = self._explanation()
-        if not prefix or _REFUSAL_KIND_PREFIX not in data:
+        names_a_refusal = any(data.find(kind.encode(), 0, _SEARCHED_BYTES_MAX) >= 0 for kind in _REFUSAL_KINDS)
+        if not names_a_refusal or not (prefix := self._explanation()):
             return data
         try:
             decoded = decode_results(data)
