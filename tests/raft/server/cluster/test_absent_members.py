@@ -1,5 +1,6 @@
 """Tests that a member explains refusals, and that other results pay little for it."""
 
+from dataclasses import dataclass
 from types import SimpleNamespace
 
 import pytest
@@ -64,3 +65,13 @@ def test_refusals_name_the_absent_member_and_other_results_stay(results):
             assert after.message.endswith("no such operation")
         else:
             assert after == before
+
+
+def test_results_that_no_client_can_read_are_passed_on():
+    @dataclass(frozen=True)
+    class Key:
+        name: str
+
+    data = encode_results([{Key("a"): 1}, REFUSAL], with_outcomes=True)
+
+    assert members().explain_results(data) is data
