@@ -33,7 +33,7 @@ ENDINGS = {
     "start_with_edited_class": pytest.mark.nightly,
     "replay_with_edited_class": pytest.mark.nightly,
     "handshakes_of_member": pytest.mark.nightly,
-    "handshakes_of_http": pytest.mark.nightly,
+    "handshakes_of_http": pytest.mark.long,
     "handshakes_of_etcd": pytest.mark.nightly,
     "handshakes_of_etcd_without_uvloop": pytest.mark.nightly,
     "handshakes_of_client": pytest.mark.nightly,

@@ -375,7 +375,8 @@ class HttpConnection(asyncio.Protocol):
         ):
             return
         tls = self._transport.get_extra_info("ssl_object")
-        principal = None if tls is None else principal_from_certificate(tls.getpeercert())
+        certificate = None if tls is None else tls.getpeercert()
+        principal = principal_from_certificate(certificate)
         if listener.http2_factory is not None and first.startswith(HTTP2_PREFACE_START):
             self._is_http2 = True
             self._unparsed_input = bytearray()
@@ -383,7 +384,8 @@ class HttpConnection(asyncio.Protocol):
             self.protocol.connection_made(self._transport)
             self.protocol.data_received(bytes(first))
         else:
-            self.protocol = listener.http1_protocol_class(self, listener.server, principal)
+            caller = {PRINCIPAL_SCOPE_KEY: principal, CERTIFICATE_SCOPE_KEY: certificate}
+            self.protocol = listener.http1_protocol_class(self, listener.server, caller)
             self.protocol.connection_made(self._transport)
             self._parse()
 
@@ -517,8 +519,7 @@ def _check_uvicorn_internals(config: "uvicorn.Config") -> None:
 def _instrument_protocol(protocol: Any) -> Any:
     """Subclass uvicorn's h11 protocol, so that it reports its progress to an `HttpConnection`.
 
-    The subclass also adds the caller's certificate and its identity to each request's scope, under
-    `CERTIFICATE_SCOPE_KEY` and `PRINCIPAL_SCOPE_KEY`.
+    The subclass also adds the items of `caller`, which identify the client, to each request's scope.
     """
     import h11  # uvicorn requires it
 
@@ -526,17 +527,17 @@ def _instrument_protocol(protocol: Any) -> Any:
         app: Application
         flow: Any
 
-        def __init__(self, connection: HttpConnection, server: "uvicorn.Server", principal: Principal | None) -> None:
+        def __init__(self, connection: HttpConnection, server: "uvicorn.Server", caller: dict[str, Any]) -> None:
             self._connection = connection
             super().__init__(config=server.config, server_state=server.server_state, app_state={})
             app = self.app
 
+            # This closure must not refer to `self`: the reference cycle would keep a closed connection's buffers.
             async def app_with_principal(scope: Scope, receive: Receive, send: Send) -> None:
                 def observed_send(message: Message) -> Awaitable[None]:
                     connection.is_streaming = message.get("more_body", False)
                     return send(message)
 
-                caller = {PRINCIPAL_SCOPE_KEY: principal, CERTIFICATE_SCOPE_KEY: self._certificate}
                 await app({**scope, **caller}, receive, observed_send)
 
             self.app = app_with_principal
@@ -545,7 +546,6 @@ def _instrument_protocol(protocol: Any) -> Any:
 
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
-            self._certificate = transport.get_extra_info("peercert")
             # uvicorn resumes reading after each response, however much pipelined input is waiting.
             self.flow = type(self.flow)(self._connection)
 
