@@ -107,7 +107,8 @@ def start_long_scan(cluster: SimulatedCluster, members: tuple[str, ...], seconds
     healings = cluster.healings
 
     def steps(host: Host) -> Steps[None]:
-        while cluster.now < until and cluster.healings == healings:
+        # A host can die during a callback. Its clock then stops, so the driver would run these steps forever.
+        while cluster.now < until and cluster.healings == healings and not host.is_dead:
             host.block(SCAN_STEP_SECONDS)
             yield None
 
