@@ -57,6 +57,7 @@ class WatchWorkload(ResourceWorkload):
         super().__init__(context)
         self._latest_changes_by_client: dict[str, VersionWithChanges] = {}
         self._is_end_of_run_key_written = False
+        self.write_count = 0
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
         flags: DistributedMap[str, str] = await self.create(client, self.path, DistributedMap[str, str])
@@ -67,6 +68,7 @@ class WatchWorkload(ResourceWorkload):
         async def call() -> None:
             nonlocal number
             number += 1
+            self.write_count += 1
             key = f"k{rng.randrange(KEY_COUNT)}"
             value = f"{name}-{number}"
             action = rng.choice(("put", "put", "put", "remove", "clear", "ttl", "ephemeral"))

@@ -1,12 +1,14 @@
 """Tests that the final checks of a simulation accept what the manual allows."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
+from copycat.collections import DistributedMap
 from copycat.raft.core import snapshot_transfer
 from copycat.testing.simulator.node import status_of
-from copycat_trials.seeds.run import Report, _wait_for_replay_of_quorum, run_scenario
+from copycat_trials.seeds.run import Report, Settings, _wait_for_replay_of_quorum, run_scenario, run_seed
 from tests.testing.simulator.rare_endings import (
     REPLAY_SETTINGS,
     miss_slow_commands,
@@ -53,3 +55,32 @@ def test_stable_period_does_not_wait_for_a_member_that_the_quorum_does_not_need(
 
     assert report.problems == []
     assert applied_indexes["replayed"] < applied_indexes["missed"]
+
+
+def run_with_slow_watchers(monkeypatch, seconds_per_change, *, seconds, latency):
+    watch = DistributedMap.watch
+
+    async def watch_slowly(flags, **options):
+        async for changes in watch(flags, **options):
+            yield changes
+            await asyncio.sleep(seconds_per_change)
+
+    monkeypatch.setattr(DistributedMap, "watch", watch_slowly)
+    times = {"election_timeout_ms": 2000, "heartbeat_ms": 250, "lease_ms": 1000, "session_timeout": 5.0}
+    return run_seed(0, seconds=seconds, settings=Settings(work=("watch",), faults=(), latency=latency, **times))
+
+
+def test_watcher_on_a_slow_link_may_take_long_to_catch_up(monkeypatch):
+    report = run_with_slow_watchers(monkeypatch, 1.2, seconds=60, latency=(0.17, 0.2))
+
+    assert report.problems == []
+
+
+@pytest.mark.parametrize(
+    ("seconds_per_change", "latency"),
+    [pytest.param(3600, (0.17, 0.2), id="stopped"), pytest.param(3, (0.0001, 0.001), id="slow on a fast link")],
+)
+def test_watcher_that_is_slower_than_its_link_is_reported(monkeypatch, seconds_per_change, latency):
+    (problem,) = run_with_slow_watchers(monkeypatch, seconds_per_change, seconds=10, latency=latency).problems
+
+    assert "for all events to be received" in problem
