@@ -25,8 +25,9 @@ from copycat.etcd.messages import (
 )
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
-from copycat.testing.history import History
-from copycat.testing.models import EtcdModel
+from copycat.testing.history import UNSTATED, History, Operation
+from copycat.testing.linearizability import IMPOSSIBLE, Impossible
+from copycat.testing.models import EtcdModel, EtcdState
 from copycat.testing.recorder import Caller
 from copycat.testing.simulator.cluster import EARLIEST_EXPIRY_TIMEOUT_FRACTION
 from copycat_trials.workload.work import (
@@ -37,6 +38,7 @@ from copycat_trials.workload.work import (
     ResourceWorkload,
     WorkloadContext,
     check_linearizable,
+    filter_by_path,
     find_observations,
     make_check_result,
     reported_violations,
@@ -52,6 +54,31 @@ ALL_KEYS_REQUEST = RangeRequest(UNBOUNDED_RANGE_END, UNBOUNDED_RANGE_END)
 
 Change = tuple[str, str | None, str | None]
 """A change to an etcd key, as (key, `repr` of the old record, `repr` of the new record). None means no record."""
+
+
+class PrunedEtcdModel(EtcdModel):
+    """An EtcdModel that uses the revisions in one history to shorten the search, without changing the verdict.
+
+    Exactly one call creates each revision. So a call with an unknown outcome cannot have created a revision that a
+    completed write reports as its own, and it explains no result if its revision is above all reported ones. Without
+    this rule, the search tries every order of such calls at each dead end, because each order gives another state.
+    """
+
+    def __init__(self, operations: Iterable[Operation]) -> None:
+        answered = [each for each in operations if each.result is not UNSTATED]
+        last_revision = max((each.result[0] for each in answered), default=0)
+        claimed = {each.result[0] for each in answered if each.f not in self.reads and each.result[1]}
+        self._unclaimed_revisions = set(range(last_revision + 1)) - claimed
+
+    def step(self, state: EtcdState, operation: Operation) -> EtcdState | Impossible:
+        if operation.ended is None and state[0] + 1 not in self._unclaimed_revisions:
+            return IMPOSSIBLE
+        return super().step(state, operation)
+
+    def expected(self, state: EtcdState, operation: Operation) -> str:
+        if operation.ended is None:
+            return f"another call created revision {state[0] + 1}, or no call saw that revision"
+        return super().expected(state, operation)
 
 
 class EtcdWorkload(ResourceWorkload):
@@ -208,7 +235,8 @@ class EtcdWorkload(ResourceWorkload):
 
     @classmethod
     def check_history(cls, history: History) -> Iterator[CheckResult]:
-        yield check_linearizable(history, cls.path, EtcdModel(), "10")
+        model = PrunedEtcdModel(filter_by_path(history, cls.path).operations())
+        yield check_linearizable(history, cls.path, model, "10")
         seen: dict[str, list[Change]] = {}  # by client
         for event in find_observations(history, cls.path, WATCHED_CHANGE_EVENT_NAME):
             name, *change = event.value
