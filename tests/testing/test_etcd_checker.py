@@ -77,6 +77,22 @@ def test_writes_with_unknown_outcomes_do_not_exhaust_the_search(records, conclus
     assert check(operations, PrunedEtcdModel(operations), steps_max=1000).conclusion is conclusion
 
 
+def test_large_jump_of_the_revision_is_reported():
+    operations = [op("put", 0, 1, ("new", 0), (2, True), key="a"), op("get", 2, 3, None, (10**18, ()))]
+
+    assert check(operations, PrunedEtcdModel(operations)).conclusion is Conclusion.NOT_LINEARIZABLE
+
+
+def test_each_store_has_its_own_revisions():
+    operations = [
+        op("put", 0, 1, ("new", 0), (2, True), key="a", resource="etcd"),
+        op("put", 2, None, ("unknown", 0), key="a", resource="etcd-1"),
+        op("get", 3, 4, None, (2, (("a", "unknown", 2, 0),)), resource="etcd-1"),
+    ]
+
+    assert check(operations, PrunedEtcdModel(operations))
+
+
 def test_workload_decides_a_long_history_with_many_unknown_outcomes(monkeypatch):
     monkeypatch.setattr("copycat_trials.workload.work.SEARCH_STEPS_MAX", 20_000)
     history = random_history(random.Random(0), 60)

@@ -66,14 +66,17 @@ class PrunedEtcdModel(EtcdModel):
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         answered = [each for each in operations if each.result is not UNSTATED]
-        last_revision = max((each.result[0] for each in answered), default=0)
-        claimed = {each.result[0] for each in answered if each.f not in self.reads and each.result[1]}
-        self._unclaimed_revisions = set(range(last_revision + 1)) - claimed
+        writes = [each for each in answered if each.f not in self.reads and each.result[1]]
+        self._last_revision = max((each.result[0] for each in answered), default=0)
+        self._claimed_revisions = {(each.resource, each.result[0]) for each in writes}
 
     def step(self, state: EtcdState, operation: Operation) -> EtcdState | Impossible:
-        if operation.ended is None and state[0] + 1 not in self._unclaimed_revisions:
-            return IMPOSSIBLE
-        return super().step(state, operation)
+        after = super().step(state, operation)
+        if operation.ended is not None or after is IMPOSSIBLE or after == state:
+            return after
+        revision = after[0]
+        is_claimed = (operation.resource, revision) in self._claimed_revisions
+        return IMPOSSIBLE if is_claimed or revision > self._last_revision else after
 
     def expected(self, state: EtcdState, operation: Operation) -> str:
         if operation.ended is None:
