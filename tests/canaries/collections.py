@@ -88,6 +88,17 @@ COLLECTIONS: tuple[Canary, ...] = (
         judges=("38",),
     ),
     Canary(
+        name="A watch waits for a notification although more pages follow",
+        module="copycat.resource.event_stream",
+        before="""
+            if self.has_more:
+                self._wakeup_event.set()
+        """,
+        after="",
+        danger="a watcher that has fallen behind gets only one page for each poll, and takes minutes to catch up",
+        judges=("for all events to be received",),
+    ),
+    Canary(
         name="The pages of a copy are taken for those of one moment",
         module="copycat.collections.watching",
         before="await self._replay_changes(fresh, timeout)",

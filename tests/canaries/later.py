@@ -77,6 +77,14 @@ LATER: tuple[Canary, ...] = (
         judges=("23",),
     ),
     Canary(
+        name="A transaction of the etcd store ignores the comparison of an existing key",
+        module="copycat.etcd.machine",
+        before="return all(holds(read(each), compare.wanted) for each in (found if count else _MISSING_KEY_RECORDS))",
+        after="return bool(count) or all(holds(read(each), compare.wanted) for each in _MISSING_KEY_RECORDS)",
+        danger="two candidates both create the key of an election, and both lead",
+        judges=("etcd: no order of its",),  # not "10", which an undecided search reports too
+    ),
+    Canary(
         name="Of several keys that go together, those who follow a store are told of one",
         module="copycat.etcd.machine",
         before="self._history.add(revision, key, before, after)",

@@ -53,4 +53,12 @@ STORAGE = (
         danger="a power cut takes acknowledged writes from a majority",
         judges=("4", "5", "7", "34", "25", "26", "metadata is older than the log", "a member acknowledges"),
     ),
+    Canary(
+        name="A restart discards the entries after a snapshot that matches the log",
+        module="copycat.io.storage.recovery",
+        before="return agrees",
+        after="return False",
+        danger="a member loses entries that it has acknowledged, although nothing conflicts with them",
+        judges=("7: durable entries were lost",),
+    ),
 )
