@@ -13,16 +13,32 @@ from copycat.testing.history import read
 from copycat.testing.recorder import Recorder
 from copycat.testing.simulator.loop import SimulatedClock
 from copycat_trials.seeds.knobs import override_knobs
+from copycat_trials.seeds.run import Settings, run_seed
+from copycat_trials.seeds.settings import OPTIONAL_WORKLOADS
 from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.watching import WatchWorkload, _consistency_violations
 from copycat_trials.workload.work import OBSERVATIONS_PATH_SUFFIX, WorkloadContext
 from copycat_trials.workload.workers import NORMAL_QUEUE_PATH, WorkersWorkload
-from copycat_trials.workload.workload import MACHINES, WorkloadRunner, run_checkers
+from copycat_trials.workload.workload import BURST_WORKLOAD, MACHINES, STANDARD_WORKLOADS, WorkloadRunner, run_checkers
 
 pytestmark = pytest.mark.simulation
 
 KINDS = ("ledger", "value", "lock", "topic", "reads", "watch")
 """Some that make notes of every sort."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [*STANDARD_WORKLOADS, *OPTIONAL_WORKLOADS])
+def test_each_check_of_a_workload_examines_something(kind):
+    # Some workloads record no calls, and the simulation needs answered calls to see that the cluster works.
+    settings = Settings(work=tuple(sorted({kind, "value"})), faults=(), pace=1.0)
+
+    report = run_seed(0, seconds=20, settings=settings)
+
+    assert report.problems == []
+    del report.checked["unknown verdicts"]
+    idle = [name for name, count in report.checked.items() if not count]
+    assert [name for name in idle if not name.startswith(f"{BURST_WORKLOAD}:")] == []  # only a fault starts a burst
 
 
 @pytest.mark.long

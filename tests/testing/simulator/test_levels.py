@@ -254,6 +254,20 @@ def test_simulator_detects_a_member_that_raises_its_feature_level_too_early(monk
     assert early
 
 
+@pytest.mark.slow
+def test_checker_sees_the_levels_of_types_that_rise_in_the_same_block_as_the_core_level():
+    async def scenario(cluster):
+        leader = await cluster.elected()
+        await cluster.client()
+        await cluster.level()
+        return cluster.invariants.levels, cluster.nodes[leader].server.status().levels
+
+    seen, active = simulate(scenario)
+
+    assert "copycat.set" in active
+    assert seen == active
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("is_asked", [True, False])
 def test_feature_level_waits_for_learners_to_be_upgraded(is_asked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
