@@ -31,7 +31,8 @@ class Canary:
     name: the mistake as a sentence, without its full stop. before, after: whole lines, indented as a docstring may be;
     `after` is "" to leave them out. danger: what it does to those who rely on us. judges: what a problem speaks of that
     counts as finding it, one of them: numbers of invariants (reliability §1), or words of a check that has none.
-    simulation: which one looks for it, a key of `search.SIMULATIONS`, `search.ALONE` or `schedules.SCHEDULES`.
+    simulation: which one looks for it, a key of `search.SIMULATIONS`, `search.ALONE`, `search.RESTRICTED` or
+    `schedules.SCHEDULES`.
     also: another mistake, without which this one has no consequences, because the product guards against it twice.
     """
 

@@ -18,7 +18,7 @@ INCREMENTAL = (
         before="if expires_at and self._executor.version >= 5:",
         after="if False:",
         danger="a member that was restored during a mass expiry diverges, and finished items come back",
-        judges=("6", "21", "28", "30", "DivergenceError"),
+        judges=("6", "21", "28", "30"),
     ),
     Canary(
         name="A quota refuses a batch by its estimate",

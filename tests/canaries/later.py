@@ -72,7 +72,7 @@ LATER: tuple[Canary, ...] = (
         lease.timer.cancel()
         return self._start_lease_timer(id_, lease.ttl)
         """,
-        after="return self._start_lease_timer(id_, lease.ttl)",
+        after="return encode_message(LeaseResponse(self._keys.revision, lease.ttl))",
         danger="a database that works is told that another one leads",
         judges=("23",),
     ),
@@ -122,7 +122,7 @@ LATER: tuple[Canary, ...] = (
         before="return holder is not None and holder not in self._dead_items",
         after="return False",
         danger="a mail is sent twice whose sender was not sure that it had been put",
-        judges=("15", "25"),
+        judges=("6", "15", "25"),
     ),
     Canary(
         name="A put returns True for a duplicate that it skips",

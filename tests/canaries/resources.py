@@ -26,6 +26,7 @@ RESOURCES = (
         after="if rejection := None:",
         danger="writes are applied whose lock is another's, and transactions whose reads are old",
         judges=("39", "40"),
+        simulation="atomic groups",
     ),
     Canary(
         name="A transaction that read no value does not notice that there is one now",

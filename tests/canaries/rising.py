@@ -19,7 +19,7 @@ RISING = (
         before="context.levels = dict(levels)",
         after="pass",
         danger="after a restart it computes something else, or cannot start at all",
-        judges=("6", "28", "30", "the snapshot holds a state machine"),
+        judges=("6", "28", "30", "the snapshot holds a state machine", "the snapshot holds a record"),
     ),
     Canary(
         name="Members without a vote are not asked whether levels may rise",

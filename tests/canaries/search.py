@@ -45,6 +45,12 @@ ALONE = {
 }
 """Of clusters a part that is searched for itself, because few seeds have it: how their settings are drawn."""
 
+RESTRICTED = {
+    "corruption": {"work": ("map",), "faults": ("rot",)},  # 20 seconds of mixed faults seldom damage a log
+    "atomic groups": {"work": ("guards", "transactions")},  # other workloads raise before a checker can report the bug
+}
+"""Simulations with only some workloads or faults: how their settings differ from the defaults."""
+
 IN_VAIN = re.compile(r"waited [\d.]+ s for")
 """How the simulator says that the cluster did not recover: invariant 34."""
 
@@ -94,6 +100,8 @@ def judge_of(problem: str, canary: Canary) -> str | None:
 def _speaks(judge: str, problem: str) -> bool:
     if judge == "34" and IN_VAIN.search(problem):
         return True
+    if judge == "30" and "DivergenceError" in problem:  # the members' own state check can precede the simulator's
+        return True
     return bool(re.search(rf"(?<![\w.]){judge}: ", problem)) if judge.isdecimal() else judge in problem
 
 
@@ -124,6 +132,9 @@ def _runner(simulation: str) -> Callable[[int], Any]:
         return partial(getattr(import_module(module), function), seconds=SECONDS)
     if simulation in ALONE:
         return partial(_run_alone, ALONE[simulation])
+    if simulation in RESTRICTED:
+        run = import_module("copycat_trials.seeds.run")
+        return partial(run.run_seed, seconds=SECONDS, settings=run.Settings(**RESTRICTED[simulation]))
     return partial(import_module("copycat_trials.seeds.schedules").run_schedule, simulation)
 
 
