@@ -269,6 +269,20 @@ def test_checker_sees_the_levels_of_types_that_rise_in_the_same_block_as_the_cor
 
 
 @pytest.mark.long
+def test_scenario_may_drop_a_class_from_a_member_while_the_first_levels_are_in_flight():
+    async def scenario(cluster):
+        is_in_flight = not cluster.invariants.levels
+        follower = next(name for name in ALL if name != cluster.leader())
+        cluster.releases.upgrade(follower, Release.of())
+        await cluster.client()
+        return is_in_flight
+
+    were_in_flight = [simulate(scenario, seed=seed, resources=[Bank]) for seed in range(10)]
+
+    assert any(were_in_flight)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("is_asked", [True, False])
 def test_feature_level_waits_for_learners_to_be_upgraded(is_asked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
