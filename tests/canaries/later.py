@@ -122,7 +122,8 @@ LATER: tuple[Canary, ...] = (
         before="return holder is not None and holder not in self._dead_items",
         after="return False",
         danger="a mail is sent twice whose sender was not sure that it had been put",
-        judges=("6", "15", "25"),
+        judges=("15", "25"),
+        simulation="queues",
     ),
     Canary(
         name="A put returns True for a duplicate that it skips",

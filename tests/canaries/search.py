@@ -48,6 +48,7 @@ ALONE = {
 RESTRICTED = {
     "corruption": {"work": ("map",), "faults": ("rot",)},  # 20 seconds of mixed faults seldom damage a log
     "atomic groups": {"work": ("guards", "transactions")},  # other workloads raise before a checker can report the bug
+    "queues": {"work": ("queue", "workers")},  # without knobs, because their replay of snapshots would fail first
 }
 """Simulations with only some workloads or faults: how their settings differ from the defaults."""
 
