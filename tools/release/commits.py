@@ -15,5 +15,9 @@ COMMITS: Final = {
     "3821c3ec": "0.15.0",
     "314cc68f": "0.16.0",
     "a0a01ab5": "0.17.0",
+    "3db1fcf3": "0.18.0",
 }
-"""The version of each released commit, oldest first. Never remove an entry: its data and programs must keep working."""
+"""The version of each released commit, oldest first. Never remove an entry: its stored data must keep opening."""
+
+PREVIOUS_COMMIT: Final = [*COMMITS][-1]
+"""The latest release. Its programs keep working, and its processes work together with those of the working tree."""

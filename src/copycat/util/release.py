@@ -2,5 +2,5 @@
 
 from typing import Final
 
-RELEASE: Final = "0.18.0"
+RELEASE: Final = "1.0.0rc1"
 """The version number, which must match the latest heading in CHANGELOG.md."""
