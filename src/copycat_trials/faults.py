@@ -16,6 +16,7 @@ from functools import partial
 from copycat.errors import CopycatError
 from copycat.raft.machine.executor import Outcome
 from copycat.raft.machine.tables import Steps
+from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
 from copycat.raft.protocol.members import Change
 from copycat.raft.server.driver import Driver
 from copycat.testing.simulator.cluster import MEMBER_NAMES, SimulatedCluster
@@ -773,7 +774,7 @@ def _draw_upgrade(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | 
 
     1. Voters on an earlier release.
     2. Other members on an earlier release.
-    3. Members that were upgraded with `level_max=1`.
+    3. Members that were upgraded with `level_max`.
     4. All members.
     """
     releases = picker.cluster.releases
@@ -796,11 +797,11 @@ def _upgrade(cluster: SimulatedCluster, member: str, kind: str) -> None:
     """Upgrade a member to the latest release.
 
     Args:
-        kind: "held-back" starts the member with `level_max=1`, so that feature levels cannot rise. "free" sets no
-            limit.
+        kind: "held-back" starts the member with the earlier release's level as `level_max`, so that Copycat's level
+            cannot rise. "free" sets no limit.
     """
-    latest = cluster.releases.latest
-    cluster.releases.upgrade(member, replace(latest, options={"level_max": 1}) if kind == "held-back" else None)
+    held_back = replace(cluster.releases.latest, options={"level_max": SERVING_LEVEL_MIN})
+    cluster.releases.upgrade(member, held_back if kind == "held-back" else None)
 
 
 def _draw_deployment(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments:

@@ -9,7 +9,7 @@ from copycat.cli.servers import ConnectionInfo
 from copycat.errors import ConnectError, CopycatError, DirectoryInUseError, ForeignDirectoryError, StorageError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
-from copycat.io.storage.metadata import FILE_NAMES, Metadata, peek_metadata
+from copycat.io.storage.metadata import FILE_NAMES, Levels, Metadata, peek_metadata
 from copycat.io.storage.storage import GITIGNORE_FILE, LOCK_FILE, to_storage_error
 from copycat.io.transport.transport import (
     Accept,
@@ -21,6 +21,7 @@ from copycat.io.transport.transport import (
     TransportStatistics,
 )
 from copycat.opening import open
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, SERVING_LEVEL_MIN, Level
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
 from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, why_address_is_needed
@@ -85,6 +86,7 @@ async def open_shared_directory(
 
     Raises:
         SettingError: If the directory contains files that are not Copycat's.
+        ForeignDirectoryError: If the command would have to serve a directory that is below `SERVING_LEVEL_MIN`.
         StorageError: With `must_exist`, if the directory holds no cluster's data.
     """
     _require_data_directory(directory)
@@ -100,6 +102,18 @@ async def open_shared_directory(
                 else _connection_info(directory, network)
             )
         return
+    if stored is not None and _would_end_rollback(stored):
+        if not _is_in_use(directory):
+            raise ForeignDirectoryError(
+                f"{directory} is below level {SERVING_LEVEL_MIN}, and this command would raise its level, after which "
+                "releases before 0.18 could no longer open it. Nothing was changed. Use the command of the "
+                "release that wrote the directory, or first upgrade the directory by starting your program or "
+                f"`copycat server` on it. To take a backup now, run: {join_command(['copycat', 'repair', directory])} "
+                "--to FILE"
+            )
+        with _naming_directory_in_advice(directory):
+            yield find_serving_process(directory, network)
+        return
     # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
     # earlier release, or expire entries whose time should stand still.
     async with AsyncExitStack() as stack:
@@ -110,7 +124,7 @@ async def open_shared_directory(
                         directory,
                         shared=True,
                         resources=import_resource_classes(resources),
-                        level_max=(stored.level_max or None) if stored else None,
+                        level_max=max(stored.level_max, SERVING_LEVEL_MIN) if stored and stored.level_max else None,
                         count_downtime=stored is None or stored.count_downtime is not False,
                     )
                 )
@@ -140,6 +154,16 @@ def _naming_directory_in_advice(directory: str) -> Iterator[None]:
         if (advice := f"copycat status {SHARED_SERVER_ADDRESS}") in str(error):
             error.args = (str(error).replace(advice, join_command(["copycat", "status", directory])),)
         raise
+
+
+def _would_end_rollback(stored: Metadata) -> bool:
+    """Return whether serving a directory would raise it to `SERVING_LEVEL_MIN`, and so lock out its own release."""
+    if not stored.cluster_id:
+        return False  # the directory is new, or was just restored from a backup
+    levels = stored.levels or Levels()
+    if levels.tried_since_ms == 0 and levels.tried.get(CORE_LEVEL_NAME, Level.FIRST) > SERVING_LEVEL_MIN:
+        return False  # a release after 0.18 has created it, and may have been killed before it stored a level
+    return levels.in_force.get(CORE_LEVEL_NAME, Level.FIRST) < SERVING_LEVEL_MIN
 
 
 def _is_in_use(directory: str) -> bool:

@@ -7,15 +7,13 @@ change that was already made counts as a success, so retrying is safe.
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
-from math import inf
-from typing import Final, Protocol, TypeVar
+from contextlib import asynccontextmanager
+from typing import Protocol, TypeVar
 
 import msgspec
 
 from copycat.errors import (
     NOT_ALLOWED_MESSAGE_PREFIX,
-    UPGRADE_ADVICE,
     AuthenticationError,
     ConfigurationError,
     ConnectError,
@@ -23,7 +21,6 @@ from copycat.errors import (
     HandshakeError,
     IndeterminateError,
     NoLeaderError,
-    NotYetSupportedError,
     PermissionDeniedError,
     ProtocolError,
     QueryUnansweredError,
@@ -31,16 +28,16 @@ from copycat.errors import (
 from copycat.io.msgpack import DECODE_ERRORS
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, DialError, TlsSource, Transport, connection_error_reason
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.members import (
     ChangeOutcome,
     ChangeRequest,
     Hello,
     Member,
     decode_change_outcome,
+    decode_hello,
     encode_hello,
+    require_supported_release,
 )
-from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import (
     AccessOutcome,
     AccessRequest,
@@ -89,7 +86,7 @@ async def request_status(
 
     Raises:
         ConnectError: When the connection fails or is closed.
-        HandshakeError: When the server rejects the handshake.
+        HandshakeError: When the server rejects the handshake, or its release is too old.
         ProtocolError: When the response is malformed.
         QueryTimeoutError: When the server does not respond in time.
         ClosedError: When the transport is closed.
@@ -145,6 +142,7 @@ async def _send_request(transport: Transport, address: Address, request: bytes, 
     try:
         async with asyncio.timeout(timeout):
             connection = await transport.connect(address, CLIENT_HELLO, on_frames, timeout=timeout)
+            require_supported_release(decode_hello(connection.peer_hello), "the server")
             connection.on_close.append(on_close)
             if connection.is_closed:
                 on_close(connection, None)
@@ -209,98 +207,17 @@ async def administer(
 ) -> AccessOutcome:
     """Run an admin command, and retry at each of `addresses` until the outcome is certain.
 
-    This raises the same errors as `change_members`, in addition to the one below.
+    This raises the same errors as `change_members`.
 
     Args:
         timeout: The total number of seconds to keep trying. None means no limit.
-
-    Raises:
-        NotYetSupportedError: When not every member supports the command.
     """
-    what = str(asked.act)
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    if asked.act in FEATURE_LEVEL_BY_ADMIN_COMMAND:
-        await _require_feature_level(transport, addresses, FEATURE_LEVEL_BY_ADMIN_COMMAND[asked.act], what, timeout)
     return await _retry_until_final_outcome(
         lambda address, seconds: request_admin_command(transport, address, asked, seconds),
         addresses,
-        what,
+        str(asked.act),
         timeout,
-        spent=loop.time() - began,
     )
-
-
-FEATURE_LEVEL_BY_ADMIN_COMMAND: Final = {
-    AdminCommand.QUOTA: Level.QUOTAS,
-    AdminCommand.QUOTAS: Level.QUOTAS,
-    AdminCommand.OPEN_ETCD: Level.ETCD_STAYS_CLOSED,
-}
-"""The feature level that the cluster must have reached before a client may send each of these admin commands.
-
-The client checks the level itself, because an older server does not know these commands and would close the connection.
-"""
-
-
-async def _require_feature_level(
-    transport: Transport, addresses: Sequence[Address], level: Level, what: str, timeout: float | None
-) -> None:
-    """Check that the cluster has reached feature level `level`, waiting for servers that are still catching up.
-
-    If no server responds at all, the check passes.
-
-    Raises:
-        NotYetSupportedError: When an up-to-date server reports a lower level.
-        NoLeaderError: When the timeout expires, and none of the responding servers is up to date.
-    """
-    loop = asyncio.get_running_loop()
-    # Leave time for the command.
-    seconds = RESPONSE_TIMEOUT_SECONDS if timeout is None else min(RESPONSE_TIMEOUT_SECONDS, timeout / 2)
-    last_at = inf if timeout is None else loop.time() + timeout - seconds
-    while short := await _servers_below_feature_level(transport, addresses, level, seconds):
-        if None in short.values():
-            raise NotYetSupportedError(
-                f"{what}: not every member supports this yet, and nothing happened: {UPGRADE_ADVICE}"
-            )
-        if loop.time() >= last_at:
-            why = "; ".join(f"{address}: {reason}" for address, reason in short.items())
-            raise NoLeaderError(f"{what}: not done within {format_seconds(timeout or 0)} s: {why}")
-
-
-async def _servers_below_feature_level(
-    transport: Transport, addresses: Sequence[Address], level: Level, seconds: float
-) -> dict[Address, str | None]:
-    """Poll the servers for up to `seconds`, and return those that stay below feature level `level`.
-
-    The result is empty as soon as any server reports `level`. A feature level applies to the whole cluster and never
-    falls, so the other servers are then merely lagging.
-
-    Returns:
-        A dict with the address of each such server. The value is the reason why the server is not ready to serve
-        clients, or None if it is ready.
-    """
-    short: dict[Address, str | None] = {}
-
-    async def reaches_level(address: Address) -> bool:
-        with suppress(CopycatError, OSError):
-            while (status := await request_status(transport, address, seconds)).get("levels", {}).get(
-                CORE_LEVEL_NAME, level
-            ) < level:
-                short[address] = status.get("why_not_ready")
-                await asyncio.sleep(RETRY_DELAY_SECONDS)
-            return True
-        return False
-
-    async with asyncio.TaskGroup() as group:
-        asked = [group.create_task(reaches_level(address)) for address in addresses]
-        with suppress(TimeoutError):
-            for answer in asyncio.as_completed(asked, timeout=seconds):
-                if await answer:
-                    short = {}
-                    break
-        for task in asked:
-            task.cancel()
-    return short
 
 
 class RequestOutcome(Protocol):
@@ -322,7 +239,6 @@ async def _retry_until_final_outcome(
     what: str,
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
-    spent: float = 0.0,
 ) -> R:
     """Send a request to each of `addresses` in turn, until it succeeds, fails permanently or times out.
 
@@ -332,10 +248,9 @@ async def _retry_until_final_outcome(
     Args:
         send: Sends the request to one address, with a timeout in seconds.
         what: The name of the request, for error messages.
-        spent: The number of seconds of `timeout` that are already used.
     """
     loop = asyncio.get_running_loop()
-    deadline = None if timeout is None else loop.time() + timeout - spent
+    deadline = None if timeout is None else loop.time() + timeout
     refusal: dict[str, str] = {}  # the leader's latest refusal, by the server that relayed it
     silent: dict[str, str] = {}  # errors of the servers that have not responded since
     may_be_done = False

@@ -23,18 +23,6 @@ class MissingClassReporter:
         self._registry = registry
         self._own_will = own_will
         self._checked_names: set[str] = set()
-        self._digests_of_first_server: str | None = None
-        self._wills_at_first_server: set[str] = set()
-
-    def remember_first_server(self) -> None:
-        """Note the classes of the serving process. Call this before this process considers a takeover.
-
-        Clients of release 0.17 do not list their classes. Those that are connected now are assumed to have the classes
-        of that serving process, because a client with more classes would have taken over.
-        """
-        self._digests_of_first_server = find_class_digests(self._host.read_lock_file_lines())
-        with suppress(OSError):
-            self._wills_at_first_server = set(self._registry.paths())
 
     def warn_of_other_processes(self, name: str) -> None:
         """Warn if other processes lack the class `name`, of which a resource exists. Each class is checked once."""
@@ -45,9 +33,7 @@ class MissingClassReporter:
             return  # `copycat server` has the class, and does not end with a program
         lacking = set[str]()
         with suppress(OSError):  # only a warning depends on it
-            for path, process, listed in self._registry.read_clients():
-                is_of_first_server = listed is None and path in self._wills_at_first_server
-                digests = self._digests_of_first_server if is_of_first_server else listed
+            for path, process, digests in self._registry.read_clients():
                 if path != self._own_will.path and lacks_class(digests, name) and self._registry.is_locked(path):
                     lacking.add(process)
         if not lacking:

@@ -8,6 +8,7 @@ from typing import Any
 from copycat.io.transport import Connection, LocalRegistry, LocalTransport, Server
 from copycat.raft.client.client import RaftClient
 from copycat.raft.client.options import ClientState
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.raft.protocol.wire import HEADER_STATUS, Tag, encode_msgpack
 from copycat.testing.simulator.loop import VirtualLoop
@@ -15,6 +16,9 @@ from copycat.util.address import Address
 from tests.raft.client.model import Model
 
 CLUSTER = b"c" * 16
+
+LEVELS = {CORE_LEVEL_NAME: NEWEST_LEVEL}
+"""What a server of this release announces in its hello."""
 
 
 class Host:
@@ -54,7 +58,9 @@ class Host:
             connection.send(self.model.notice())
         if self.hello is not None:
             return self.hello
-        hello = Hello(role="member", member_id=self.address.split(":")[0], cluster_id=self.cluster, parts=True)
+        hello = Hello(
+            role="member", member_id=self.address.split(":")[0], cluster_id=self.cluster, parts=True, levels=LEVELS
+        )
         return encode_hello(hello)
 
     def _serve(self, connection: Connection, frames: list[bytes]) -> None:

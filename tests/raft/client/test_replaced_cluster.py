@@ -10,6 +10,7 @@ from copycat.raft.client.connector import Connector
 from copycat.raft.client.options import RaftClientOptions
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.testing.simulator.loop import VirtualLoop
+from tests.raft.client.loops import LEVELS
 
 OLD, NEW = b"o" * 16, b"n" * 16
 
@@ -18,7 +19,7 @@ class Channel:
     is_closed = False
 
     def __init__(self, cluster_id):
-        self.peer_hello = encode_hello(Hello(role="member", cluster_id=cluster_id))
+        self.peer_hello = encode_hello(Hello(role="member", cluster_id=cluster_id, levels=LEVELS))
         self.on_close = []
 
     def close(self):

@@ -1,6 +1,8 @@
 """A caller that says to a member whatever a test wants, and keeps what it hears."""
 
 from copycat.io.transport import Connection
+from copycat.raft.protocol.entries import CLIENT_LEVEL
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.protocol.members import Hello, encode_hello
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
@@ -44,7 +46,7 @@ class Caller:
 
     async def register(self, nonce: bytes = b"n" * 16, timeout_ms: int = 5000) -> tuple[int, bytes]:
         """The session and its secret."""
-        self.send(HEADER_REGISTER.pack(Tag.REGISTER, nonce, timeout_ms))
+        self.send(HEADER_REGISTER.pack(Tag.REGISTER, nonce, timeout_ms) + CLIENT_LEVEL.pack(NEWEST_LEVEL))
         _, _, session, secret, _ = HEADER_REGISTERED.unpack(await self.answer(Tag.REGISTERED))
         return session, secret
 

@@ -20,7 +20,6 @@ from copycat.errors import (
     ConnectError,
     CopycatError,
     NoLeaderError,
-    NotYetSupportedError,
     TooLargeError,
     UsageError,
 )
@@ -61,7 +60,6 @@ async def read_stale(
     Raises:
         ConnectError: If the member is unreachable.
         NoLeaderError: If the member has no state yet.
-        NotYetSupportedError: If the member runs a release that does not support stale reads.
         CopycatError: If the request fails for another reason, such as a timeout.
     """
     try:
@@ -75,11 +73,7 @@ async def read_stale(
     answer = status.get("details", {}).get("queries")
     if answer is not None:
         return status["id"], msgspec.convert(answer, StaleAnswer)
-    if status["role"] == "forming":
-        raise NoLeaderError(f"{address}: {status['id']} has no state yet: its cluster has not formed")
-    raise NotYetSupportedError(
-        f"{address}: {status['id']} runs a release that answers only with a leader: upgrade it to 0.7 or later"
-    )
+    raise NoLeaderError(f"{address}: {status['id']} has no state yet: its cluster has not formed")
 
 
 class StaleClient(RaftClient):
@@ -106,7 +100,6 @@ class StaleClient(RaftClient):
         Raises:
             ConnectError: If no member responds within `timeout` seconds.
             AuthenticationError: If no member responds, and one rejects the client's certificate.
-            NotYetSupportedError: If no member responds, and one runs a release that does not support stale reads.
         """
         if self.is_closing:
             raise self._misuse_error()
@@ -242,11 +235,10 @@ def _fail_futures(futures: list[PendingCall], error: CopycatError) -> None:
 def _no_member_responded_error(failures: dict[str, CopycatError]) -> CopycatError:
     """Return the error to raise when no member has responded, given each member's failure.
 
-    This is normally a ConnectError that lists the failures. But if one failure is a rejected certificate or an
-    unsupported release, that failure is returned, because it probably applies to all members.
+    This is normally a ConnectError that lists the failures. But if one failure is a rejected certificate, that failure
+    is returned, because it probably applies to all members.
     """
-    for kind in (AuthenticationError, NotYetSupportedError):
-        if found := [error for error in failures.values() if isinstance(error, kind)]:
-            return found[0]
+    if rejections := [error for error in failures.values() if isinstance(error, AuthenticationError)]:
+        return rejections[0]
     tried = {address: connection_error_reason(error, address) for address, error in failures.items()}
     return ConnectError(f"no member answered: {'; '.join(f'{at}: {why}' for at, why in tried.items())}", tried=tried)

@@ -75,10 +75,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def encode_append(fields_in_order: MessageFields, records: bytes) -> bytes:
-    """Encode an append from its fields, in the order that `Append` declares them, and the raw log records.
-
-    Releases up to 0.8 cannot decode an append that includes `leader_durable_index`.
-    """
+    """Encode an append from its fields, in the order that `Append` declares them, and the raw log records."""
     head = encode_msgpack(fields_in_order)
     return b"".join((_TAG_BY_MESSAGE_CLASS[Append], APPEND_HEADER_LENGTH_STRUCT.pack(len(head)), head, records))
 

@@ -1,6 +1,6 @@
 """Simulation of rolling upgrades, in which the members of a cluster run different releases.
 
-    old = Release.of(OldBank, level=1)
+    old = Release.of(OldBank, level=34)
     simulate(scenario, resources=[Bank], releases=dict.fromkeys("abc", old), quiet_ms=3000)
 
 The scenario then calls `cluster.releases.upgrade("a")`. A release consists of a list of resource classes and the
@@ -14,33 +14,32 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from copycat.atomic import DistributedAtomicValue
 from copycat.builtin_resources import BUILTIN_RESOURCES, machine_factory
-from copycat.collections import DistributedMap, DistributedSet
-from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedTopic
 from copycat.errors import check
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
+from copycat.raft.protocol.levels import (
+    BUILTIN_TYPE_PREFIX,
+    CORE_LEVEL_NAME,
+    SERVING_LEVEL_MIN,
+    Level,
+    cap_levels,
+    is_type_newer_than,
+)
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import ResourceManager
 from copycat.testing.simulator.node import status_of
+from copycat.util.options import Range
 
 if TYPE_CHECKING:
     from copycat.testing.simulator.cluster import SimulatedCluster
 
-FIRST_RELEASE_RESOURCES = (
-    *(DistributedMap, DistributedSet, DistributedAtomicValue),
-    *(DistributedLock, DistributedLeaderElection, DistributedTopic),
-)
-"""The resource types that the first release of Copycat included."""
-
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """The state machines and server options, such as `level_max=1`, of a simulated software release."""
+    """The state machines and server options, such as `level_max=34`, of a simulated software release."""
 
     machines: MakeMachines
     options: Mapping[str, Any] = field(default_factory=dict)
@@ -50,11 +49,11 @@ class Release:
         """Create a release that has `resources` in addition to the built-in resources.
 
         Args:
-            level: The highest Copycat feature level that the release supports. If it is given, the built-in resources
-                are limited to those of the first release, in their first versions. None means the current release.
+            level: The highest Copycat feature level that the release supports. The built-in resources then have the
+                versions of that level's release. None means the current release.
 
         Raises:
-            ConfigurationError: If the resource classes are invalid.
+            ConfigurationError: If the resource classes are invalid, or `level` is below `SERVING_LEVEL_MIN`.
         """
         return cls(
             machine_factory(resources) if level is None else _earlier_release_machines(resources, level), options
@@ -128,21 +127,20 @@ class Releases:
 
 
 def _earlier_release_machines(resources: Iterable[Any], level: int) -> MakeMachines:
-    allowed = state_machine_classes(
-        [*(each for each in BUILTIN_RESOURCES if each in FIRST_RELEASE_RESOURCES), *resources]
-    )
-    first = {machine.type_name: machine.type_version for machine in state_machine_classes(BUILTIN_RESOURCES)}
+    Range(SERVING_LEVEL_MIN).require("level", level)
+    classes = state_machine_classes([*BUILTIN_RESOURCES, *resources])
+    allowed = [each for each in classes if not is_type_newer_than(each.type_name, level)]
 
     class EarlierResourceManager(ResourceManager):
-        """A ResourceManager that is limited to the given feature level and the first versions of the built-in types."""
+        """A ResourceManager that is limited to the given feature level, and to the built-in types of that level."""
 
         def __init__(self, context: ReplicaContext, codec: ValueCodec) -> None:
             super().__init__(context, codec, allowed)
 
         @property
         def levels(self) -> dict[str, int]:
-            return {name: first.get(name, highest) for name, highest in super().levels.items()} | {
-                CORE_LEVEL_NAME: level
-            }
+            levels = super().levels
+            built_in = {name: highest for name, highest in levels.items() if name.startswith(BUILTIN_TYPE_PREFIX)}
+            return levels | cap_levels(built_in, level) | {CORE_LEVEL_NAME: level}
 
     return EarlierResourceManager

@@ -3,7 +3,7 @@
 import asyncio
 from random import Random
 
-from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
 from copycat.testing.simulator.cluster import SimulationError
 from copycat.testing.simulator.releases import Release
 from copycat_trials.seeds.schedules.schedule import Schedule, ScheduleContext, settings_from_election_timeout
@@ -75,11 +75,11 @@ async def restart_during_wait(context: ScheduleContext) -> None:
 
     for number in range(6):
         await run_and_restart(is_orderly=number % 2 == 1)
-        if set(cluster.releases.in_force()) != {Level.FIRST}:
+        if max(cluster.releases.in_force()) > SERVING_LEVEL_MIN:
             raise SimulationError("a level rose although members kept crashing")
     for _ in range(8):
         await run_and_restart(is_orderly=True)
-        if max(cluster.releases.in_force()) > Level.FIRST:
+        if max(cluster.releases.in_force()) > SERVING_LEVEL_MIN:
             return
     raise SimulationError("34: orderly restarts keep a level from rising")
 

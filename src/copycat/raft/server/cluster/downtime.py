@@ -18,7 +18,6 @@ from typing import Final
 from copycat.io.storage.metadata import ClockReading
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import DowntimeReport
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
@@ -150,7 +149,7 @@ class DowntimeTracker:
 
     def start_leading(self, admission: Admission) -> None:
         """Propose the downtime, if there was any. Call this before any command is admitted."""
-        downtime_ms = self._agreed_downtime_ms() if admission.has_feature_level(Level.DOWNTIME) else 0
+        downtime_ms = self._agreed_downtime_ms()
         if downtime_ms > 0:
             # This member keeps reporting the stop until the item is applied, because it may never be committed.
             admission.add(ItemKind.DOWNTIME, ack=downtime_ms)

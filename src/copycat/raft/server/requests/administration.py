@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, PERMISSION_DENIED, UPGRADE_ADVICE, ProtocolError
+from copycat.errors import NOT_ALLOWED_MESSAGE_PREFIX, PERMISSION_DENIED, ProtocolError
 from copycat.raft.machine.access import (
     READ_ONLY_COMMANDS,
     AccessMachine,
@@ -25,9 +25,7 @@ from copycat.raft.machine.access import (
     denial_message,
 )
 from copycat.raft.machine.executor import AdminCommandApplied
-from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import (
-    REQUIRED_LEVEL_BY_RIGHT,
     AdminCommand,
     Caller,
     Mode,
@@ -152,7 +150,6 @@ class Administration:
         self._get_connected_callers = callers
         self._after_leadership_confirmed = confirm
         self._callbacks_awaiting_apply: deque[Callable[[AdminCommandApplied], None]] = deque()  # in log order
-        self._pending_revocations: list[Caller] = []  # certificates that an administrator's in-flight command revokes
         self._logged_denials: set[RefusalRecord] = set()
         self._refusal_count_at_election: int | None = None  # None unless this server is the leader
         self._last_audited_command: tuple[object, ...] = ()  # the latest admin command and its refusal, if any
@@ -165,28 +162,15 @@ class Administration:
             ProtocolError: When the frame is malformed.
         """
         request, command = decode_access_frame(frame)
-        level, what = _required_feature_level(command)
-        if not admission.has_feature_level(level):
-            refuse = partial(refuse_unsupported_command, origin, frame, what, admission.explain_absences)
-            self._after_leadership_confirmed(origin, refuse)
-            return
         access = self._state.executor.access
         hosts = self._state.executor.machines.hosts
         if command.act == AdminCommand.QUOTAS and not access.is_revoked(origin.caller):
             send_usage = partial(self._send_quota_usage, admission, origin, request)
             self._after_leadership_confirmed(origin, partial(admission.call_when_quota_usage_known, send_usage))
             return
-        certificate = _revoked_certificate(command.act, command.arguments)
-        administers = access.is_administrator(origin.caller)
-        if certificate is not None and not admission.has_feature_level(Level.REVOCATIONS_KEPT):
-            refusal = self._check_revocation_conflict(certificate, is_admin=administers)
-            if refusal is not None:
-                self._after_leadership_confirmed(origin, partial(send_outcome, origin, request, refusal))
-                return
         # Commands of other callers are refused when they are applied, so that the log records the attempt.
-        if administers:
-            # Mistakes must be caught before they reach the log, because members on earlier releases would execute the
-            # command unchecked.
+        if access.is_administrator(origin.caller):
+            # Mistakes must be caught before they reach the log, because members execute a logged command unchecked.
             paths = (host.path for host in hosts.values())
             callers = [origin.caller, *self._get_connected_callers()]
             if why := find_obvious_mistake(command.act, command.arguments, access, paths, callers):
@@ -197,50 +181,16 @@ class Administration:
                 admission.record_existing_session_owners()
 
         def respond(done: AdminCommandApplied) -> None:
-            if certificate is not None and administers:
-                self._pending_revocations.remove(certificate)
             is_final = done.refusal is not None and not _is_temporary_refusal(done)
             found = done.result
             # Denials are not replicated, so add the leader's own.
             if command.act == AdminCommand.LOG and found is not None:
                 latest = self._state.executor.access.refusals.latest()
-                refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]  # release 0.3's format
+                refusals = [[at, name, rights, path] for at, (name, rights, path, _) in latest]
                 found = {**found, "refusals": refusals, "attempts": [each.attempt for _, each in latest]}
             send_outcome(origin, request, AccessOutcome(done.index, refusal_message(done), is_final, found))
 
         self.propose_command(admission, origin.caller, command.act, command.arguments, respond)
-        if certificate is not None and administers:
-            self._pending_revocations.append(certificate)
-
-    def _check_revocation_conflict(self, certificate: Caller, *, is_admin: bool) -> AccessOutcome | None:
-        """Check that revoking `certificate` would not overwrite an earlier revocation.
-
-        Below the feature level `REVOCATIONS_KEPT`, the state can store only one revoked user per serial number.
-        Revoking the same serial number for a second user must therefore be refused, even if the first revocation is not
-        applied yet.
-
-        Args:
-            certificate: The certificate to revoke.
-            is_admin: Whether the caller is an administrator, according to the commands applied so far.
-
-        Returns:
-            The refusal to send, or None if the revocation may be appended to the log.
-        """
-        retry = AccessOutcome(error="another admin command is in flight")
-        if not is_admin:
-            # A command in flight may make this caller an admin.
-            return retry if self._callbacks_awaiting_apply else None
-        if any(each.serial == certificate.serial and each != certificate for each in self._pending_revocations):
-            return retry
-        before = self._state.executor.access.revoked_user_by_serial.get(certificate.serial, certificate.name)
-        if before == certificate.name:
-            return None
-        why = (
-            f"certificate {certificate.serial} is already revoked for {before}, and not all members can record a "
-            f"second name for it yet: {UPGRADE_ADVICE}. Until the "
-            f"level rises, remove the rights of {certificate.name} with `copycat revoke`"
-        )
-        return AccessOutcome(error=escape_unprintable(why), is_final=True)
 
     def _send_quota_usage(self, admission: Admission, origin: Origin, request: int) -> None:
         """Send the caller the limits and the usage of each quota that the caller is permitted to see.
@@ -359,7 +309,6 @@ class Administration:
         self.log_new_denials()
         self._refusal_count_at_election = None
         self._callbacks_awaiting_apply.clear()
-        self._pending_revocations.clear()
         self._logged_denials.clear()
 
 
@@ -379,38 +328,6 @@ def decode_access_frame(frame: bytes) -> tuple[int, AccessRequest]:
     if command.act not in CLIENT_ADMIN_COMMANDS:
         raise ProtocolError(f"a client sent the admin command {command.act}, which only a leader may log")
     return request, command
-
-
-def _required_feature_level(command: AccessRequest) -> tuple[Level, str]:
-    """Return the feature level that an admin command requires, and the feature's name for error messages."""
-    if command.act == AdminCommand.END_SESSION:
-        return Level.SESSION_NAMES, "how to end sessions"
-    if command.act in (AdminCommand.QUOTA, AdminCommand.QUOTAS):
-        return Level.QUOTAS, "quotas"
-    if command.act == AdminCommand.OPEN_ETCD:
-        return Level.ETCD_STAYS_CLOSED, "how to open etcd"
-    rights = (
-        command.arguments[2]
-        if command.act in (AdminCommand.GRANT, AdminCommand.REVOKE) and len(command.arguments) > 2
-        else 0
-    )
-    for right, level in reversed(REQUIRED_LEVEL_BY_RIGHT.items()):
-        if isinstance(rights, int) and rights & right:
-            return level, f"the right {format_rights(right)}"
-    return Level.ACCESS, "permissions"
-
-
-def refuse_unsupported_command(
-    origin: Origin, frame: bytes, feature: str = "permissions", explain: Callable[[str], str] = str
-) -> None:
-    """Refuse the admin command in `frame`, because not every member supports `feature` yet.
-
-    Raises:
-        ProtocolError: When the frame is malformed.
-    """
-    request, _ = decode_access_frame(frame)
-    why = explain(f"not every member knows {feature} yet: {UPGRADE_ADVICE}")
-    send_outcome(origin, request, AccessOutcome(error=why, is_final=True))
 
 
 def send_outcome(origin: Origin, request: int, outcome: AccessOutcome) -> None:
