@@ -12,7 +12,6 @@ pytestmark = [pytest.mark.posix, pytest.mark.long]
 
 EXAMPLE = """
 import pytest
-from tools.release.commits import COMMITS
 
 def test_quick(): ...
 
@@ -25,11 +24,6 @@ def test_night(): ...
 @pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(each, marks=pytest.mark.long) for each in (1, 2, 3, 4))])
 def test_seed(seed): ...
-
-@pytest.mark.long
-@pytest.mark.mixed_cluster
-@pytest.mark.parametrize("old", [*COMMITS][-2:], ids=["older", "latest"])
-def test_mixed(old): ...
 """
 
 
@@ -37,8 +31,8 @@ def test_mixed(old): ...
     ("target", "expected"),
     [
         ("test", "quick seed[0]"),
-        ("test-long", "slow seed[1] seed[3] mixed[latest]"),
-        ("nightly", "night seed[2] seed[4] mixed[older]"),
+        ("test-long", "slow seed[1] seed[3]"),
+        ("nightly", "night seed[2] seed[4]"),
     ],
 )
 def test_target_selects_its_share_of_the_tests(target, expected, tmp_path):

@@ -51,7 +51,6 @@ async def test_everything_in_a_released_backup_is_exported_and_imported(commit: 
 @pytest.mark.long
 @pytest.mark.process
 @pytest.mark.slow
-@pytest.mark.mixed_cluster
 async def test_exports_go_from_released_servers_to_new_ones_and_back(old: Release, tmp_path: Path) -> None:
     exports: list[Path] = []
     for number, release in enumerate([old, HERE, old]):

@@ -10,7 +10,6 @@ from tests.raft.client.full_disks import FREE_SPACE_MIN, resent_writes_wait_for_
 from tests.releases.simulated import MixedCluster
 
 
-@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.nightly
 def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(old: Release) -> None:

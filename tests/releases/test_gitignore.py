@@ -12,7 +12,6 @@ from copycat.io.storage.storage import GITIGNORE
 
 
 @pytest.mark.long
-@pytest.mark.mixed_cluster
 def test_an_earlier_release_opens_and_inspects_a_directory_with_a_gitignore(old: Release, tmp_path: Path) -> None:
     async def main() -> None:
         async with old.module("").open(str(tmp_path)) as cc:

@@ -34,7 +34,6 @@ def save(disk: FaultyDisk, directory: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.mixed_cluster
 def test_earlier_release_opens_directory_after_a_minute_of_takeovers(kept: ReleaseArchive, tmp_path: Path) -> None:
     """A takeover restarts the member, but must not count as the operator's acceptance of the new release."""
 

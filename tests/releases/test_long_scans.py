@@ -20,7 +20,6 @@ class NewMembers(MixedCluster):
 
 
 @pytest.mark.long
-@pytest.mark.mixed_cluster
 def test_old_client_survives_a_scan_and_recovers_from_an_overflow(
     old: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:

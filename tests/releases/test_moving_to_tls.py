@@ -14,7 +14,6 @@ from tests.support.process_cluster import client_of, started
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
 
-@pytest.mark.mixed_cluster
 async def test_rolling_migration_to_tls_loses_no_writes(old: Release, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     files = {name: str(certificates.member(name)) for name in "abc"}

@@ -23,7 +23,6 @@ VALUE_BYTES, VALUES = 1 << 16, 16
 
 
 @pytest.mark.nightly_after(1)
-@pytest.mark.mixed_cluster
 @pytest.mark.parametrize("old_members", [1, 2])
 async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int, old: Release, tmp_path: Path) -> None:
     releases = [old] * old_members + [HERE] * (3 - old_members)
@@ -47,7 +46,6 @@ async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int
         await cluster.wait_for_equal_states()
 
 
-@pytest.mark.mixed_cluster
 async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_path: Path) -> None:
     async with started(MixedCluster(tmp_path, [old] * 3)) as cluster, writing(cluster, (old, HERE)) as load:
         for name, release in [*zip("abc", cycle([HERE])), ("b", old)]:
@@ -59,7 +57,6 @@ async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_pat
             await cluster.wait_for_equal_states()
 
 
-@pytest.mark.mixed_cluster
 @pytest.mark.parametrize("old_leads", [True, False])
 async def test_lagging_and_joining_members_install_snapshot_of_other_release(
     old_leads: bool, old: Release, tmp_path: Path
@@ -102,7 +99,6 @@ def restore(release: Release, backup: Path, cluster: MixedCluster, name: str) ->
     forked.run(command, env=release.environment(), check=True, capture_output=True)
 
 
-@pytest.mark.mixed_cluster
 async def test_backup_of_earlier_release_restores_into_mixed_cluster(old: Release, tmp_path: Path) -> None:
     """Both releases can run the restored directories, although each is restored at a different time."""
     await create_backup(old, tmp_path)

@@ -24,7 +24,6 @@ with blocking.open(sys.argv[1], shared=True, session_timeout=3600) as cc:  # non
 """
 
 
-@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 def test_other_release_takes_over_lock_and_data_after_kill(commit: str, tmp_path: Path) -> None:

@@ -30,7 +30,6 @@ def settings_of(seed: int) -> Settings:
     return replace(drawn, work=work, bandwidth=0.0, forming=0.0, former=0, mixed=0, last=())
 
 
-@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 4), 103, 104))]
@@ -55,7 +54,6 @@ SINCE_0_2 = [
 """Workloads that these releases' clients support. The etcd workload's requests are objects of a single release."""
 
 
-@pytest.mark.mixed_cluster
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)

@@ -13,7 +13,6 @@ from tests.releases.simulated import MixedCluster
 pytestmark = [pytest.mark.simulation, pytest.mark.long]
 
 
-@pytest.mark.mixed_cluster
 def test_switching_release_at_every_start_is_not_mistaken_for_rollback(
     old: Release, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

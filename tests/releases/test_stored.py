@@ -210,7 +210,6 @@ def test_field_comparison_detects_removed_fields_and_changed_values() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.mixed_cluster
 async def test_earlier_release_reopens_directory_after_this_release(kept: ReleaseArchive, tmp_path: Path) -> None:
     old = released(kept.commit)
     async with alone(kept.copy(tmp_path, "alone")) as cc:

@@ -55,7 +55,6 @@ def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
 
 @pytest.mark.long
 @parametrize_resource_types(SHIPPED)
-@pytest.mark.mixed_cluster
 def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Release) -> None:
     assert_same(kinds, old, {})
 
@@ -63,7 +62,6 @@ def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Re
 @pytest.mark.long
 @pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
 @parametrize_resource_types(SHIPPED + SINCE_0_2)
-@pytest.mark.mixed_cluster
 def test_replicas_agree_at_highest_levels_of_earlier_release(kinds: list[str], commit: str) -> None:
     old = released(commit)
     assert_same(kinds, old, Twin(old).levels)
