@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 from django.contrib.sessions.backends.cache import KEY_PREFIX as SESSION_PREFIX
 
 from copycat.blocking import Pending
-from copycat.django.live_copy import ALL_KEYS_SENTINEL, CacheEntries, CacheHandle, LiveCopy
+from copycat.django.live_copy import ALL_KEYS_SENTINEL, CacheHandle, LiveCopy
 from copycat.errors import (
     ClosedError,
     CommandTimeoutError,
@@ -212,10 +212,9 @@ class StaleKeys:
         The session resends a command even after its call has failed. By then the caller's lock may have expired, so the
         command spares an added entry that is newer than everything this process has seen.
         """
-        handle = entries.handle if isinstance(entries, LiveCopy) else entries
-        invalidator = Invalidator(handle)
-        if SESSION_PREFIX in key or not await invalidator.is_supported():
+        if SESSION_PREFIX in key:
             return await entries.remove(key)
+        invalidator = Invalidator(entries.handle if isinstance(entries, LiveCopy) else entries)
         try:
             was_present = await invalidator.invalidate(key, get_floor(self._location), ANY_TIME)
             if was_present is None:  # if an even newer entry is spared now, the key was absent in between
@@ -252,48 +251,27 @@ class StaleKeys:
                     await self._remove_batch(entries, marks, is_deferred)
 
     async def _remove_batch(self, entries: CacheHandle, marks: dict[str, _Mark], is_deferred: bool) -> None:
-        handle = entries.handle if isinstance(entries, LiveCopy) else entries
-        invalidator = Invalidator(handle)
-        # The failed calls' commands get their results before the next query or command does.
-        if not await invalidator.is_supported():
-            await self._remove_unconditionally(handle, marks)
-        else:
-            cluster_time_ms = await invalidator.read_time_ms()
-            now = self.now()
+        invalidator = Invalidator(entries.handle if isinstance(entries, LiveCopy) else entries)
+        # The failed calls' commands get their results before this command does.
+        cluster_time_ms = await invalidator.read_time_ms()
+        now = self.now()
 
-            def invalidate(key: str, mark: _Mark) -> Future[bool | None]:
-                # Django's `cache` engine creates sessions with `add`, but they are not locks.
-                if SESSION_PREFIX in key or (mark.was_refused and not is_deferred):
-                    return invalidator.invalidate(key, now.floor, ANY_TIME)
-                # A late write may have overwritten a newer value, or undone a logout. An added entry is current.
-                if mark.outcome is Outcome.APPLIED:
-                    return invalidator.invalidate(key, 0, ANY_TIME)
-                elapsed_ms = round((now.boottime_ms - mark.moment.boottime_ms) * (1 + CLOCK_DRIFT_MAX))
-                time_ms = cluster_time_ms - elapsed_ms - CLOCK_ROUNDING_MS
-                return invalidator.invalidate(None if key == ALL_KEYS_SENTINEL else key, mark.moment.floor, time_ms)
+        def invalidate(key: str, mark: _Mark) -> Future[bool | None]:
+            # Django's `cache` engine creates sessions with `add`, but they are not locks.
+            if SESSION_PREFIX in key or (mark.was_refused and not is_deferred):
+                return invalidator.invalidate(key, now.floor, ANY_TIME)
+            # A late write may have overwritten a newer value, or undone a logout. An added entry is current.
+            if mark.outcome is Outcome.APPLIED:
+                return invalidator.invalidate(key, 0, ANY_TIME)
+            elapsed_ms = round((now.boottime_ms - mark.moment.boottime_ms) * (1 + CLOCK_DRIFT_MAX))
+            time_ms = cluster_time_ms - elapsed_ms - CLOCK_ROUNDING_MS
+            return invalidator.invalidate(None if key == ALL_KEYS_SENTINEL else key, mark.moment.floor, time_ms)
 
-            await gather(*(invalidate(key, mark) for key, mark in self._still_to_remove(marks)))
+        await gather(*(invalidate(key, mark) for key, mark in self._still_to_remove(marks)))
         if isinstance(entries, LiveCopy):
             for key in marks:
                 entries.record_write(key)
         self._drop_marks(marks)
-
-    async def _remove_unconditionally(self, handle: CacheEntries, marks: dict[str, _Mark]) -> None:
-        """Remove each entry once, on a cluster that does not yet record when entries were added."""
-        if ALL_KEYS_SENTINEL in marks:
-            if self._still_to_remove(marks):
-                await handle.clear()
-            return
-        for key, mark in self._still_to_remove(marks):
-            if mark.command is None or mark.command.done():  # otherwise a concurrent call is removing the entry
-                removal = handle.remove(key, timeout=None)
-                removal.add_done_callback(Future.exception)  # a failure is retried, so it needs no log line
-                mark.command = removal
-                mark.is_removal = True
-        await handle.size()  # unlike the removals, this fails fast in an outage
-        for _, mark in self._still_to_remove(marks):
-            error = mark.command.exception() if mark.command is not None and mark.command.done() else None
-            raise error or IndeterminateError("the removal of a stale entry has no result yet")
 
     def _still_to_remove(self, marks: dict[str, _Mark]) -> list[tuple[str, _Mark]]:
         """Return the marks that are still current, and whose entries no command has removed."""
