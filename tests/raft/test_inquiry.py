@@ -1,10 +1,7 @@
 """Tests of status requests and admin commands to the connected server, a fallback server or a given address."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
-from functools import partial
-from math import inf
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +13,9 @@ from copycat.errors import (
     ClosedError,
     ConfigurationError,
     ConnectError,
+    HandshakeError,
     IndeterminateError,
     NoLeaderError,
-    NotYetSupportedError,
     ProtocolError,
     QueryTimeoutError,
 )
@@ -28,7 +25,6 @@ from copycat.io.transport.transport import Connection, DialError, Transport
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.client.client import RaftClient
 from copycat.raft.inquiry import (
-    FEATURE_LEVEL_BY_ADMIN_COMMAND,
     administer,
     change_members,
     format_seconds,
@@ -36,11 +32,11 @@ from copycat.raft.inquiry import (
     request_membership_change,
     request_status,
 )
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME
-from copycat.raft.protocol.members import Change, ChangeRequest, Member
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, OUTDATED_RELEASE_TEXT, SERVING_LEVEL_MIN
+from copycat.raft.protocol.members import Change, ChangeRequest, Hello, Member, encode_hello
 from copycat.raft.protocol.rights import AdminCommand
-from copycat.raft.protocol.status import AccessOutcome, AccessRequest
-from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_STATUS, Tag, encode_msgpack
+from copycat.raft.protocol.status import AccessRequest
+from copycat.raft.protocol.wire import HEADER_STATUS, Tag
 from copycat.util.address import Address
 from tests.raft.client.loops import ModelCluster
 from tests.support.virtual_time import now, virtual
@@ -181,80 +177,34 @@ async def test_attempt_that_the_deadline_cuts_short_does_not_hide_an_earlier_err
         await change_members(SlowToRefuse(), [Address("a", 1)], ChangeRequest(Change.REMOVE, "c"), timeout)
 
 
-SILENT, NEVER = None, inf
-
-
-@asynccontextmanager
-async def servers_that_rise(
-    after: Sequence[float | None], level: int, why_not_ready: str | None = None
-) -> AsyncIterator[tuple[Transport, list[Address]]]:
-    """Servers that have a level after so many seconds, and do every act; or are silent."""
-    transport, addresses = LocalTransport(), [Address(f"host-{number}", 1) for number in range(len(after))]
-    began = now()
-
-    def serve(seconds: float | None, connection: Connection, frames: list[bytes]) -> None:
-        if seconds is SILENT:
-            return
-        if frames[0][0] == Tag.STATUS:
-            levels = {CORE_LEVEL_NAME: level if now() - began >= seconds else level - 1}
-            status = {"levels": levels, "why_not_ready": why_not_ready}
-            connection.send(HEADER_STATUS.pack(Tag.STATUS_ANSWER, 1) + encode_msgpack(status))
-        else:
-            connection.send(HEADER_ACCESS.pack(Tag.ACCESS_ANSWER, 1) + encode_msgpack(AccessOutcome(index=7)))
-
-    for address, seconds in zip(addresses, after, strict=True):
-        await transport.listen(address, lambda hello, _connection: hello, partial(serve, seconds))
-    yield transport, addresses
-    await transport.close()
-
-
-@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
-@pytest.mark.parametrize("after", [(NEVER, 0), (SILENT, 0), (0.5,), (SILENT, NEVER, 0.5)], ids=str)
 @virtual
-async def test_admin_command_succeeds_if_any_server_has_its_feature_level(
-    act: AdminCommand, after: tuple[float | None, ...]
-) -> None:
-    async with servers_that_rise(after, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
-        assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
-
-
-@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
-@pytest.mark.parametrize("timeout", [0.4, 30, None])
-@pytest.mark.parametrize("after", [(NEVER,), (NEVER, NEVER), (SILENT, SILENT, NEVER)], ids=str)
-@virtual
-async def test_admin_command_is_not_sent_if_no_server_has_its_feature_level(
-    act: AdminCommand, timeout: float | None, after: tuple[float | None, ...]
-) -> None:
-    async with servers_that_rise(after, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
+async def test_admin_command_that_no_server_answers_has_an_unknown_outcome() -> None:
+    async with ModelCluster() as cluster:
+        cluster.a.is_mute = True
         began = now()
-        with pytest.raises(NotYetSupportedError, match="not every member supports this yet, and nothing happened"):
-            await administer(transport, addresses, AccessRequest(act, []), timeout)
-        assert now() - began <= min(timeout or 1, 1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
-@virtual
-async def test_admin_command_waits_for_leaderless_servers_instead_of_reporting_unsupported(act: AdminCommand) -> None:
-    async with servers_that_rise([20, NEVER], FEATURE_LEVEL_BY_ADMIN_COMMAND[act], "it has not formed") as (
-        transport,
-        addresses,
-    ):
-        began = now()
-        with pytest.raises(NoLeaderError, match="not done within 5 s: host-0:1: it has not formed; host-1:1: it has"):
-            await administer(transport, addresses, AccessRequest(act, []), 5)
-        assert 4 <= round(now() - began, 3) <= 5
-        assert (await administer(transport, addresses, AccessRequest(act, []), 30)).index == 7
-
-
-@pytest.mark.parametrize("act", FEATURE_LEVEL_BY_ADMIN_COMMAND)
-@virtual
-async def test_feature_level_check_counts_against_the_admin_command_timeout(act: AdminCommand) -> None:
-    async with servers_that_rise([SILENT] * 3, FEATURE_LEVEL_BY_ADMIN_COMMAND[act]) as (transport, addresses):
-        began = now()
-        with pytest.raises(IndeterminateError, match=r"within 0\.8 s: host-0:1: no answer"):
-            await administer(transport, addresses, AccessRequest(act, []), 0.8)
+        with pytest.raises(IndeterminateError, match=r"within 0\.8 s: a:1: no answer"):
+            await administer(
+                LocalTransport(cluster.registry), [Address("a", 1)], AccessRequest(AdminCommand.QUOTAS, []), 0.8
+            )
         assert now() - began == pytest.approx(0.8)
+
+
+@virtual
+async def test_server_before_release_0_18_is_refused_and_receives_no_frame() -> None:
+    async with ModelCluster() as cluster:
+        cluster.a.hello = encode_hello(Hello(role="member", levels={CORE_LEVEL_NAME: SERVING_LEVEL_MIN - 1}))
+        with pytest.raises(HandshakeError, match=f"the server {OUTDATED_RELEASE_TEXT}"):
+            await cluster.new_client().status_of("a:1")
+        with pytest.raises(ConnectError, match=f"no server is usable.*the server {OUTDATED_RELEASE_TEXT}"):
+            await cluster.client(timeout=1)
+        assert cluster.a.frames == []
+
+
+@virtual
+async def test_server_of_release_0_18_is_accepted_whatever_its_level_max() -> None:
+    async with ModelCluster() as cluster:
+        cluster.a.hello = encode_hello(Hello(role="member", levels={CORE_LEVEL_NAME: SERVING_LEVEL_MIN}, level_max=1))
+        assert await (await cluster.client()).status() == {"member": "a:1"}
 
 
 def test_durations_are_rounded_for_error_messages() -> None:

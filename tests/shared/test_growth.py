@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from subprocess import PIPE
 
 import pytest
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import released
 
 import copycat
@@ -57,7 +58,7 @@ class Host:
             f"with blocking.open({str(self.data)!r}, shared=True, {options}): print(flush=True); sys.stdin.read()"
         )
         process = Popen(
-            [sys.executable, "-c", program], stdin=PIPE, stdout=PIPE, env=released("d6827e1a").environment()
+            [sys.executable, "-c", program], stdin=PIPE, stdout=PIPE, env=released(PREVIOUS_COMMIT).environment()
         )
         self._stack.callback(process.communicate)
         self._stack.callback(process.kill)

@@ -29,16 +29,12 @@ async def create_counter(machine: SharedMachine, name: str, path: str = "counter
     await machine.run_on(name, machine.clients[name].create(path, Counter))
 
 
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 @pytest.mark.parametrize("neighbour", ["lacks it", "has it", "was killed", "has closed"])
 def test_creator_is_warned_once_of_live_processes_without_the_class(
-    neighbour: str, is_earlier_release: bool, caplog: pytest.LogCaptureFixture
+    neighbour: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def scenario(machine: SharedMachine) -> None:
-        service = machine.create_process("service", resources=[Counter] if neighbour == "has it" else [])
-        if is_earlier_release:
-            service._last_will._classes_line = ""
-        await machine.run_on("service", service.open())
+        await machine.client("service", resources=[Counter] if neighbour == "has it" else [])
         await machine.client("script", resources=[Counter])
         if neighbour == "was killed":
             machine.kill("service")
@@ -53,22 +49,6 @@ def test_creator_is_warned_once_of_live_processes_without_the_class(
     simulate_machine(scenario)
 
     assert warnings_in(caplog) == ([["service"]] if neighbour == "lacks it" else [])
-
-
-def test_creator_is_not_warned_of_an_earlier_release_that_has_joined_later(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(machine: SharedMachine) -> None:
-        await machine.client("first")
-        await machine.client("script", resources=[Counter])
-        await machine.close("first")
-        late = machine.create_process("late", resources=[Counter])
-        late._last_will._classes_line = ""
-        await machine.run_on("late", late.open())
-        await asyncio.sleep(1)
-        await create_counter(machine, "script")
-
-    simulate_machine(scenario)
-
-    assert warnings_in(caplog) == []
 
 
 def test_creator_is_not_warned_while_a_dedicated_server_has_the_class(caplog: pytest.LogCaptureFixture) -> None:

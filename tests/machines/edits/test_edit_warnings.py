@@ -6,6 +6,7 @@ import re
 
 import pytest
 from msgspec.structs import replace
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import released
 
 import copycat
@@ -173,13 +174,13 @@ async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, capl
 
 
 @pytest.mark.long
-async def test_release_0_11_imports_an_export_with_a_schema(tmp_path):
+async def test_previous_release_imports_an_export_with_a_schema(tmp_path):
     async with copycat.open(tmp_path / "new", resources=[(new := program()).Shop]) as cc:
         await buy(cc, new)
         await export_state(cc, tmp_path / "export")
     assert json.loads((tmp_path / "export").read_text().splitlines()[0])["schemas"]
 
-    release = released("b7900290")
+    release = released(PREVIOUS_COMMIT)
     old = program(IMPORTABLE, {"copycat.resource": release.module("resource").__name__})
     async with release.module("opening").open(tmp_path / "old", resources=[old.Shop]) as cc:
         await release.module("portable").import_state(cc, tmp_path / "export", resources=[old.Handle])

@@ -121,15 +121,15 @@ def test_first_resource_of_a_new_class_has_its_latest_version(members):
     simulate_releases(scenario, members=members)
 
 
-@pytest.mark.parametrize(("version", "options"), [(1, {}), (2, {}), (3, {"level_max": 2})])
-def test_new_class_starts_at_the_version_that_all_members_allow(version, options):
+@pytest.mark.parametrize("version", [1, 2])
+def test_new_class_starts_at_the_version_that_all_members_support(version):
     async def scenario(cluster):
         await deploy(cluster, bank_class(3), names="ab")
         assert cluster.releases.in_force("Bank") == [1] * 3
-        await deploy(cluster, bank_class(version), names="c", **options)
-        assert cluster.releases.in_force("Bank") == [min(version, 2)] * 3
+        await deploy(cluster, bank_class(version), names="c")
+        assert cluster.releases.in_force("Bank") == [version] * 3
         await deploy(cluster, bank_class(3), names="c")
-        assert cluster.releases.in_force("Bank") == [min(version, 2)] * 3
+        assert cluster.releases.in_force("Bank") == [version] * 3
 
     simulate_releases(scenario)
 
@@ -139,20 +139,11 @@ def test_new_class_raises_no_other_level_and_can_be_taken_back():
 
     async def scenario(cluster):
         await deploy(cluster, bank_class(2), bank_class(2, {"upgrades=1": "upgrades=1, name='Till'"}))
-        assert [cluster.releases.in_force(name) for name in ("Till", "Bank", "copycat")] == [[2], [1], [31]]
+        assert [cluster.releases.in_force(name) for name in ("Till", "Bank", "copycat")] == [[2], [1], [34]]
         await deploy(cluster, first)
         assert await (await (await cluster.client()).create("bank", first)).deposit(500) == 500
 
-    simulate_releases(scenario, first, members=1, releases={"a": Release.of(first, level_max=31)})
-
-
-def test_new_class_waits_while_a_return_to_the_first_release_is_possible():
-    async def scenario(cluster):
-        await deploy(cluster, bank_class(2))
-        assert cluster.releases.in_force("Bank") == [1]
-        await wait_for_version(cluster, 2)
-
-    simulate_releases(scenario, members=1, releases={"a": Release.of(level=1)})
+    simulate_releases(scenario, first, members=1, releases={"a": Release.of(first, level_max=34)})
 
 
 def test_unlisted_class_that_has_a_resource_is_not_new():

@@ -196,21 +196,6 @@ def test_batch_sent_once_and_refused_for_disk_space_returns_to_the_unsent_queue(
     assert client.sent_batches() == [(2, ["c"])]
 
 
-def test_session_registers_again_with_each_keep_alive_while_the_disk_is_full(client: Client) -> None:
-    """The registration tells the leader the client's feature level, if the session predates the cluster's upgrade."""
-    client.call("a")
-    client.frames()
-    client.receive(refused(1))
-    client.now += 2
-
-    kinds = [each[0] for each in client.sent()]
-
-    assert kinds == ["KEEP_ALIVE", "REGISTER", "BATCH"]
-    client.receive(results(1, "A"))
-    client.now += 2
-    assert [each[0] for each in client.sent()] == ["KEEP_ALIVE"]
-
-
 def test_batches_return_to_the_unsent_queue_only_after_all_are_refused(client: Client) -> None:
     for word in "abc":
         client.call(word)

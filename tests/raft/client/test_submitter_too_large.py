@@ -16,6 +16,7 @@ from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULTS_TOO_LARGE
 from copycat.raft.protocol.wire import Tag, oversized_frame_replacement
 from copycat.raft.server import connections as client_connections
+from tests.raft.server.held_levels import hold_levels
 from tests.support.waiting import wait_until
 
 FRAME, LARGE = 100_000, 300_000
@@ -68,13 +69,13 @@ class Cell(StateMachine, name="test.too-large.cell", version=1):
 class Harness:
     """A server, a client without limits, and two that share a connection on which frames are small at one end."""
 
-    def __init__(self, small_end: str, level_max: int | None = None) -> None:
+    def __init__(self, small_end: str) -> None:
         registry = LocalRegistry()
         sizes: dict[str, Any] = {"max_frame": FRAME}
         wide = LocalTransport(registry)
         at_server = LocalTransport(registry, **(sizes if small_end == "server" else {}))
         shared = LocalTransport(registry, **(sizes if small_end == "client" else {}))
-        self.server = RaftServer("a", "a=a:1", Cell, listen="a:1", transport=at_server, level_max=level_max)
+        self.server = RaftServer("a", "a=a:1", Cell, listen="a:1", transport=at_server)
         self.writer = RaftClient("a:1", transport=wide)
         self.asker, self.other = (RaftClient("a:1", transport=shared) for _ in range(2))
         self.states: list[ClientState] = []
@@ -161,9 +162,12 @@ async def test_only_the_command_with_an_oversized_result_fails_in_a_batch(small_
 
 
 @pytest.mark.parametrize("small_end", ["client", "server"])
-async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature_level(small_end: str) -> None:
+async def test_oversized_batch_response_has_unknown_outcomes_at_an_older_feature_level(
+    small_end: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At this level, results cannot be split. Any of the commands may have been refused, so no outcome is known."""
-    async with Harness(small_end, level_max=Level.RESULTS_IN_PARTS - 1) as harness:
+    hold_levels(monkeypatch, Level.RESULTS_IN_PARTS - 1)
+    async with Harness(small_end) as harness:
         await harness.fill(LARGE)
         calls = harness.asker.submit(Swap(b"")), harness.asker.submit(Tell(0, 0))
         errors = await asyncio.gather(*calls, return_exceptions=True)

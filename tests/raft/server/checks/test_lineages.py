@@ -20,6 +20,7 @@ from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.releases import Release
 from tests.raft.server.checks.diverging import status, wait_for_state_check
 from tests.raft.server.checks.repairs import by_role, deploy, driver, hand_over, repairs
+from tests.raft.server.held_levels import hold_levels
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.slow
@@ -392,26 +393,29 @@ def test_lineages_of_a_past_edit_raise_no_alarm_while_a_voter_is_down():
     simulate(scenario, resources=[old], options=OPTIONS)
 
 
-def test_edit_below_the_level_explains_the_repair_of_a_member_whose_snapshot_had_no_lineage():
+def test_edit_below_the_level_explains_the_repair_of_a_member_whose_snapshot_had_no_lineage(monkeypatch):
+    held = hold_levels(monkeypatch, Level.LINEAGES - 1)
     old, new = bank_class("plain"), bank_class("plain", "harmless")
 
     async def scenario(cluster):
         bank = await opened(cluster, old, "plain")
         await bank.deposit()
         for name in "abc":
-            cluster.releases.upgrade(name, Release.of(new, level_max=None))
+            cluster.releases.upgrade(name, Release.of(new))
         await bank.deposit()
         leader = cluster.nodes[cluster.leader()]
         await leader.host.start(leader.server.take_snapshot())
+        held.clear()
         cluster.join("c", vote=False)
         await asyncio.sleep(30)
         assert (repairs(cluster)["c"], status(cluster, "c").check_problem) == (1, None)
 
-    simulate(scenario, 2, resources=[old], options=OPTIONS | {"level_max": Level.LINEAGES - 1}, quiet_ms=10_000)
+    simulate(scenario, 2, resources=[old], options=OPTIONS, quiet_ms=10_000)
 
 
 @pytest.mark.parametrize("level", [Level.LINEAGES - 1, Level.LINEAGES])
-def test_snapshots_have_lineages_only_from_their_level_on(level):
+def test_snapshots_have_lineages_only_from_their_level_on(level, monkeypatch):
+    hold_levels(monkeypatch, level)
     old, new = bank_class("record"), bank_class("record", "harmless")
 
     async def scenario(cluster):
@@ -422,7 +426,7 @@ def test_snapshots_have_lineages_only_from_their_level_on(level):
         kinds = [each[0] for each in capture(driver(cluster, "a").executor)]
         assert (SnapshotRecordKind.LINEAGES in kinds) == (level == Level.LINEAGES)
 
-    simulate(scenario, resources=[old], options={"level_max": level})
+    simulate(scenario, resources=[old])
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
 from copycat.resource import EventStream, StateMachine, command
 from copycat.testing.simulator.cluster import simulate
 from tests.raft.server.checks.diverging import wait_for_state_check
@@ -28,6 +28,7 @@ from tests.raft.server.checks.repairs import (
     hand_over,
     repairs,
 )
+from tests.raft.server.held_levels import hold_levels
 
 pytestmark = pytest.mark.slow
 OPTIONS = {"check_interval": 5}
@@ -181,9 +182,11 @@ def test_harmless_edit_with_equal_details_needs_no_repair(is_orderly, caplog):
     assert "has replaced its state" not in caplog.text
 
 
-@pytest.mark.parametrize("level_max", [None, Level.STATE_REPAIRS - 1])
+@pytest.mark.parametrize("level", [NEWEST_LEVEL, Level.STATE_REPAIRS - 1])
 @pytest.mark.parametrize("is_orderly", [True, False])
-def test_edited_class_names_the_level_only_below_it_and_no_misread_data(level_max, is_orderly, caplog):
+def test_edited_class_names_the_level_only_below_it_and_no_misread_data(level, is_orderly, caplog, monkeypatch):
+    hold_levels(monkeypatch, level)
+
     async def scenario(cluster):
         await (await opened(cluster)).store("maxlen")
         await cluster.level()
@@ -193,7 +196,7 @@ def test_edited_class_names_the_level_only_below_it_and_no_misread_data(level_ma
         (problem,) = cluster.nodes[name].server.health.problems.current
         assert problem.name == "edited_class"
         for text in (problem.text + problem.todo, caplog.text):
-            assert ("level 31" in text) == bool(level_max)
+            assert ("level 31" in text) == (level < Level.STATE_REPAIRS)
             assert "misread" not in text
 
-    simulate(scenario, resources=[OLD], options=OPTIONS | {"level_max": level_max})
+    simulate(scenario, resources=[OLD], options=OPTIONS)

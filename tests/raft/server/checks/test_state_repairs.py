@@ -30,6 +30,7 @@ from tests.raft.server.checks.diverging import (
 )
 from tests.raft.server.checks.repairs import FIXED, OLD, by_role, deploy, driver, hand_over, repairs
 from tests.raft.server.checks.repairs import allow_repairs as allow_repairs
+from tests.raft.server.held_levels import hold_levels
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.slow
@@ -367,7 +368,9 @@ def test_difference_still_halts_in_a_cluster_without_users_classes():
 
 
 @pytest.mark.parametrize("has_quorum", [True, False])
-def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum):
+def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum, monkeypatch):
+    hold_levels(monkeypatch, Level.STATE_REPAIRS - 1)
+
     async def scenario(cluster):
         _, box = await open_box(cluster)
         await box.roll(a=1, b=0 if has_quorum else 2)
@@ -375,7 +378,7 @@ def test_below_the_level_a_minority_halts_but_never_all_members(has_quorum):
         assert has_quorum or "needs feature level" in status(cluster, cluster.leader()).check_problem
         await box.roll()
 
-    simulate(scenario, resources=[Dice], options=OPTIONS | {"level_max": Level.STATE_REPAIRS - 1})
+    simulate(scenario, resources=[Dice], options=OPTIONS)
 
 
 def test_users_simulation_fails_instead_of_repairing(monkeypatch):

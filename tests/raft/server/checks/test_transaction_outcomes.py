@@ -24,6 +24,7 @@ from tests.raft.server.checks.repairs import (
     repairs,
     server_of,
 )
+from tests.raft.server.held_levels import hold_levels
 
 pytestmark = pytest.mark.slow
 
@@ -139,7 +140,9 @@ def test_worker_continues_if_the_leader_is_lost_before_it_has_recorded_the_outco
 @pytest.mark.long
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("level", [Level.STATE_REPAIRS - 1, Level.STATE_REPAIRS])
-def test_members_that_agree_keep_their_outcomes_through_snapshots(level):
+def test_members_that_agree_keep_their_outcomes_through_snapshots(level, monkeypatch):
+    hold_levels(monkeypatch, level)
+
     async def scenario(cluster):
         cluster.invariants.allows_repairs = False
         shop = await Shop().start(cluster)
@@ -152,4 +155,4 @@ def test_members_that_agree_keep_their_outcomes_through_snapshots(level):
         assert not any(repairs(cluster).values())
         assert bool(driver(cluster, "a").executor.context.transactions.checksum) == (level == Level.STATE_REPAIRS)
 
-    simulate(scenario, resources=[OLD_RELEASE], options={"check_interval": 5, "level_max": level})
+    simulate(scenario, resources=[OLD_RELEASE], options={"check_interval": 5})

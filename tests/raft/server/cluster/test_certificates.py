@@ -18,6 +18,7 @@ from copycat.raft.server.incoming import check_certificate
 from copycat.raft.server.server import RaftServer
 from copycat.testing.processes import free_ports
 from tests.io.transport.support import Peer
+from tests.raft.client.loops import LEVELS
 from tests.support.certificates import Certificates
 from tests.support.loop_cluster import QUICK, Notebook
 from tests.support.waiting import wait_until
@@ -76,7 +77,10 @@ async def test_connection_is_closed_if_member_later_claims_another_id(certificat
     a, there = RaftServer("a", members, Notebook, tls=certificates.member("a"), config=QUICK), Peer()
     transport = TcpTransport(tls=certificates.member("b"))
     async with opening(a):
-        b, c = (Hello(role="member", member_id=name, incarnation=name.encode() * 16, members=NAMES) for name in "bc")
+        b, c = (
+            Hello(role="member", member_id=name, incarnation=name.encode() * 16, members=NAMES, levels=LEVELS)
+            for name in "bc"
+        )
         link = there.watch(await transport.connect(a.address, encode_hello(b), there.handle))
         link.send(bytes([Tag.IDENTITY]) + encode_hello(c))
         await wait_until(lambda: there.closed)

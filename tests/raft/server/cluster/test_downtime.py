@@ -19,7 +19,6 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.storage import Storage
 from copycat.raft.machine import timers
 from copycat.raft.offline.restore import read_backup, write_restored_directory
-from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.testing import simulate
 from copycat.testing.simulator.disk import FaultyFile
@@ -211,12 +210,11 @@ def test_stop_counts_once_whenever_the_next_start_is_interrupted():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{"count_downtime": False}, {"level_max": Level.DOWNTIME - 1}])
-def test_stop_that_was_not_counted_never_shortens_later_entries(options):
+def test_stop_that_was_not_counted_never_shortens_later_entries():
     async def scenario(cluster):
         await write(cluster, a=60)
         cluster.crash("a")
-        cluster.releases.upgrade("a", Release.of(**options))
+        cluster.releases.upgrade("a", Release.of(count_downtime=False))
         await stop_all(cluster, HOUR)
         await write(cluster, b=60)
         cluster.releases.upgrade("a")
@@ -224,7 +222,7 @@ def test_stop_that_was_not_counted_never_shortens_later_entries(options):
         await stop_all(cluster, HOUR)
         assert await read(cluster) == []
 
-    simulate(scenario, members=1, releases={"a": Release.of(level_max=options.get("level_max"))})
+    simulate(scenario, members=1)
 
 
 @pytest.mark.parametrize("members", [1, 3])

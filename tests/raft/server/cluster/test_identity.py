@@ -28,6 +28,7 @@ from copycat.raft.server.identity import Identity, MemberAddresses, cluster_id_o
 from copycat.raft.server.leader_tasks import propose_address_changes
 from copycat.raft.server.storage.directory import read_membership
 from copycat.util.address import Address
+from tests.raft.client.loops import LEVELS
 from tests.raft.server.caller import call
 from tests.support.loop_cluster import LoopCluster, get, put
 from tests.support.waiting import wait_until
@@ -40,6 +41,7 @@ def fresh(name: str, life: int = 1) -> Identity:
         member=next(member for member in MEMBERS if member.id == name),
         members=MEMBERS,
         incarnation=f"{name}{life}".encode().ljust(16, b"."),
+        levels=LEVELS,
     )
 
 
@@ -104,28 +106,17 @@ def test_cluster_forms_if_one_member_reaches_all_others() -> None:
 
 def test_cluster_does_not_form_if_no_member_reaches_all_others() -> None:
     list_of_four = parse_members("a=h1:5001,b=h2:5001,c=h3:5001,d=h4:5001")
-    members = [Identity(member=each, members=list_of_four, incarnation=each.id.encode() * 16) for each in list_of_four]
+    members = [
+        Identity(member=each, members=list_of_four, incarnation=each.id.encode() * 16, levels=LEVELS)
+        for each in list_of_four
+    ]
     talk(*members, apart=[{"a", "c"}, {"b", "d"}])
     assert not any(member.is_formed for member in members)
 
 
-def test_members_adopt_cluster_id_formed_by_member_of_earlier_release() -> None:
-    """A member of an earlier release forms the cluster after one hello from each peer, and sends no `would_form`."""
-    a, c = fresh("a"), fresh("c")
-    b = msgspec.structs.replace(fresh("b").hello(), incarnations={}, would_form=b"")
-    for _ in range(3):
-        assert not listen(a, b, c.hello())
-        assert not listen(c, b, a.hello())
-    directories = {each.member.id: each.incarnation for each in (a, c, fresh("b"))}
-    formed = msgspec.structs.replace(b, cluster_id=cluster_id_of(directories), incarnations=directories)
-    assert listen(a, formed)
-    assert listen(c, a.hello())
-    assert a.cluster_id == c.cluster_id == formed.cluster_id
-
-
 def test_single_member_forms_cluster_immediately() -> None:
     (member,) = parse_members("a=h1:5001")
-    alone = Identity(member=member, members=[member], incarnation=b"i" * 16)
+    alone = Identity(member=member, members=[member], incarnation=b"i" * 16, levels=LEVELS)
     assert alone.form_cluster_if_all_agree()
     assert not alone.form_cluster_if_all_agree()
 
@@ -152,7 +143,7 @@ def test_member_stops_when_hello_lists_it_as_removed() -> None:
 
 def test_members_with_different_member_lists_do_not_form_cluster() -> None:
     two = parse_members("a=h1:5001,b=h2:5001")
-    b = Identity(member=two[1], members=two, incarnation=b"b" * 16)
+    b = Identity(member=two[1], members=two, incarnation=b"b" * 16, levels=LEVELS)
     with pytest.raises(HandshakeError, match="b was started with members a, b, but a with a, b, c: start every member"):
         fresh("a").process_hello(b.hello())
 
@@ -196,7 +187,7 @@ def test_member_restored_again_from_same_backup_is_treated_as_wiped() -> None:
 
 def test_unlisted_member_stops_when_it_contacts_cluster() -> None:
     members = parse_members("a=h1:5001,b=h2:5001,c=h3:5001,d=h4:5001")
-    d = Identity(member=members[3], members=members, incarnation=b"d" * 16)
+    d = Identity(member=members[3], members=members, incarnation=b"d" * 16, levels=LEVELS)
     with pytest.raises(ForeignDirectoryError, match="does not list d: to add it, start it with join=True"):
         d.process_hello(formed()["a"].hello())
 
@@ -406,7 +397,7 @@ async def test_all_members_can_move_together_and_return_to_former_addresses(tmp_
 
 
 def test_address_change_waits_for_pending_configuration_to_commit() -> None:
-    identity = Identity(member=A, members=[A, B, C], incarnation=b"a")
+    identity = Identity(member=A, members=[A, B, C], incarnation=b"a", levels=LEVELS)
     identity.addresses.record_announcement("c", "hc:2")
     posted: list[Event] = []
     raft = cast(Raft, SimpleNamespace(membership=read_membership(7, THREE.encode()), commit_index=6))

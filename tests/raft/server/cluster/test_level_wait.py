@@ -113,7 +113,7 @@ async def test_crash_or_rollback_resets_the_wait_on_all_members_and_status_says_
 async def test_status_names_the_member_whose_orderly_restart_has_changed_the_common_levels(name):
     async with waiting(15) as cluster:
         await cluster.stop(name)
-        await cluster.start(name, machine=NextTill, level_max=33)
+        await cluster.start(name, machine=NextTill, level_max=34)
         await asyncio.sleep(5)
 
         assert waits(cluster) == {(5, name)}

@@ -270,13 +270,6 @@ async def test_call_of_a_deleted_command_halts_no_bare_server(is_c_down):
 
 
 @virtual
-async def test_bare_servers_list_nothing_while_they_can_go_back_to_0_17():
-    async with Deployment(True, release(Note), level_max=33) as deployment:
-        await deployment.submit(Note("first"))
-        assert not deployment.cluster.servers["a"].driver.executor.context.recorded_capabilities
-
-
-@virtual
 async def test_bare_server_with_an_outdated_version_is_refused_in_the_handshake():
     async with Deployment(True, release(Note, version=2, upgrades=1)) as deployment:
         async with LoopCluster(faulty=True, machine=release(Note)) as outdated:

@@ -21,6 +21,7 @@ from copycat.raft.offline.restore import read_backup, write_restored_directory
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.members import REMOVED_IDS_MAX, Change, ChangeRequest, Configuration, Member, encode_hello
 from copycat.raft.server.server import RaftServer
+from tests.raft.server.held_levels import hold_levels
 from tests.support.behind import fill_disk
 from tests.support.clocks import LoopClock
 from tests.support.network import Link
@@ -198,13 +199,14 @@ async def test_old_certificate_has_no_rights_through_a_member_that_missed_the_re
 
 @pytest.mark.long
 @virtual
-async def test_replacement_below_the_feature_level_keeps_its_certificates():
-    async with RenewalCluster(4, level_max=int(Level.REPLACED_CERTIFICATES - 1)) as cluster:
+async def test_replacement_below_the_feature_level_keeps_its_certificates(monkeypatch):
+    held = hold_levels(monkeypatch, Level.REPLACED_CERTIFICATES - 1)
+    async with RenewalCluster(4) as cluster:
         await cluster.remove("b")
         await cluster.join("b.2", issue("b.2"))
         await cluster.remove("c")
         assert b"removed_at" not in cluster.server("a").driver.raft.membership.body
-        del cluster._options["level_max"]
+        held.clear()
         await cluster.restart()
         await cluster.join("c.2", issue("c.2"))
 
@@ -362,12 +364,13 @@ async def test_numbered_members_keep_sharing_a_certificate_after_one_was_removed
 
 @pytest.mark.slow
 @virtual
-async def test_replacement_that_was_removed_below_the_feature_level_stays_refused():
-    async with RenewalCluster(level_max=int(Level.REPLACED_CERTIFICATES - 1)) as cluster:
+async def test_replacement_that_was_removed_below_the_feature_level_stays_refused(monkeypatch):
+    held = hold_levels(monkeypatch, Level.REPLACED_CERTIFICATES - 1)
+    async with RenewalCluster() as cluster:
         lost = issue("d")
         await cluster.join("d.2", lost)
         await cluster.remove("d.2")
-        del cluster._options["level_max"]
+        held.clear()
         await cluster.restart()
         await cluster.join("d.3", issue("d.3"))
         assert not await cluster.admitting(lost)

@@ -19,16 +19,15 @@ from copycat.errors import (
     CopycatError,
     HandshakeError,
     LockLostError,
-    NotYetSupportedError,
     PermissionDeniedError,
     UnknownResourceError,
 )
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.client.options import ClientState
 from copycat.raft.protocol.entries import SessionEndReason
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.operations import ConsistencyLevel
-from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller, format_rights
+from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller
 from copycat.raft.protocol.wire import HEADER_SESSION_ENDED, Tag
 from copycat.raft.server.incoming import caller_of
 from tests.raft.server import caller
@@ -236,16 +235,11 @@ async def test_metrics_right_grants_no_access_to_resources_or_administration(clu
 
 
 @pytest.mark.parametrize("right", REQUIRED_LEVEL_BY_RIGHT)
-@virtual
-async def test_newer_right_cannot_be_granted_until_all_members_support_it(right: Right) -> None:
+def test_logged_grant_of_a_newer_right_is_refused_below_its_level(right: Right) -> None:
     for level, may in ((REQUIRED_LEVEL_BY_RIGHT[right] - 1, False), (REQUIRED_LEVEL_BY_RIGHT[right], True)):
         assert (
             Users(levels={CORE_LEVEL_NAME: level}).administer(AdminCommand.GRANT, "ann", "", right).refusal is None
         ) is may
-    async with ClusterOfUsers(1, level_max=REQUIRED_LEVEL_BY_RIGHT[right] - 1) as cluster:
-        admin = await cluster.user("admin")
-        with pytest.raises(ConfigurationError, match=f"not every member knows the right {format_rights(right)} yet"):
-            await admin.access.grant("ann", "", right | Right.READ)
 
 
 @pytest.mark.long
@@ -285,16 +279,6 @@ async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: st
         await admin.access.open_etcd()
         await cluster.level()
         assert let_in() == everywhere
-
-
-@pytest.mark.long
-@virtual
-async def test_open_etcd_is_refused_until_all_members_support_it() -> None:
-    async with ClusterOfUsers(1, level_max=Level.SESSION_LEVEL_UPGRADES) as cluster:
-        admin = await cluster.user("admin")
-
-        with pytest.raises(NotYetSupportedError, match="open etcd: not every member supports this yet"):
-            await admin.access.open_etcd()
 
 
 @pytest.mark.slow
@@ -417,18 +401,6 @@ async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the
 
     await admin.access.revoke_certificate("red", "4F2A")
     assert (await admin.access.show()).revoked == {"4f2a": "user/red"}
-
-
-@pytest.mark.long
-@virtual
-async def test_grant_is_refused_until_all_members_support_permissions() -> None:
-    async with ClusterOfUsers(level_max=6) as cluster:
-        admin = await cluster.user("admin")
-        for name in cluster.members:
-            cc = await cluster.user("admin", to=name)
-            with pytest.raises(ConfigurationError, match="not every member knows permissions yet"):
-                await cc.access.grant("ann", "users", Right.READ)
-        assert await admin.create("users", DistributedMap[str, int])
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ from copycat.raft.protocol.entries import (
     SessionEndReason,
     iterate_items,
 )
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL, OUTDATED_RELEASE_TEXT, SERVING_LEVEL_MIN, Level
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
     HEADER_KEEP_ALIVE,
@@ -54,6 +54,11 @@ def batch(session: int, first: int, count: int = 1, ack: int = 0, blob: bytes | 
     operations: list[Any] = [[0, 0, 1, b"x"]] * count
     blob = encode_operations(operations) if blob is None else blob
     return HEADER_BATCH.pack(Tag.BATCH, session, first, ack, count) + blob
+
+
+def registration(nonce: bytes, timeout_ms: int = 5000, level: int | None = NEWEST_LEVEL, name: bytes = b"") -> bytes:
+    announced = b"" if level is None else CLIENT_LEVEL.pack(level)
+    return HEADER_REGISTER.pack(Tag.REGISTER, nonce, timeout_ms) + announced + name
 
 
 def keep_alive(*sessions: int, secret: bytes = SECRET, stamp: int = 0) -> bytes:
@@ -105,7 +110,7 @@ class State:
 class Harness:
     """An Admission with session 5 open and bound to `wire`, at a time that stands still until moved."""
 
-    def __init__(self, limits: ServerLimits | None = None, level: int = Level.FIRST) -> None:
+    def __init__(self, limits: ServerLimits | None = None, level: int = SERVING_LEVEL_MIN) -> None:
         self.now = 1000
         self.sessions = Sessions()
         self.session = ServerSession(5, b"n" * 16, SECRET, 5000)
@@ -333,7 +338,7 @@ def test_full_disk_still_admits_session_items_and_ticks() -> None:
     harness = Harness()
     harness.space.problem = "no room"
     harness.admission.keep_alive(harness.wire, keep_alive(5))
-    harness.admission.register(harness.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000))
+    harness.admission.register(harness.wire, registration(b"r" * 16))
     harness.admission.unregister(harness.wire, HEADER_UNREGISTER.pack(Tag.UNREGISTER, 5, SECRET))
     harness.admission.add(ItemKind.TICK)
     assert sorted(kind for kind, *_ in harness.items()) == [
@@ -394,7 +399,7 @@ def test_repeated_registration_binds_session_to_latest_connection() -> None:
     harness = Harness()
     first, second = Wire(), Wire()
     for wire in (first, second):
-        harness.admission.register(wire, HEADER_REGISTER.pack(Tag.REGISTER, b"q" * 16, 5000))
+        harness.admission.register(wire, registration(b"q" * 16))
     assert [kind for kind, *_ in harness.items()] == [ItemKind.REGISTER] * 2
     session = ServerSession(77, b"q" * 16, SECRET, 5000)
     harness.sessions.add(session)
@@ -406,7 +411,7 @@ def test_repeated_registration_binds_session_to_latest_connection() -> None:
 @pytest.mark.parametrize("timeout_ms", [0, 99, 4_000_000])
 def test_out_of_range_session_timeout_is_refused_with_limits_in_the_message(timeout_ms: int) -> None:
     harness = Harness()
-    harness.admission.register(harness.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"q" * 16, timeout_ms))
+    harness.admission.register(harness.wire, registration(b"q" * 16, timeout_ms))
     (answer,) = harness.wire.take()
     assert HEADER_REGISTER_REFUSED.unpack_from(answer) == (Tag.REGISTER_REFUSED, b"q" * 16, Reason.MALFORMED)
     assert b"100 to 3600000 ms" in answer
@@ -517,40 +522,31 @@ def test_server_stall_does_not_count_towards_session_timeouts() -> None:
     assert expired(harness) == [5]
 
 
-@pytest.mark.parametrize(
-    ("in_force", "said", "logged"),
-    [
-        (Level.EVENTS_IN_PARTS - 1, [Level.EVENTS_IN_PARTS], None),  # earlier releases could not read more
-        (Level.EVENTS_IN_PARTS, [], Level.FIRST),  # a client of one
-        (Level.EVENTS_IN_PARTS, [Level.EVENTS_IN_PARTS], Level.EVENTS_IN_PARTS),
-        (Level.EVENTS_IN_PARTS, [60_000], Level.EVENTS_IN_PARTS),  # of a later one
-    ],
-)
+@pytest.mark.parametrize(("in_force", "announced", "logged"), [(34, 35, 34), (35, 34, 34), (35, 35, 35), (35, 999, 35)])
 @pytest.mark.parametrize("is_raised_now", [False, True])
-def test_registration_is_logged_with_feature_level_common_to_client_and_cluster(
-    in_force: int, said: list[int], logged: int | None, is_raised_now: bool
+def test_registration_is_logged_with_its_name_and_the_level_common_to_client_and_cluster(
+    in_force: int, announced: int, logged: int, is_raised_now: bool
 ) -> None:
     harness = Harness(level=Level.FIRST if is_raised_now else in_force)
     if is_raised_now:
         harness.admission.propose_feature_levels([(CORE_LEVEL_NAME, in_force)])
-    frame = HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + b"".join(map(CLIENT_LEVEL.pack, said))
-    harness.admission.register(harness.wire, frame)
+    harness.admission.register(harness.wire, registration(b"r" * 16, level=announced, name=b"billing"))
 
     (proposed,) = harness.admission.take_proposals()
     *_, (kind, _, _, _, _, blob) = iterate_items(proposed.body)
     assert kind == ItemKind.REGISTER
-    assert blob[REGISTER.size :] == (b"" if logged is None else CLIENT_LEVEL.pack(logged))
+    assert blob[REGISTER.size :] == CLIENT_LEVEL.pack(logged) + b"billing"
 
 
-@pytest.mark.parametrize(("in_force", "logged"), [(Level.TRANSACTIONS, b""), (Level.SESSION_NAMES, b"billing")])
-def test_session_name_is_logged_only_if_all_members_support_names(in_force: Level, logged: bytes) -> None:
-    harness = Harness(level=in_force)
-    said = CLIENT_LEVEL.pack(Level.SESSION_NAMES) + b"billing"
-    harness.admission.register(harness.wire, HEADER_REGISTER.pack(Tag.REGISTER, b"r" * 16, 5000) + said)
+@pytest.mark.parametrize("level", [None, Level.EVENTS_IN_PARTS, SERVING_LEVEL_MIN - 1])
+def test_registration_of_client_before_release_0_18_is_refused(level: int | None) -> None:
+    harness = Harness()
+    harness.admission.register(harness.wire, registration(b"r" * 16, level=level))
 
-    (proposed,) = harness.admission.take_proposals()
-    ((*_, blob),) = iterate_items(proposed.body)
-    assert blob[REGISTER.size + CLIENT_LEVEL.size :] == logged
+    (answer,) = harness.wire.take()
+    assert HEADER_REGISTER_REFUSED.unpack_from(answer) == (Tag.REGISTER_REFUSED, b"r" * 16, Reason.MALFORMED)
+    assert f"this client {OUTDATED_RELEASE_TEXT}".encode() in answer
+    assert harness.items() == []
 
 
 def test_overlong_session_name_is_refused() -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any
 
 import pytest
@@ -12,20 +11,25 @@ from copycat.raft.client import in_flight as client_events
 from copycat.raft.client.client import RaftClient
 from copycat.raft.machine import sessions as event_queues
 from copycat.raft.machine.sessions import EventQueue
-from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.entries import CLIENT_LEVEL
+from copycat.raft.protocol.levels import OUTDATED_RELEASE_TEXT, SERVING_LEVEL_MIN, Level
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.state_machine import Commit, Executor, Session, StateMachine
 from copycat.raft.protocol.wire import (
+    HEADER_BATCH,
     HEADER_EVENTS_AFTER,
     HEADER_QUERY,
     HEADER_QUERY_REFUSED,
+    HEADER_REGISTER,
     Reason,
     Tag,
     encode_operations,
 )
+from copycat.raft.server.requests import event_delivery
 from copycat.raft.server.server import RaftServer
 from tests.raft.server.caller import call, keep_alive
+from tests.raft.server.held_levels import hold_levels
 from tests.support.loop_cluster import LoopCluster
 from tests.support.seeds import seeds
 from tests.support.virtual_time import virtual
@@ -364,14 +368,42 @@ async def test_query_of_an_evicted_session_does_not_overtake_its_lost_events(cau
         assert HEADER_QUERY_REFUSED.unpack_from(await query()) == (Tag.QUERY_REFUSED, 1, Reason.UNKNOWN_SESSION)
 
 
+@virtual
+async def test_stored_session_of_outdated_client_resumes_with_its_form_of_events(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(event_delivery, "FRAME_BYTES_MAX", 10)
+    old_level, old_nonce = Level.EVENTS_IN_PARTS - 1, b"o" * 16
+    held = hold_levels(monkeypatch, old_level)
+    async with LoopCluster(1, make=make, faulty=True) as cluster:
+        session, secret = await (await call(cluster, "a")).register(old_nonce)
+        await cluster.stop("a")
+        held.clear()
+        await cluster.start("a")
+        old, new = await call(cluster, "a"), await call(cluster, "a")
+        old.send(keep_alive(session, secret))
+        await old.answer(Tag.KEPT)
+        await new.register()
+
+        # Such a client repeats its registration while its commands are refused, and ignores the response.
+        old.send(HEADER_REGISTER.pack(Tag.REGISTER, old_nonce, 5000) + CLIENT_LEVEL.pack(SERVING_LEVEL_MIN - 1))
+        assert OUTDATED_RELEASE_TEXT.encode() in await old.answer(Tag.REGISTER_REFUSED)
+        old.send(HEADER_BATCH.pack(Tag.BATCH, session, 1, 0, 1) + encode_operations([[0, INSTANCE, CRY, "word", 5]]))
+
+        await old.answer(Tag.RESULTS)
+        assert (await old.answer(Tag.EVENTS)).count(b"word") == 5
+        assert (await new.answer(Tag.EVENTS_PART)).count(b"word") < 5
+        assert machine(cluster, "a").ended == []
+
+
 @pytest.mark.long
 @virtual
 async def test_oversized_event_batch_ends_session_without_halting_any_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(event_queues, "EVENTS_COUNT_MAX", 1 << 20)
-    held_back = partial(make, level_max=Level.EVENTS_IN_PARTS - 1)
-    async with LoopCluster(3, make=held_back) as cluster:
+    hold_levels(monkeypatch, Level.EVENTS_IN_PARTS - 1)
+    async with LoopCluster(3, make=make) as cluster:
         one, mouth = await ears(cluster, "one", "mouth")
         first = one.client.session_id
         await asyncio.wait([mouth.cry("x" * 1_000_000, times=20)])

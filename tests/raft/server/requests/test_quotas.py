@@ -17,20 +17,17 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import (
     ConfigurationError,
     CopycatError,
-    NotYetSupportedError,
     OverloadedError,
     PermissionDeniedError,
 )
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
-from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.resource import StateMachine, command
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat.transaction import Transaction
 from tests.resource.manager.rights import Users
 from tests.support.users import ClusterOfUsers
-from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
 
 
@@ -252,17 +249,6 @@ async def test_quota_for_overlong_path_is_refused_by_cluster(cluster: ClusterOfU
 
     with pytest.raises(CopycatError, match="a path is a text of at most 512 bytes"):
         await admin.access.set_quota(path="x" * 600, entries=1)
-
-
-@pytest.mark.long
-@virtual
-async def test_quotas_are_refused_until_all_members_support_them() -> None:
-    async with ClusterOfUsers(1, level_max=Level.BACKUP_RIGHT) as cluster:
-        admin = await cluster.user("admin")
-
-        for call in (admin.access.set_quota(path="carts", entries=2), admin.access.quotas()):
-            with pytest.raises(NotYetSupportedError, match="not every member supports this yet, and nothing happened"):
-                await call
 
 
 def test_quotas_are_restored_from_snapshot_and_empty_in_older_snapshots() -> None:

@@ -16,6 +16,7 @@ from copycat.errors import ConfigurationError, HandshakeError, PermissionDeniedE
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
 from tests.raft.server import caller
+from tests.raft.server.held_levels import hold_levels
 from tests.support.users import ClusterOfUsers
 from tests.support.virtual_time import virtual
 
@@ -71,9 +72,12 @@ async def is_admitted(cluster, certificate):
     ],
 )
 @virtual
-async def test_no_revocation_succeeds_while_its_certificate_works(level, first_serial, ways_if_unseen, is_connected):
+async def test_no_revocation_succeeds_while_its_certificate_works(
+    level, first_serial, ways_if_unseen, is_connected, monkeypatch
+):
+    hold_levels(monkeypatch, level)
     serials = (f"{each:X}" for each in count(first_serial))
-    async with ClusterOfUsers(1, level_max=level) as cluster:
+    async with ClusterOfUsers(1) as cluster:
         admin = await cluster.user("admin")
         await admin.access.grant("orders", "orders", Right.READ)
         cells = {}
@@ -114,8 +118,9 @@ async def test_revocation_under_another_name_survives_a_restart_from_a_snapshot(
 
 
 @virtual
-async def test_earlier_level_records_one_name_for_a_user_with_rights_and_lets_an_admin_revoke_itself():
-    async with ClusterOfUsers(1, level_max=Level.REVOKED_SERIALS - 1) as cluster:
+async def test_earlier_level_records_one_name_for_a_user_with_rights_and_lets_an_admin_revoke_itself(monkeypatch):
+    hold_levels(monkeypatch, Level.REVOKED_SERIALS - 1)
+    async with ClusterOfUsers(1) as cluster:
         admin = await cluster.user("admin")
         for user in ("orders", "boss"):
             await admin.access.grant(user, "", Right.ADMINISTER)

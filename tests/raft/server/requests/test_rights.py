@@ -22,7 +22,8 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.io.transport.transport import Principal, Role
-from copycat.raft.protocol.entries import SessionEndReason
+from copycat.raft.protocol.entries import CLIENT_LEVEL, SessionEndReason
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import Caller as Who
@@ -160,7 +161,10 @@ def get_operation(shop: Shop) -> bytes:
 
 
 FRAMES: dict[Tag, tuple[Callable[[Shop], bytes], Callable[[Caller, Shop], Any]]] = {
-    Tag.REGISTER: (lambda _: HEADER_REGISTER.pack(Tag.REGISTER, b"e" * 16, 5000), registers),
+    Tag.REGISTER: (
+        lambda _: HEADER_REGISTER.pack(Tag.REGISTER, b"e" * 16, 5000) + CLIENT_LEVEL.pack(NEWEST_LEVEL),
+        registers,
+    ),
     Tag.BATCH: (
         lambda shop: HEADER_BATCH.pack(Tag.BATCH, shop.session[0], 3, 2, 1) + put_operation(shop),
         says_nothing,

@@ -15,7 +15,7 @@ from copycat.access import Right
 from copycat.cli.administration import describe_grants
 from copycat.client import CopycatClient
 from copycat.collections import DistributedMap
-from copycat.errors import ConfigurationError, HandshakeError, NoLeaderError
+from copycat.errors import HandshakeError, NoLeaderError
 from copycat.io.http import HttpError
 from copycat.io.transport.transport import Principal, Role
 from copycat.raft.core import follower
@@ -29,9 +29,7 @@ from copycat.raft.protocol.members import Change, ChangeRequest, Member
 from copycat.raft.protocol.messages import Append
 from copycat.raft.protocol.rights import AdminCommand, Caller
 from copycat.raft.protocol.wire import Tag
-from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.driver import Driver
-from copycat.raft.server.requests.reads import WaitingQuery
 from copycat.raft.server.server import RaftServer
 from copycat.web.application import ServerMonitor
 from tests.raft.server.requests.access import access_of, call_as
@@ -91,34 +89,17 @@ async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_chan
     assert await judge.wait_for_current_rules(60, 60)
 
 
-@pytest.mark.slow
-async def test_response_from_earlier_release_confirms_rules_only_if_member_is_caught_up(
-    cluster: ClusterOfUsers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def answer_as_any_query(requests: ClientRequests, origin: Any, question: bytes, _send: Any) -> None:
-        assert requests.admission is not None
-        requests._handle_leader_query(requests.admission, WaitingQuery.decode(origin, question))
-        requests._driver.wake()
-
-    monkeypatch.setattr(ClientRequests, "_send_access_rules_index", answer_as_any_query)
-    leader = await cluster.elected()
-    server = cluster.server(cluster.others(leader)[0])
-    assert await server.authorizer.wait_for_current_rules(60, 60)
-
-    stop_applying(server)
-    await (await cluster.user("admin", to=leader)).access.revoke_certificate("eve", "bad")
-    assert not await server.authorizer.wait_for_current_rules(0.1, 60)
-
-
 @pytest.mark.long
 @virtual
-async def test_rules_are_confirmed_with_leader_even_if_its_level_max_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rules_are_confirmed_with_leader_by_a_member_that_has_applied_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with ClusterOfUsers(1, faulty=True) as cluster:
         admin = await cluster.user("admin")
         await admin.access.revoke_certificate("eve", "bad")
         await admin.close()
         await cluster.stop()
-        await cluster.start(level_max=1)  # as before an upgrade
+        await cluster.start()
         apply = Driver._apply_committed
         monkeypatch.setattr(
             Driver, "_apply_committed", lambda it, now: apply(it, now) if it.raft.member_id == "a" else None
@@ -369,19 +350,3 @@ def test_second_revocation_of_certificate_serial_replaces_first_at_older_feature
         access.run_admin_command(1, AdminCommand.REVOKE_CERTIFICATE, ADMIN, [user, "7"])
     assert (access.is_revoked(RED), access.is_revoked(BLUE)) == (False, True)
     assert len(next(access.snapshot())) == 4
-
-
-@pytest.mark.slow
-@virtual
-async def test_revoking_certificate_serial_for_second_user_is_refused_at_older_feature_level() -> None:
-    async with ClusterOfUsers(level_max=Level.REVOCATIONS_KEPT - 1) as cluster:
-        leader = await cluster.elected()
-        admin = await cluster.user("admin", to=leader)
-        revocations = [admin.access.revoke_certificate(user, "7") for user in ("red", "blue")]
-        first, second = await asyncio.gather(*revocations, return_exceptions=True)
-
-        assert first is None
-        assert isinstance(second, ConfigurationError)
-        assert "already revoked for user/red, and not all members can record a second name" in str(second)
-        await admin.access.revoke_certificate("red", "7")  # repeating it does no harm
-        assert access_of(cluster, leader).is_revoked(RED)

@@ -22,6 +22,7 @@ from copycat_trials.faults import start_long_scan
 from copycat_trials.seeds.run import Settings, run_seed
 from copycat_trials.workload.rights import open_unprivileged_client
 from copycat_trials.workload.slow_commands import SlowCommands, SlowMachine
+from tests.raft.server.held_levels import hold_levels
 
 pytestmark = pytest.mark.simulation
 
@@ -169,7 +170,9 @@ def test_client_is_not_told_that_its_session_lives_while_the_expiry_waits_behind
 
 
 @pytest.mark.slow
-def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_sessions():
+def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_sessions(monkeypatch):
+    hold_levels(monkeypatch, Level.EARLY_KEEP_ALIVES - 1)
+
     async def scenario(cluster):
         lock = await (await cluster.client()).create("lock", DistributedLock)
         async with lock.hold():
@@ -177,7 +180,7 @@ def test_keep_alives_wait_for_the_scan_while_an_overflow_could_end_their_session
             await asyncio.sleep(10)
 
     with pytest.raises(LockLostError):
-        simulate(scenario, options={"level_max": Level.EARLY_KEEP_ALIVES - 1})
+        simulate(scenario)
 
 
 @pytest.mark.long

@@ -12,13 +12,14 @@ from copycat.raft.machine import timers
 from copycat.raft.machine.executor import CommittedBlock, LogExecutor, Outcome
 from copycat.raft.server.storage import snapshots
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from tests.raft.server.held_levels import hold_levels
 
 
 @pytest.mark.parametrize(("version", "postpone_ms", "waits"), [(4, 30_000, True), (4, 0, False), (5, 30_000, False)])
 def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
     version: int, postpone_ms: int, waits: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = {"level_max": {4: 19, 5: 22}[version]}  # the releases that had these versions
+    hold_levels(monkeypatch, {4: 19, 5: 22}[version], {"copycat.queue": version})  # levels that had these versions
     monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
     monkeypatch.setattr(snapshots, "SNAPSHOT_POSTPONEMENT_MS_MAX", postpone_ms)
     apply = LogExecutor.apply
@@ -45,7 +46,7 @@ def test_snapshot_is_postponed_for_limited_time_while_old_queue_expires_items(
         await asyncio.sleep(3)
         return asked[0].result() > late[-1]
 
-    assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue], options=options) == waits
+    assert simulate(is_taken_after_expiry, members=1, resources=[DistributedQueue]) == waits
 
 
 def test_receiving_leader_snapshot_resets_postponement_deadline(
