@@ -14,7 +14,6 @@ from copycat.errors import PermissionDeniedError
 from copycat.retry_locks import (
     ENTRY_LOCKS_PATH,
     LOCKS_MAX,
-    TRANSACTION_LOCK_PATH,
     RetryLocks,
 )
 from copycat.testing import local_client
@@ -151,43 +150,35 @@ async def test_holder_locks_later_conflicts_without_waiting_for_them() -> None:
 
 
 @virtual
-async def test_transactions_take_turns_with_clients_that_know_only_the_global_lock() -> None:
-    cc, earlier = await two_clients()
-    global_lock = await earlier.create(TRANSACTION_LOCK_PATH, DistributedLock)
-    finish = asyncio.Event()
-    await global_lock.lock()
-
-    first = await start_conflicting(cc, "a", "a")
-    second = await start_conflicting(cc, "a", "a", finish=finish)
-    assert not first.done()
-    await global_lock.unlock()
-    await asyncio.sleep(SETTLE_SECONDS)
-    assert first.result() is None
-    assert await global_lock.try_lock() is None
-    finish.set()
-    await second
-    assert await global_lock.try_lock() is not None
-
-
-@pytest.mark.parametrize("denied", [ENTRY_LOCKS_PATH, TRANSACTION_LOCK_PATH])
-@virtual
-async def test_user_who_may_not_create_the_locks_uses_those_that_remain(denied: str) -> None:
+async def test_user_who_may_not_create_the_locks_takes_no_turns_and_loses_no_update() -> None:
     cc, restricted = await two_clients()
 
-    async def create(path: str, kind: Any) -> Any:
-        if path.startswith(denied):
-            raise PermissionDeniedError(path)
-        return await restricted.create(path, kind)
+    async def deny(path: str, kind: Any) -> Any:
+        raise PermissionDeniedError(path)
 
-    restricted._transaction_retry_locks = RetryLocks(create)
+    async def sell(client: Copycat) -> None:
+        sales = await client.create("sales", DistributedMap[str, int])
+
+        async def add_one(t: Transaction) -> None:
+            found = await t.use(sales).get("apples", 0)
+            await asyncio.sleep(0.01)
+            t.use(sales).put("apples", found + 1)
+
+        for _ in range(5):
+            await client.transaction(add_one)
+
+    restricted._transaction_retry_locks = RetryLocks(deny)
     finish = asyncio.Event()
     slow = await start_conflicting(cc, "a", "a", finish=finish)
 
-    waiter = await start_conflicting(restricted, "a", "a")
-    assert waiter.done() == (denied == TRANSACTION_LOCK_PATH)
+    assert (await start_conflicting(restricted, "a", "a")).result() is None
     finish.set()
-    await asyncio.gather(slow, waiter)
-    assert ENTRY_LOCKS_PATH.startswith(f"{TRANSACTION_LOCK_PATH}/"), "a right to the global lock must cover both"
+    await asyncio.gather(slow, *(sell(each) for each in (cc, restricted) * 3))
+    assert await (await cc.get("sales", DistributedMap)).get("apples") == 30
+
+
+def test_documented_right_covers_the_locks() -> None:
+    assert ENTRY_LOCKS_PATH.startswith("copycat/transactions/")
 
 
 @virtual

@@ -311,9 +311,9 @@ async def test_internal_transaction_lock_is_hidden_from_paths(cc: Copycat, repli
 
     await cc.transaction(sell)
 
-    assert await cc.exists("copycat/transactions")
     assert await cc.exists(ENTRY_LOCKS_PATH)
-    assert "copycat/transactions" not in await cc.paths()
+    await cc.create("copycat/transactions", DistributedLock)  # as clients of release 0.18 do
+    assert await cc.paths() == ["stock"]
     assert await cc.paths("copycat") == []
 
 
@@ -637,8 +637,6 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
         if await cc.exists(ENTRY_LOCKS_PATH):
             machine = replicas.replicas[0].machine((await others.get(ENTRY_LOCKS_PATH, DistributedLocks))._target)
             assert not machine._holders_by_key
-        if await cc.exists("copycat/transactions"):
-            assert not await (await others.create("copycat/transactions", DistributedLock)).is_locked()
         there = await stock.get("apples") or 0
         assert there % 10 in ((0, 1) if buying.cancelled() else (1,))
         runs = 4
