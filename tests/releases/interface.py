@@ -1,6 +1,7 @@
 """Prints, as JSON, the values that programs rely on: defaults, enum values, stored ids, flags and exit statuses.
 
-The script runs with the `copycat` package of each release, and omits the names that this release does not have.
+The script runs with the `copycat` package of the previous release or of the working tree. It omits the names that
+this package does not have.
 Its argument is the address on which it runs a member.
 """
 
@@ -36,9 +37,8 @@ NUMBERED = (
     "copycat.raft.protocol.entries",
     "copycat.raft.protocol.wire",
     "copycat.raft.protocol.operations",
-    "copycat.raft.protocol.configuration",
-    "copycat.raft.protocol.hashes",
-    "copycat.raft.protocol.chunks",
+    "copycat.raft.protocol.members",
+    "copycat.raft.protocol.status",
     "copycat.raft.machine.snapshot",
     "copycat.raft.protocol.levels",
     "copycat.raft.protocol.rights",
@@ -49,25 +49,14 @@ NUMBERED = (
     "copycat.collections.set",
     "copycat.atomic.value",
     "copycat.atomic.counter",
-    "copycat.coordination.claim_queue",
+    "copycat.coordination.wait_queue",
     "copycat.coordination.queue_machine",
     "copycat.coordination.semaphore",
     "copycat.coordination.topic",
-    "copycat.coordination.claim_pool",
+    "copycat.coordination.permit_pool",
     "copycat.etcd.machine",
 )
 """Modules whose numbers are in logs, in snapshots and on the wire."""
-
-FORMER = {
-    "copycat.coordination.claim_pool": "copycat.coordination.permit_pool",
-    "copycat.coordination.claim_queue": "copycat.coordination.wait_queue",
-    "copycat.raft.protocol.chunks": "copycat.raft.protocol.wire",
-    "copycat.raft.protocol.configuration": "copycat.raft.protocol.members",
-    "copycat.raft.protocol.hashes": "copycat.raft.protocol.status",
-    "copycat.raft.server.disk": "copycat.raft.server.storage.disk",
-    "copycat.raft.server.problems": "copycat.raft.server.status",
-}
-"""The module that replaces each removed module."""
 
 PLAIN = (type(None), bool, int, float, str, bytes, tuple, Enum, type(...))
 
@@ -75,12 +64,11 @@ PLAIN = (type(None), bool, int, float, str, bytes, tuple, Enum, type(...))
 def modules(names: Iterable[str]) -> Iterator[tuple[str, ModuleType]]:
     """Yield the modules that exist in this release."""
     for name in names:
-        for place in (name, FORMER.get(name, name)):
-            try:
-                yield name, import_module(place)
-                break
-            except ModuleNotFoundError:
-                continue
+        try:
+            module = import_module(name)
+        except ModuleNotFoundError:
+            continue
+        yield name, module
 
 
 def documented() -> Iterator[tuple[str, Any]]:
@@ -103,12 +91,6 @@ def members(name: str, thing: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f"{name}.{each}", found.value) for each, found in thing.__members__.items())
 
 
-def former_names(thing: Any) -> dict[str, str]:
-    """Return the current name for each alias that `formerly` has added to a class."""
-    known: dict[str, str] = getattr(thing, "_former", {}) if isinstance(thing, type) else {}
-    return {name: now for name, now in known.items() if not hasattr(thing, name)}
-
-
 def numbers() -> Iterator[tuple[str, Any]]:
     """Ids of operations and events, kinds, tags, codes; what ends in MAX or BYTES is a limit, which may change."""
     for name, module in modules(NUMBERED):
@@ -125,7 +107,6 @@ def defaults() -> Iterator[tuple[str, Any]]:
         yield from members(name, thing)
         functions = {} if isinstance(thing, EnumType) else {name: thing}
         functions |= {f"{name}.{each}": found for each, found in inspect.getmembers(thing) if each[0] != "_"}
-        functions |= {f"{name}.{each}": getattr(thing, now, None) for each, now in former_names(thing).items()}
         for path, function in functions.items():
             if not callable(function) or not str(getattr(function, "__module__", "")).startswith("copycat"):
                 continue
@@ -192,11 +173,8 @@ async def answers(address: str) -> list[tuple[str, Any]]:
     from copycat.coordination import DistributedLock
 
     told: list[tuple[str, Any]] = []
-    known = import_module("copycat.cli.main").NAMES
 
     async def ask(*arguments: str) -> None:
-        if arguments[0] not in known:
-            return
         status, printed = await asyncio.to_thread(say, *arguments, "--json")
         told.append((f"copycat {arguments[0]} ends with", status))
         for line in printed.splitlines():
@@ -220,11 +198,9 @@ async def answers(address: str) -> list[tuple[str, Any]]:
 
 def measured(server: Any) -> Iterator[tuple[str, Any]]:
     """What monitoring goes by: metrics with their labels, and the names of problems."""
-    for _, module in modules(["copycat.web.metrics", "copycat.meter"]):  # the private class has moved in 0.15
-        for each in module.Meter(server).read() if hasattr(module, "Meter") else ():
-            yield f"metric copycat_{each.name}", sorted(getattr(each, "labels", ()))
-    for _, module in modules(["copycat.raft.server.problems"]):
-        yield from ((f"problem {name}", True) for name in getattr(module, "KINDS", ()))
+    for each in import_module("copycat.meter").Meter(server).read():
+        yield f"metric copycat_{each.name}", sorted(getattr(each, "labels", ()))
+    yield from ((f"problem {name}", True) for name in import_module("copycat.raft.server.status").KINDS)
 
 
 def statuses() -> Iterator[tuple[str, Any]]:
@@ -232,8 +208,7 @@ def statuses() -> Iterator[tuple[str, Any]]:
     yield "exit status: wrong usage", say("status")[0]
     yield "exit status: failed", say("inspect", "nowhere")[0]
     yield "exit status: interrupted", import_module("copycat.cli.main").INTERRUPTED
-    for _, module in modules(["copycat.raft.server.disk", "copycat.raft.server.fatal"]):  # as it was called at first
-        yield "exit status: the disk failed", module.EXIT_STATUS
+    yield "exit status: the disk failed", import_module("copycat.raft.server.storage.disk").EXIT_STATUS
 
 
 def reports() -> Iterator[tuple[str, Any]]:
@@ -245,9 +220,7 @@ def reports() -> Iterator[tuple[str, Any]]:
     }
     for command, place in places.items():
         path, _, name = place.rpartition(".")
-        module = import_module(f"copycat.{path}")
-        report = getattr(module, name, None) or module.Report  # as that of the demo was called at first
-        for field in dataclasses.fields(report):
+        for field in dataclasses.fields(getattr(import_module(f"copycat.{path}"), name)):
             yield f"copycat {command} --json.{field.name}", True
 
 

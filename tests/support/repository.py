@@ -11,9 +11,8 @@ PACKAGE = SOURCE / "copycat"
 
 
 def logged_lines(page: str) -> list[str]:
-    """What the page about logging of an earlier release quotes, in parts that never change."""
-    rows = re.findall(r"^\| (?:CRITICAL|ERROR|WARNING|INFO)\b([^|]+)", page, re.MULTILINE)
-    return [part for row in rows for line in re.findall(r"`([^`]+)`", row) for part in line.split("…")]
+    """Return the constant parts of the log lines that the page of messages marks as kept in every release."""
+    return [part for line in re.findall(r"`([^`]+)`†", page) for part in line.split("…")]
 
 
 def unlogged(quoted: list[str]) -> list[str]:
