@@ -8,7 +8,7 @@ from copycat.atomic import DistributedAtomicValue
 from copycat.backups import BACKUP_STATUS_PATH, BackupStatus
 from copycat.collections import DistributedMap
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.replica import CopycatReplica
 
 DAY = 86_400.0

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from copycat import atomic, blocking, collections
+from copycat import blocking, collections
 from copycat.blocking import DistributedGroup, DistributedLock, DistributedMap, DistributedQueue, DistributedSet
 from copycat.blocking.arguments import READ_AHEAD_ITEMS_MAX, read_ahead
 from copycat.errors import ClosedError, LockLostError, SerializationError
@@ -238,31 +238,6 @@ def test_custom_method_that_takes_a_batch_leaves_the_rest_of_a_stream(shelf: Blo
         [2, 3],
         [4, 5],
     ]
-
-
-def test_override_from_before_keep_ttl_still_works() -> None:
-    class Map(collections.DistributedMap[str, int]):
-        def put(self, key, value, *, ttl=None, mode=PersistenceMode.PERSISTENT, timeout=..., guard=None):
-            return super().put(key, value + 1, ttl=ttl, mode=mode, timeout=timeout, guard=guard)
-
-    class Value(atomic.DistributedAtomicValue[int]):
-        def replace(self, value, *, version, ttl=None, mode=PersistenceMode.PERSISTENT, timeout=..., guard=None):
-            return super().replace(value + 1, version=version, ttl=ttl, mode=mode, timeout=timeout, guard=guard)
-
-    class BlockingMap(DistributedMap[str, int], of=Map):
-        pass
-
-    class BlockingValue(blocking.DistributedAtomicValue[int], of=Value):
-        pass
-
-    with blocking.open() as cc:
-        numbers, value = cc.create("numbers", BlockingMap), cc.create("value", BlockingValue)
-        numbers.put("waited", 1)
-        numbers.start.put("started", 1).join()
-        value.update(lambda _: 1)
-        cc._bridge.wait(value._awaited.update, lambda found: found)
-
-        assert ([*numbers.values()], value.get()) == ([2, 2], 3)
 
 
 def test_waiting_custom_method_gets_the_callers_own_objects(shelf: BlockingShelf) -> None:

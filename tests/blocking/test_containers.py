@@ -97,14 +97,6 @@ def test_looking_at_a_handle_makes_no_call(kind):
         _ = "ann" in users
 
 
-def test_users_mixin_keeps_its_method():
-    class Mixin:
-        def as_dict(self):
-            return {}
-
-    assert type("Mine", (blocking.DistributedMap, Mixin), {}).as_dict is Mixin.as_dict
-
-
 @pytest.mark.parametrize("kind", KINDS)
 def test_none_is_absent_and_a_copy_is_plain(cc, kind):
     handle = cc.create("users", kind)

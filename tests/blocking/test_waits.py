@@ -43,7 +43,7 @@ WAITS: dict[str, Callable[[blocking.Copycat], Any]] = {
 def test_ctrl_c_interrupts_blocking_wait_and_leaves_nothing_held(what: str, cc: blocking.Copycat) -> None:
     lock, election = cc.create("lock", DistributedLock), cc.create("election", DistributedLeaderElection)
     lock.lock()
-    cc._bridge.wait(election._awaited.claim, "lead", None, lambda term: term)  # not by a body of this thread
+    cc._bridge.wait(election._awaited._acquire, "lead", None, lambda term: term)  # not by a body of this thread
     with interrupted():
         WAITS[what](cc)
     lock.unlock()

@@ -12,8 +12,9 @@ from copycat.atomic import value as value_machine
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet, map_machine
 from copycat.coordination import DistributedLock
 from copycat.errors import ApplicationError, ConfigurationError, NotYetSupportedError, Outcome
-from copycat.raft.protocol.levels import Level, cap_levels
+from copycat.raft.protocol.levels import Level
 from copycat.testing import local_client
+from tests.support.levels import released_levels
 from tests.support.replicas import Replicas, connect
 
 EPHEMERAL = PersistenceMode.EPHEMERAL
@@ -201,14 +202,16 @@ async def test_cache_counts_the_size_of_the_new_value(cc: Copycat) -> None:
 
 
 def replicas_before_the_level() -> Replicas:
-    return Replicas(*KINDS, levels=cap_levels(Replicas(*KINDS).replicas[0].manager.levels, Level.KEPT_LIFETIMES - 1))
+    newest = Replicas(*KINDS).replicas[0].manager.levels
+    return Replicas(*KINDS, levels=released_levels(newest, Level.KEPT_LIFETIMES - 1))
 
 
 @writes()
 async def test_write_is_refused_until_the_level_begins(write: Write) -> None:
     cc = await connect(replicas_before_the_level())
     handle = await cc.create("it", write.kind)
-    for number in (None, 1) if write.can_create else (1,):
+    # For an absent key, `update` of a map sends a plain `put_if_absent`, which every version has.
+    for number in (None, 1) if write.can_create and write is not WRITES["map update"] else (1,):
         if number:
             await put(handle, number)
         with pytest.raises(NotYetSupportedError) as caught:
@@ -222,7 +225,7 @@ async def test_refused_transaction_writes_nothing() -> None:
 
     def write(t: Transaction) -> None:
         t.use(count).add()
-        t.use(entries).put("k", 1)
+        t.use(entries).put("other", 1)
         t.use(entries).put("k", 2, keep_ttl=True)
 
     with pytest.raises(NotYetSupportedError):

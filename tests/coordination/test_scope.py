@@ -91,22 +91,11 @@ async def test_held_object_exposes_only_documented_attributes(example: str, more
         assert offered(scope) == {"was_lost"}
 
 
-async def test_legacy_lock_attribute_names_still_work() -> None:
-    lock = await handle_of("DistributedLock")
-
-    async with lock.hold() as held:
-        assert (lock.by_token(held.token), lock.thing, held.why_lost) == (held, "lock", None)
-        assert await lock.release(held)
-
-    assert held.is_given_back
-    assert not await lock.is_locked()
-
-
 @pytest.mark.parametrize(
     "name", sorted({name for name, _ in SCOPES.values()} - {"DistributedLock", "DistributedGroup"})
 )
-async def test_release_without_argument_raises_type_error_naming_correct_call(name: str) -> None:
-    with pytest.raises(TypeError, match=rf"{name} has no release\(\): write a"):
+async def test_release_raises_attribute_error_naming_correct_call(name: str) -> None:
+    with pytest.raises(AttributeError, match=f"{name} has no 'release': write a"):
         (await handle_of(name)).release()
 
 

@@ -106,14 +106,11 @@ def test_deprecated_names_work_are_marked_and_do_not_appear_in_guides() -> None:
     assert marked <= {old.partition(".")[2] for old in interface.OLD_NAMES}
 
 
-async def test_held_lock_exposes_five_public_names_and_keeps_legacy_aliases() -> None:
+async def test_held_lock_exposes_five_public_names() -> None:
     lock = await (await connect(Replicas(DistributedLock))).create("lock", DistributedLock)
 
     async with lock.hold() as held:
         assert {name for name in dir(held) if name[0] != "_"} == {"check", "in_doubt", "lost", "token", "wait"}
-        for thing in (lock, held):
-            for former in type(thing)._former:
-                getattr(thing, former)
 
 
 async def test_status_keys_match_cluster_status_type() -> None:

@@ -10,10 +10,11 @@ from copycat.collections import map_machine
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import PutRequest, RequestOp, encode_message
 from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, ItemKind, count_indices, pack_item, pack_types
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, cap_levels
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.wire import encode_operations
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.replicas import Block
+from tests.support.levels import released_levels
 
 MIB = 1 << 20
 
@@ -116,7 +117,7 @@ class Member:
         self.executor = release.module("testing.replicas").Replica(context, machines).executor
         self._sequences: dict[int, int] = {}
         # Both releases of a comparison must run the same version of each built-in type. The oldest of them is 0.9.
-        levels = cap_levels(machines.levels, max(self.level, Level.METRICS_RIGHT)) | {CORE_LEVEL_NAME: self.level}
+        levels = released_levels(machines.levels, max(self.level, Level.METRICS_RIGHT)) | {CORE_LEVEL_NAME: self.level}
         self.apply(pack_item(ItemKind.LEVEL, 0, 0, 0, 1, pack_types(levels.items())))
         self.session = self.register()
         self.amplifier = 0

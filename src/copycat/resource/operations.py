@@ -25,8 +25,8 @@ LIST: Final = 19  # prefix, after, limit -> like PATHS for all types, with [path
 SESSIONS: Final = 20
 SESSIONS_BY_ID: Final = 21  # ids -> like SESSIONS, for those that are open; empty without the ADMINISTER right
 RIGHTS: Final = 22  # paths -> the caller's rights at each path, when permissions are enabled
-# Fails as an unknown operation until SET_DURABLE may be sent. Members of earlier releases would store another failure
-# for that command, so it must not enter the log before then.
+# Fails as an unknown operation until SET_DURABLE may be sent. A leader of release 0.18 can run below that level, with
+# members that would store another failure for the command, so it must not enter the log before then.
 SUPPORTS_NON_DURABLE: Final = 23
 # with evidence? -> [type name, type version, recorded schema] for each type that has a schema. The schema is "" unless
 # the type has a readable resource. The evidence then adds the calls of its pending timers, and facts about a sample of
@@ -43,7 +43,7 @@ NON_DURABLE_TYPE_NAMES: Final = ("copycat.cache", "copycat.map")
 Entry = list[Any]
 """A resource's id, type name, type version and encoding version, followed by False if the resource is not durable.
 
-GET omits that fifth field, because earlier releases expect four.
+GET always omits that fifth field.
 """
 
 

@@ -25,7 +25,7 @@ _MODULES_WITHOUT_DATA: Final = ("thread", "threading", "asyncio.locks", "logging
 
 
 class LossySnapshotError(SnapshotError):
-    """A snapshot could be written, but would lose data. Earlier releases run such a class, so it is not refused."""
+    """A snapshot could be written, but would lose data. Release 0.18 runs such a class, so it is not refused."""
 
 
 class HookEffect(IntEnum):

@@ -8,8 +8,9 @@ import pytest
 from copycat.coordination import DistributedQueue
 from copycat.coordination.queue_index import STALE_HEAP_ENTRIES_ALLOWED
 from copycat.errors import ConfigurationError, NotYetSupportedError, QueueEmptyError, QueueFullError
-from copycat.raft.protocol.levels import Level, cap_levels
+from copycat.raft.protocol.levels import Level
 from tests.support.claims import handles, machine
+from tests.support.levels import released_levels
 from tests.support.replicas import Replicas
 from tests.support.waiting import turns
 
@@ -126,20 +127,9 @@ async def test_clear_cancels_the_timers_of_delayed_items(mail, replicas):
 
 
 async def test_cancel_needs_level_34(replicas):
-    levels = cap_levels(replicas.replicas[0].manager.levels, Level.KEPT_LIFETIMES - 1)
+    levels = released_levels(replicas.replicas[0].manager.levels, Level.KEPT_LIFETIMES - 1)
     (mail,) = await handles(Replicas(DistributedQueue, levels=levels), DistributedQueue, 1)
     await mail.put("letter", id="a")
     with pytest.raises(NotYetSupportedError):
         await mail.cancel("a")
     assert await mail.size() == 1
-
-
-def test_cancel_of_a_users_mixin_is_not_hidden():
-    class Tombstones:
-        def cancel(self, order):
-            return order
-
-    class Reminders(DistributedQueue, Tombstones):
-        pass
-
-    assert Reminders.cancel is Tombstones.cancel

@@ -11,6 +11,7 @@ import copycat
 from copycat import Copycat, Transaction, blocking, errors
 from copycat.collections import DistributedMap
 from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry
+from copycat.coordination.queue_machine import DONE
 from copycat.errors import (
     ClosedError,
     ConfigurationError,
@@ -23,6 +24,8 @@ from copycat.errors import (
     UnknownResourceError,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
+from copycat.raft.protocol.wire import join_msgpack_array
+from copycat.resource.operations import TOGETHER
 from tests.support.claims import PATH, cancel_and_wait, client, handles, listening_sessions
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
@@ -345,9 +348,13 @@ async def test_version_3_refuses_listings_and_multi_item_transactions() -> None:
         for call in (*calls, lambda: office.ship(jobs)):
             with pytest.raises(NotYetSupportedError):
                 await call()
-        await office.ship(jobs[:1])
+        # This is how old logs, and clients of release 0.18, complete a single item in a transaction.
+        done = join_msgpack_array([orders._encode_for_transaction(DONE, jobs[0].token)])
+        assert await office.cc._command(TOGETHER, (done,), ..., "transaction") == [True]
+        assert await office.cc._command(TOGETHER, (done,), ..., "transaction") == {0: 0}
+        jobs[0]._mark_done()
 
-    assert (await office.shipped.size(), await orders.size()) == (1, 1)
+    assert (await office.shipped.size(), await orders.size()) == (0, 1)
 
 
 def test_blocking_queue_supports_listings_take_many_and_join() -> None:

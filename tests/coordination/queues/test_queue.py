@@ -8,7 +8,8 @@ import pytest
 
 from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry, queue
 from copycat.coordination.claims import ACQUIRE_ATTEMPTS_MAX
-from copycat.coordination.queue_machine import PUT
+from copycat.coordination.queue_machine import LIST_DEAD, PUT
+from copycat.coordination.wait_queue import RELEASE
 from copycat.errors import (
     ClosedError,
     ConfigurationError,
@@ -182,23 +183,19 @@ async def test_clear_removes_all_items_except_those_in_progress(
 
 
 @virtual
-async def test_worker_holds_failed_item_during_backoff_on_older_release() -> None:
+async def test_version_1_counts_released_attempts_and_keeps_no_reason() -> None:
     replicas = Replicas(DistributedQueue, count=1, levels={CORE_LEVEL_NAME: NEWEST_LEVEL, "copycat.queue": 1})
-    ann, bob, _ = await handles(replicas, DistributedQueue, 3)
+    (ann,) = await handles(replicas, DistributedQueue, 1)
     await ann.put("letter")
-    failing = asyncio.ensure_future(fail(ann, retry=Retry(pause=0.01)))
-    await turns()
-    with pytest.raises(LockTimeoutError):
-        await bob.get(timeout=0)
-    await failing
-    async with bob.take(timeout=5) as job:
-        assert job.attempt == 2
+    for attempt in (1, 2):
+        async with ann.take(retry=Retry(attempts=2)) as job:
+            assert job.attempt == attempt
+            assert await ann.command(RELEASE, job.token)  # how old logs record a failed attempt
+            job._mark_done()
     with pytest.raises(NotYetSupportedError):
         await ann.clear()
-    await ann.put("letter")
-    await fail(ann, retry=Retry(attempts=1, pause=0))
-    await turns()
-    assert [(dead.item, dead.why) async for dead in ann.dead()] == [("letter", "")]
+    _, *dead = await ann.query(LIST_DEAD, 0)
+    assert dead == [ann._encode_item("letter"), 2]
 
 
 async def test_item_is_redelivered_immediately_when_workers_session_expires(mail: list[DistributedQueue[Any]]) -> None:

@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from copycat.coordination import DistributedQueue, queue_selection
-from copycat.coordination.queue_machine import WATCH_IF_EMPTY
 from copycat.coordination.queue_selection import WATCH_SECONDS, next_scope
 from copycat.errors import UnknownResourceError
 from copycat.testing.simulator.cluster import simulate
@@ -16,11 +15,16 @@ from tests.support.claims import cancel_and_wait, client, count_commands
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
 
-LEVEL_WITHOUT_WATCHES = 22
+UNKNOWN_OPERATION = 999
 
 
 async def create_queues(cc, count):
     return await asyncio.gather(*(cc.create(f"q{number:02}", DistributedQueue) for number in range(count)))
+
+
+def refuse_watches(monkeypatch):
+    """Make the servers refuse every watch, by sending it as an operation that they do not have."""
+    monkeypatch.setattr(queue_selection, "WATCH_IF_EMPTY", UNKNOWN_OPERATION)
 
 
 def start_worker(queues, done, **options):
@@ -54,8 +58,11 @@ def test_an_item_behind_empty_queues_costs_one_command_to_take(monkeypatch, has_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level_max", [None, LEVEL_WITHOUT_WATCHES])
-def test_each_item_comes_from_the_first_queue_that_has_one(monkeypatch, level_max):
+@pytest.mark.parametrize("are_watches_refused", [False, True])
+def test_each_item_comes_from_the_first_queue_that_has_one(monkeypatch, are_watches_refused):
+    if are_watches_refused:
+        refuse_watches(monkeypatch)
+
     async def scenario(cluster):
         producers = await create_queues(await cluster.client(), 5)
         queues = await create_queues(await cluster.client(), 5)
@@ -74,10 +81,11 @@ def test_each_item_comes_from_the_first_queue_that_has_one(monkeypatch, level_ma
         worker = asyncio.create_task(queues[0].run(put_more, then=queues[1:]))
         await cluster.until(lambda: len(done) == 21, 10, "all items are done")
         assert done == expected
-        assert (counts[WATCH_IF_EMPTY] == 5) == bool(level_max)  # a refused watch is not repeated for each item
+        # A refused watch is not repeated for each item.
+        assert (counts[queue_selection.WATCH_IF_EMPTY] == 5) == are_watches_refused
         await cancel_and_wait(worker)
 
-    simulate(scenario, options={"level_max": level_max} if level_max else {})
+    simulate(scenario)
 
 
 async def test_items_that_arrive_together_are_taken_in_the_order_of_the_queues():
@@ -179,6 +187,8 @@ def test_watches_last_while_a_worker_waits_and_then_leave_nothing_behind(monkeyp
 @pytest.mark.parametrize("seed", range(4))
 def test_no_item_is_left_waiting_after_failovers_and_lost_sessions(monkeypatch, seed):
     monkeypatch.setattr(queue_selection, "WATCH_SECONDS", 100 * WATCH_SECONDS)  # a renewal would hide a missed event
+    if seed % 4 == 3:
+        refuse_watches(monkeypatch)
 
     async def scenario(cluster):
         random, done, count = Random(seed), [], 0
@@ -203,4 +213,4 @@ def test_no_item_is_left_waiting_after_failovers_and_lost_sessions(monkeypatch, 
             assert set(done) == set(range(count)), seed
         await cancel_and_wait(worker)
 
-    simulate(scenario, seed=seed, options={"level_max": LEVEL_WITHOUT_WATCHES} if seed % 4 == 3 else {})
+    simulate(scenario, seed=seed)

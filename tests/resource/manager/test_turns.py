@@ -182,7 +182,7 @@ async def test_lock_timeout_is_not_delayed_by_expiry_backlog() -> None:
     cc = await connect(replicas)
     lock, mine = await cc.create("lock", DistributedLock), await cc.get("lock", DistributedLock)
     async with lock.hold():
-        claim = mine.hold(timeout=1).claim()
+        claim = mine.hold(timeout=1)._acquire()
         replicas.time += 2_000
         replicas.tick()
         with pytest.raises(LockTimeoutError):

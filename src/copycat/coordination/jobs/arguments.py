@@ -1,10 +1,10 @@
 """Decides whether to pass the `PeriodicRun` to a periodic job's function, and the `Term` to an election's function.
 
-`def purge(everything=False)` can take an argument, but its author meant the default. Release 0.13 passed the argument
-to every function that could take it, and functions that use it must keep working. So this module follows the argument
-through partials, methods and decorators to the parameter that would receive it. The argument is left out only if that
-parameter is evidently meant for something else, and no decorator on the way reads it. If that is unclear, the function
-gets the argument, and a warning says how to make it clear.
+`def purge(everything=False)` can take an argument, but its author meant the default. Other functions use the argument
+although its parameter has a default, and they must still get it. So this module follows the argument through partials,
+methods and decorators to the parameter that would receive it. The argument is left out only if that parameter is
+evidently meant for something else, and no decorator on the way reads it. If that is unclear, the function gets the
+argument, and a warning says how to make it clear.
 """
 
 import enum

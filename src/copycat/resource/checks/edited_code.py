@@ -1,7 +1,7 @@
 """Detects that a member applies a log entry with code that was edited after the entry was first applied.
 
 The log records the digests of a class's methods as the schema of a second type, whose name ends with `CODE_SUFFIX`. The
-class's own schema therefore keeps the format of release 0.12, and that release ignores the unknown second type.
+class's own schema therefore has the same format in logs with and without digests.
 """
 
 import logging

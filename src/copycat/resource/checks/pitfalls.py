@@ -1,7 +1,7 @@
 """Finds common mistakes in a user's state machine class when the class is registered.
 
 The findings are logged as one report. If the class is refused for another reason, they are added to that error.
-Earlier releases run classes with most of these mistakes, so a finding of this module never refuses a class.
+Release 0.18 runs classes with most of these mistakes, so a finding of this module never refuses a class.
 """
 
 import dataclasses
