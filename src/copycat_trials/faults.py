@@ -572,7 +572,7 @@ UNRESPONSIVE_TRANSFEREE_FAULT_NAME = "leadership was handed to silence"
 UNRESPONSIVE_TRANSFEREE_FAULTS_MAX = 2  # per simulation, because each costs a few hundred commands
 BURST_BEFORE_TRANSFER_SECONDS = 0.1  # time for all clients to start their burst of requests
 LEADER_PAUSE_AT_TRANSFER_SECONDS = 0.03
-FEATURE_LEVEL_CAP_PROBABILITY = 0.25  # the fraction of upgraded members that get `level_max=1`
+FEATURE_LEVEL_CAP_PROBABILITY = 0.25  # the fraction of upgraded members that get `level_max`
 
 
 def _draw_join(picker: FaultArgumentPicker[SimulatedCluster]) -> Arguments | None:

@@ -40,15 +40,6 @@ SCANS = (
         simulation="scans",
     ),
     Canary(
-        name="A scanning leader acknowledges keep-alives early at any level",
-        module="copycat.raft.server.clients",
-        before="if self.admission is None or not driver.executor.context.has_level(Level.EARLY_KEEP_ALIVES):",
-        after="if self.admission is None:",
-        danger="during an upgrade, the client of an overflowed session relies on its locks for the whole scan",
-        judges=("18",),
-        simulation="scans",
-    ),
-    Canary(
         name="An overflow ends a session at once",
         module="copycat.raft.machine.executor",
         before="session.evict_after_overflow()",

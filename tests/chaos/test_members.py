@@ -9,7 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.io.storage.inspection import inspect_directory
 from copycat.io.storage.storage import ReadOnlyDisk, Storage
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.replica import CopycatReplica
 from copycat_trials.chaos.judge import compare_members
 

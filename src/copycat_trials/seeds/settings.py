@@ -109,8 +109,8 @@ OPTIONAL_WORKLOADS = tuple(
 )
 """The workloads that only some seeds run.
 
-They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that were
-added after the first release.
+They cover changing user rights, a watched map, writes guarded by a lock, transactions, and the resource types that the
+standard workloads omit.
 """
 OPTIONAL_WORKLOAD_PROBABILITY = 0.15  # the probability of each optional workload
 
@@ -395,7 +395,7 @@ class Settings:
 
     def with_sessions_ending_in_scans(self, rng: Random) -> "Settings":
         """Return settings in which sessions expire, close and overflow while members scan their state."""
-        drawn = Settings(
+        return Settings(
             members=rng.choice((1, 3, 3, 3, 3)),
             clients=3,
             election_timeout_ms=1000,
@@ -407,9 +407,8 @@ class Settings:
             faults=LONG_SCAN_FAULTS,
             check_interval=self.check_interval,
             final_scan=FINAL_SCAN_SECONDS,
+            work=("session-ends", "lock", "election"),
         ).with_upgrade(rng)
-        # Until the feature level has risen, an overflow passes a lock on before its holder knows.
-        return replace(drawn, work=("session-ends", "map") if drawn.upgrade else ("session-ends", "lock", "election"))
 
     def _with_slow_network(self, *, is_far: bool) -> "Settings":
         """Return a copy of the settings with a slow network, which must not disrupt the cluster.

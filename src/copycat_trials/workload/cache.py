@@ -10,7 +10,6 @@ from random import Random
 
 from copycat.collections import DistributedCache
 from copycat.collections.cache import ENTRY_OVERHEAD_BYTES
-from copycat.errors import NotYetSupportedError
 from copycat.handle import Copycat
 from copycat.testing.history import UNSTATED, History, Operation
 from copycat.testing.linearizability import IMPOSSIBLE, Impossible, Model
@@ -111,14 +110,10 @@ class CacheWorkload(ResourceWorkload):
         await cache.set_limit(CACHE_CAPACITY_BYTES)
         for key in "ab":
             await cache.put(key, "")
-        try:
-            async with cache.mirror() as local:
-                await self._force_eviction(cache)
-                await local.reached()
-                copy = sorted(local)
-        except NotYetSupportedError:
+        async with cache.mirror() as local:
             await self._force_eviction(cache)
-            copy = [*EXPECTED_FINAL_KEYS]
+            await local.reached()
+            copy = sorted(local)
         left = list(await cache.get_many("abcd"[at] for at in range(4)))
         if left != [*EXPECTED_FINAL_KEYS]:
             self.report_violation(

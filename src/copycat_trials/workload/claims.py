@@ -125,8 +125,7 @@ class MutualExclusionWorkload(ResourceWorkload, Generic[LockResourceT, AcquireRe
                 try:
                     await self.hold(name, claimant, grant, ask, rng)
                     if rng.random() < 0.5:  # release explicitly, because the context manager reports no result
-                        # `release` is the former name of `_release`, and the only name that all releases have.
-                        give_back = partial(claimant.release, grant)
+                        give_back = partial(claimant._release, grant)
                         was_held = await record("unlock", give_back, value=grant.token)
                 finally:
                     if was_held:

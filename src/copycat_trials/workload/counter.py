@@ -37,9 +37,7 @@ class CounterWorkload(ResourceWorkload):
         numbers: DistributedMap[str, int] = await self.create(client, MAP_PATH, DistributedMap[str, int])
         caller, other = self.recorder.caller(self.path), self.recorder.caller(MAP_PATH)
 
-        steps = ["add", "add", "get_and_add", "get", "set", "wait", "read a key"]
-        if hasattr(numbers, "add"):  # maps in earlier releases lack `add`
-            steps.append("add to a key")
+        steps = ["add", "add", "get_and_add", "get", "set", "wait", "read a key", "add to a key"]
 
         async def run_step() -> None:
             number = rng.randint(-2, 5)

@@ -130,7 +130,7 @@ class EtcdWorkload(ResourceWorkload):
 
     async def _set_history_retention(self, store: EtcdStore) -> None:
         """Set how many revisions the store retains, as members do when they start."""
-        with suppress(CopycatError, TimeoutError):  # earlier releases do not support this
+        with suppress(CopycatError, TimeoutError):  # a fault may be under way
             await store.set_history_length(RETAINED_REVISIONS, timeout=CALL_TIMEOUT_SECONDS)
 
     async def _read(self, store: EtcdStore, caller: Caller, rng: Random) -> RangeResponse:

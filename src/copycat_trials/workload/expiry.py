@@ -7,7 +7,6 @@ overwrite entries of a map, a cache and values with `keep_ttl`, after which each
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 from itertools import chain
 from random import Random
@@ -15,7 +14,6 @@ from random import Random
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedQueue
-from copycat.errors import NotYetSupportedError
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.transaction import Transaction
@@ -128,7 +126,6 @@ class ExpiryWorkload(ResourceWorkload):
         yield make_check_result(f"{cls.path}: each item done once", len(taken), twice)
         sizes = [event.value for event in find_observations(history, cls.path, REMAINING_ENTRIES_EVENT_NAME)]
         left = (f"24: {size} entries outlived their time to live" for size in sizes if size)
-        # One check for both, because members of an earlier release keep no lifetime, which leaves nothing to examine.
         kept = [event.value for event in find_observations(history, cls.path, KEPT_EVENT_NAME)] if sizes else []
         survivors = {tuple(event.value) for event in find_observations(history, cls.path, SURVIVOR_EVENT_NAME)}
         changed = (
@@ -196,8 +193,7 @@ async def _list_survivors(client: Copycat) -> list[tuple[str, str]]:
     entries = await client.create(KEEPING_MAP_PATH, DistributedMap[str, str])
     survivors = [(KEEPING_MAP_PATH, key) async for key, found in entries.items() if found == NEW]
     cache = await client.create(KEEPING_CACHE_PATH, DistributedCache[str, str])
-    with suppress(NotYetSupportedError):  # a cache that cannot list its keys has not kept a lifetime either
-        survivors += [(KEEPING_CACHE_PATH, key) async for key in cache if await cache.get(key) == NEW]
+    survivors += [(KEEPING_CACHE_PATH, key) async for key in cache if await cache.get(key) == NEW]
     for path in await client.paths(f"{KEEPING_VALUES_PATH}/"):
         if await (await client.create(path, DistributedAtomicValue[str])).get() == NEW:
             survivors.append((path, path.rpartition("/")[2]))

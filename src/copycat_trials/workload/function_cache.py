@@ -18,6 +18,7 @@ from typing import Any
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLocks
 from copycat.coordination.wait_queue import LIST_REQUESTS, RequestListing
+from copycat.function_cache import FunctionCache
 from copycat.handle import Copycat
 from copycat.testing.history import INVOKE, OK, History
 from copycat_trials.workload.work import (
@@ -60,8 +61,6 @@ class FunctionCacheWorkload(ResourceWorkload):
         self.computing_clients = set[str]()
 
     def _memoize(self, client: Copycat, function: Any) -> Any:
-        from copycat.function_cache import FunctionCache  # earlier releases run the other workloads, and lack this
-
         memoize = FunctionCache(client).memoize
         return memoize(ttl=TTL_SECONDS, name=self.path, ignore=["runs"], lock_timeout=LOCK_TIMEOUT_SECONDS)(function)
 

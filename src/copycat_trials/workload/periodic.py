@@ -6,14 +6,12 @@ as the next, and the record's last run must never move back.
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import datetime
 from itertools import pairwise
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from copycat.atomic import DistributedAtomicValue
-from copycat.errors import NotYetSupportedError
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat_trials.workload.work import (
@@ -37,8 +35,6 @@ class PeriodicWorkload(ResourceWorkload):
     path = "periodic"
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:
-        if not hasattr(client, "run_periodic"):
-            return  # an earlier release
         record = await self.create(client, f"{self.path}/last-run", DistributedAtomicValue[Any])
         output = await self.create(client, f"{self.path}/output", DistributedAtomicValue[str])
 
@@ -70,12 +66,11 @@ class PeriodicWorkload(ResourceWorkload):
             self.record_observation(RUN_COMPLETED_EVENT_NAME, int(run.scheduled_at.timestamp()))
 
         async def take_part() -> None:
-            with suppress(NotYetSupportedError):  # the members run a release without guards
-                await client.run_periodic(self.path, job, every=INTERVAL_SECONDS, shutdown_timeout=rng.choice((0, 1)))
+            await client.run_periodic(self.path, job, every=INTERVAL_SECONDS, shutdown_timeout=rng.choice((0, 1)))
 
         async with asyncio.TaskGroup() as tasks:
-            # The simulator expects answered calls after recovery. No run may happen then: members may lack guards, or a
-            # fast clock may have completed the runs in advance.
+            # The simulator expects answered calls after recovery. No run may happen then: a fast clock may have
+            # completed the runs in advance.
             tasks.create_task(self.repeat(rng, lambda _: self.call_and_count_outcome(read_record)))
             while not self.context.is_stopped:
                 running = tasks.create_task(take_part())

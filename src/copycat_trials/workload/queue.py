@@ -140,15 +140,10 @@ class QueueWorkload(ResourceWorkload):
     async def _complete_or_requeue(
         self, queue: DistributedQueue[str], job: HeldItem[str], caller: Caller, rng: Random, *, has_failed: bool
     ) -> bool:
-        finish: Callable[..., Awaitable[bool]] = getattr(queue, "finish")  # noqa: B009  # as every release calls it
         if has_failed:
-            delay = rng.choice((0, 0, 1.5))
-            counts = rng.random() < 0.5
-            back: Callable[[], Awaitable[bool]] = partial(finish, job, has_failed=True)
-            if hasattr(queue, "put_back"):  # clients of 0.2.0 lack it
-                back = partial(queue.put_back, job, delay=delay, counts=counts)
+            back = partial(queue.put_back, job, delay=rng.choice((0, 0, 1.5)), counts=rng.random() < 0.5)
             return await caller.record("back", back, value=job.token)
-        return await caller.record("done", partial(finish, job, has_failed=False), value=job.token)
+        return await caller.record("done", partial(queue._release_after_body, job, has_failed=False), value=job.token)
 
     async def read_final_state(self, client: Copycat) -> None:
         """Record how often each item was completed by a transaction, and record all items that remain.

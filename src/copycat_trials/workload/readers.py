@@ -85,10 +85,6 @@ class ReadersWorkload(ResourceWorkload):
         guest = f"{name}-reader"
         path = f"{self.path}/{name}"
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
-        while not cluster.releases.are_feature_levels_at_max():  # earlier releases do not notify listeners of gaps
-            if self.context.is_stopped:
-                return
-            await self.sleep_unless_stopped(RETRY_SECONDS)
         access = client.access
         await self.retry_until_success(
             lambda: access.grant(guest, LIVENESS_CHECK_PATH, Right.READ | Right.WRITE | Right.CREATE)

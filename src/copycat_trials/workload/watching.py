@@ -17,7 +17,7 @@ from functools import partial
 from random import Random
 
 from copycat.collections import DistributedMap, MapMirror
-from copycat.errors import ClosedError, CopycatError, NotYetSupportedError, WatchGapError
+from copycat.errors import ClosedError, CopycatError, WatchGapError
 from copycat.handle import Copycat
 from copycat.resource import PersistenceMode
 from copycat.testing.history import History
@@ -110,7 +110,7 @@ class WatchWorkload(ResourceWorkload):
                 return
             except ClosedError:
                 return
-            except CopycatError:  # earlier releases do not support watches
+            except CopycatError:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _run_mirror(self, name: str, flags: DistributedMap[str, str]) -> None:
@@ -130,11 +130,8 @@ class WatchWorkload(ResourceWorkload):
 
     async def read_final_state(self, client: Copycat) -> None:
         flags: DistributedMap[str, str] = await client.create(self.path, DistributedMap[str, str])
-        try:
-            async with flags.mirror() as local:
-                self._record_mirror(FINAL_READER_CLIENT_NAME, local, is_new=True)
-        except NotYetSupportedError:
-            return
+        async with flags.mirror() as local:
+            self._record_mirror(FINAL_READER_CLIENT_NAME, local, is_new=True)
         await flags.put(END_OF_RUN_KEY, "")
         self._is_end_of_run_key_written = True
 
@@ -155,7 +152,7 @@ class WatchWorkload(ResourceWorkload):
             name, version, changes = event.value
             seen.setdefault(name, []).append((version, changes))
         mirrors = [event.value for event in find_observations(history, cls.path, MIRROR_CONTENTS_EVENT_NAME)]
-        # A history from an earlier release does not say whether a mirror was just loaded.
+        # A history that an earlier release has stored does not say whether a mirror was just loaded.
         copies = [(name, version, pairs, any(is_new)) for name, version, pairs, *is_new in mirrors]
         expiring = {event.value for event in find_observations(history, cls.path, EXPIRING_VALUE_EVENT_NAME)}
         violations = [*reported_violations(history, cls.path), *_gap_violations(seen)]

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, HeldItem, Retry, queue_machine
-from copycat.errors import CopycatError, LockTimeoutError, NotYetSupportedError, Outcome
+from copycat.errors import CopycatError, LockTimeoutError, Outcome
 from copycat.handle import Copycat
 from copycat.testing.history import History
 from copycat.transaction import Transaction
@@ -94,8 +94,7 @@ class WorkersWorkload(ResourceWorkload):
             await self._put_with_deduplication(
                 partial(queue.put, item, delay=delay), item, is_unsure=rng.random() < 0.3
             )
-            # Clients before 0.18 lack the method.
-            if number % ITEMS_PER_CANCELLATION == 0 and item in self._acknowledged_items and hasattr(queue, "cancel"):
+            if number % ITEMS_PER_CANCELLATION == 0 and item in self._acknowledged_items:
                 await self._cancel_and_replace(queue, item)
 
         async def count(t: Transaction, jobs: list[HeldItem[str]]) -> None:
@@ -164,8 +163,6 @@ class WorkersWorkload(ResourceWorkload):
                 is_added = await self.call_and_count_outcome(
                     lambda: put(id=item, keep_id=DEDUPLICATION_WINDOW_SECONDS, timeout=CALL_TIMEOUT_SECONDS)
                 )
-            except NotYetSupportedError:
-                raise
             except CopycatError as error:
                 if error.outcome is not Outcome.UNKNOWN:
                     raise
@@ -249,10 +246,7 @@ class WorkersWorkload(ResourceWorkload):
         listed last, so that a dead item and the item that replaces it are never both listed. Only the first page of
         waiting items can be listed, but the result of the repeated put also reveals a duplicate.
         """
-        try:
-            waiting = await queue.waiting(queue_machine.PAGE_ITEMS_MAX)  # read now, because seeds lower it
-        except NotYetSupportedError:
-            waiting = []
+        waiting = await queue.waiting(queue_machine.PAGE_ITEMS_MAX)  # read now, because seeds lower it
         dead = [each async for each in queue.dead()]
         items_by_id = {each.id: each.item for each in (*waiting, *dead)}
         for item, copies in Counter(items_by_id.values()).items():

@@ -10,17 +10,20 @@ import pytest
 from msgspec import structs
 
 from copycat.collections import DistributedMap
-from copycat.errors import NotYetSupportedError, OverloadedError
+from copycat.errors import NotYetSupportedError
+from copycat.io.serializer import Serializer
 from copycat.io.storage.metadata import Levels, read_metadata_copies
+from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items, unpack_types
-from copycat.raft.protocol.levels import NEWEST_LEVEL
+from copycat.raft.protocol.levels import SERVING_LEVEL_MIN, non_default_levels
 from copycat.raft.server.identity import Identity
 from copycat.resource import Resource
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.releases import Release
 from copycat_trials.seeds.run import Settings
 from copycat_trials.seeds.script import run_script
+from copycat_trials.workload.workload import MACHINES
 from tests.support.seeds import seeds
 from tests.testing.banks import Balance, Bank, Deposit, OldBank, SetLimit
 
@@ -28,8 +31,9 @@ QUIET_S = 3.0
 
 
 ALL = "abc"
-FIRST, SECOND = Release.of(level=1), Release.of(level=2)
-OLD_BANK, NEW_BANK = Release.of(OldBank, level=1), Release.of(Bank, level=1)
+OLD, NEW = SERVING_LEVEL_MIN, SERVING_LEVEL_MIN + 1
+FIRST, SECOND = Release.of(level=OLD), Release.of(level=NEW)
+OLD_BANK, NEW_BANK = Release.of(OldBank, level=OLD), Release.of(Bank, level=OLD)
 
 upgraded = partial(simulate, quiet_ms=round(QUIET_S * 1000))
 """Runs a scenario with members of the `releases` that it is given."""
@@ -49,20 +53,20 @@ def test_feature_level_rises_after_the_last_member_is_upgraded(seed: int) -> Non
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         await asyncio.sleep(2 * QUIET_S)
         for name in ALL:
-            assert cluster.releases.in_force() == [1, 1, 1]
+            assert cluster.releases.in_force() == [OLD] * 3
             await upgrade(cluster, name, SECOND)
             await users.put("ann", ord(name))
         await asyncio.sleep(QUIET_S / 2)
-        assert cluster.releases.in_force() == [1, 1, 1]
+        assert cluster.releases.in_force() == [OLD] * 3
 
-        await cluster.until(lambda: cluster.releases.in_force() == [2, 2, 2], 2 * QUIET_S, "the level")
+        await cluster.until(lambda: cluster.releases.in_force() == [NEW] * 3, 2 * QUIET_S, "the level")
         await users.put("ann", 1)
         await cluster.level()
         cluster.crash("a", "b", "c", power=True)
         cluster.start("a", "b", "c")
         assert await users.get("ann") == 1
         await cluster.level()
-        assert cluster.releases.in_force() == [2, 2, 2]
+        assert cluster.releases.in_force() == [NEW] * 3
 
     upgraded(scenario, releases=dict.fromkeys(ALL, FIRST), seed=seed)
 
@@ -74,7 +78,7 @@ def test_new_cluster_sets_its_feature_level_before_the_first_session(seed: int) 
         await cluster.client()
         leader = cluster.nodes[cluster.leader()].server
         assert leader is not None
-        assert leader.status().levels == {"copycat": 2}
+        assert leader.status().levels == non_default_levels(SECOND.max_levels)
 
     upgraded(scenario, releases=dict.fromkeys(ALL, SECOND), seed=seed)
 
@@ -87,7 +91,7 @@ def test_new_member_learns_the_feature_level_from_a_snapshot_and_persists_the_le
             await users.put(number, bytes(1000))
         cluster.releases.upgrade("d", SECOND)
         cluster.join("d")
-        await cluster.until(lambda: cluster.releases.in_force() == [2, 2, 2, 2], 20, "the newcomer")
+        await cluster.until(lambda: cluster.releases.in_force() == [NEW] * 4, 20, "the newcomer")
         newcomer = cluster.nodes["d"].server
         assert newcomer is not None
         assert newcomer.status().first_index > 2
@@ -140,34 +144,19 @@ def test_state_machine_upgrade_keeps_data_and_serves_old_and_new_clients(seed: i
 def test_member_with_level_max_holds_back_the_feature_level_until_restarted() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await asyncio.sleep(3 * QUIET_S)
-        assert cluster.releases.in_force() == [1, 1, 1]
+        assert cluster.releases.in_force() == [OLD] * 3
 
         await upgrade(cluster, "b", SECOND)
 
-        await cluster.until(lambda: cluster.releases.in_force() == [2, 2, 2], 3 * QUIET_S, "the level")
+        await cluster.until(lambda: cluster.releases.in_force() == [NEW] * 3, 3 * QUIET_S, "the level")
 
-    upgraded(scenario, releases={"a": SECOND, "b": Release.of(level=2, level_max=1), "c": SECOND})
+    upgraded(scenario, releases={"a": SECOND, "b": Release.of(level=NEW, level_max=OLD), "c": SECOND})
 
 
-@pytest.mark.long
-def test_quota_refusal_does_not_block_a_session_opened_before_the_upgrade() -> None:
-    async def scenario(cluster: SimulatedCluster) -> None:
-        client = await cluster.client()
-        limited = await client.create("limited", DistributedMap[str, int])
-        free = await client.create("free", DistributedMap[str, int])
-        for name in ALL:
-            await upgrade(cluster, name, Release.of())
-        await cluster.until(lambda: cluster.releases.in_force() == [NEWEST_LEVEL] * 3, 3 * QUIET_S, "the level")
-        await client.access.set_quota(path="limited", entries=1)
-        await limited.put("one", 1)
+def test_earlier_release_has_the_state_machines_of_the_trials() -> None:
+    earlier = Release.of(*MACHINES, level=OLD).machines(ReplicaContext(), Serializer())
 
-        refused = limited.put("two", 2, timeout=60)
-        await free.put("next", 3, timeout=10)
-
-        with pytest.raises(OverloadedError, match="quota of 1 entries"):
-            await refused
-
-    upgraded(scenario, releases=dict.fromkeys(ALL, FIRST))
+    assert {each.type_name for each in MACHINES} <= {name for name, _ in earlier.types}
 
 
 # -- under faults ------------------------------------------------------------------------------------------------------
@@ -294,7 +283,7 @@ def test_feature_level_waits_for_learners_to_be_upgraded(is_asked: bool, monkeyp
             await upgrade(cluster, name, SECOND)
         await asyncio.sleep(3 * QUIET_S)
         cluster.check()
-        assert cluster.releases.in_force() == [1, 1, 1, 1]
+        assert cluster.releases.in_force() == [OLD] * 4
 
     if is_asked:
         upgraded(scenario, releases=dict.fromkeys(ALL, FIRST))

@@ -128,8 +128,11 @@ class Releases:
 
 def _earlier_release_machines(resources: Iterable[Any], level: int) -> MakeMachines:
     Range(SERVING_LEVEL_MIN).require("level", level)
-    classes = state_machine_classes([*BUILTIN_RESOURCES, *resources])
-    allowed = [each for each in classes if not is_type_newer_than(each.type_name, level)]
+    # Only these classes are filtered, because the names of the trials' state machines have the built-in prefix, too.
+    shipped = state_machine_classes(BUILTIN_RESOURCES)
+    allowed = state_machine_classes(
+        [*(each for each in shipped if not is_type_newer_than(each.type_name, level)), *resources]
+    )
 
     class EarlierResourceManager(ResourceManager):
         """A ResourceManager that is limited to the given feature level, and to the built-in types of that level."""
