@@ -157,7 +157,8 @@ def test_documented_kustomization_scales_from_three_to_five_members(tmp_path: Pa
         (members,) = [each["value"] for each in container["env"] if each["name"] == "COPYCAT_MEMBERS"]
         assert file["spec"]["replicas"] == count
         assert members.split(",") == [f"copycat-{at}=copycat-{at}.copycat:5001" for at in range(count)]
-        assert container["image"] == "registry.example.com/copycat:0.18.0"
+        (tag,) = [each["newTag"] for each in yaml.safe_load(saved)["images"]]
+        assert container["image"] == f"registry.example.com/copycat:{tag}"
         assert {"COPYCAT_ID", "COPYCAT_TLS", "COPYCAT_RENEW"} <= {each["name"] for each in container["env"]}
 
 

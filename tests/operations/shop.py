@@ -1,4 +1,4 @@
-"""A user's program, which runs on any release from 0.9 on. It calls the method that each line of its input names."""
+"""A user's program, which runs on this release and on 0.18. It calls the method that each line of its input names."""
 
 import asyncio
 import json

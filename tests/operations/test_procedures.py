@@ -1,10 +1,11 @@
 """Each procedure of the manual, in each way to run Copycat, on a state machine, a non-durable map and etcd's keys."""
 
 import pytest
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import HERE, released
 
+from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
 from tests.operations.deployment import ALL_KEYS, RESOURCES, WAYS, Deployment, documented
-from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.long, pytest.mark.posix]
 
@@ -72,30 +73,22 @@ def test_export_and_import(site):
     assert not site.is_map_durable()
 
 
-@pytest.mark.parametrize(("commit", "level"), [("8ba5934e", 19), ("9cfc85f5", 22)], ids=["0.9", "0.10"])
 @pytest.mark.nightly_after(3)
-def test_upgrade_and_going_back(site, commit, level):
-    old = released(commit)
-    fill(site, old, NOT_DURABLE if level > 19 else {})
-    site.change_release(HERE, level)
+def test_upgrade_and_going_back(site):
+    old = released(PREVIOUS_COMMIT)
+    fill(site, old)
+    site.change_release(HERE, SERVING_LEVEL_MIN)
     site.write("cyd")
-    if level == 19 and site.way != "servers":  # whose client still runs 0.9
-        assert site.shop("create", NOT_DURABLE).startswith("NotYetSupportedError")
     with site.reachable():
         site.run(documented(BACKUPS, "copycat backup 10"))  # which leaves a snapshot of the new release
     site.change_release(old)
     site.write("dan")
     site.check()
-    if level == 19:
-        site.kill()
-        site.start()
-        block_until(lambda: site.shop("create", NOT_DURABLE) is None)
-        site.check()
 
 
 @pytest.mark.nightly_after(2)
 def test_going_back_with_an_export(site):
-    old = released("8ba5934e")
+    old = released(PREVIOUS_COMMIT)
     fill(site)
     export_and_lose_data(site)
     if site.has_members:
@@ -103,7 +96,7 @@ def test_going_back_with_an_export(site):
     else:
         site.spawn("server", old, "-m", *documented(UPGRADES, "copycat server --shared").split(), *RESOURCES.split())
         site.wait_until_ready(["server"])
-    assert "are durable: 'orders/carts'" in import_data(site)
+    assert "warning" not in import_data(site)
     site.kill()
     site.start(old)
     site.write("cyd")

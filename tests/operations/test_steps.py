@@ -10,21 +10,21 @@ import traceback
 from fnmatch import fnmatch
 
 import pytest
-from tools.release.commits import COMMITS
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import released
 
 import copycat
 from copycat import blocking
 from copycat.cli.shared_directory import open_shared_directory
 from copycat.collections import DistributedCache, DistributedMap
-from copycat.errors import ApplicationError, ConfigurationError, DecodeError, NotYetSupportedError, OverloadedError
+from copycat.errors import ApplicationError, ConfigurationError, DecodeError, OverloadedError
 from copycat.etcd.messages import DeleteRangeRequest, PutRequest
 from copycat.etcd.session import StoreSession
 from copycat.io.storage.storage import GITIGNORE
 from copycat.io.transport.local import LocalTransport
 from copycat.portable import import_state, importing
 from copycat.raft import RaftConfig
-from copycat.raft.protocol.levels import NEWEST_LEVEL, cap_levels, non_default_levels
+from copycat.raft.protocol.levels import NEWEST_LEVEL, SERVING_LEVEL_MIN, cap_levels, non_default_levels
 from copycat.resource import EventStream, StateMachine, command
 from copycat.util.tasks import TaskOwner
 from tests.support.forked import run
@@ -61,15 +61,15 @@ async def levels_of(cc):
     return non_default_levels((await cc.status())["levels"])
 
 
-@pytest.mark.nightly_after(3)
 @pytest.mark.long
-@pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=COMMITS.get)
-async def test_level_of_a_release_gives_exactly_the_levels_of_that_release(commit):
+async def test_level_of_the_previous_release_gives_exactly_the_levels_of_that_release():
     program = (
         "import asyncio, copycat, json\nasync def main():\n async with copycat.open() as cc:\n"
         "  print(json.dumps((await cc.status())['levels']))\nasyncio.run(main())"
     )
-    output = run([sys.executable, "-c", program], env=released(commit).environment(), capture_output=True).stdout
+    output = run(
+        [sys.executable, "-c", program], env=released(PREVIOUS_COMMIT).environment(), capture_output=True
+    ).stdout
     theirs = non_default_levels(json.loads(output))
     async with copycat.open(level_max=theirs["copycat"]) as cc:
         assert await levels_of(cc) == theirs
@@ -78,32 +78,31 @@ async def test_level_of_a_release_gives_exactly_the_levels_of_that_release(commi
 @pytest.mark.slow
 async def test_levels_rise_without_the_cap_and_never_fall(tmp_path):
     found = []
-    for level_max in (19, None, 19):
+    for level_max in (SERVING_LEVEL_MIN, None, SERVING_LEVEL_MIN):
         async with copycat.open(tmp_path, level_max=level_max, level_after=0) as cc:
             found.append(await levels_of(cc))
     assert found[0] != found[1] == found[2] == cap_levels(found[2], NEWEST_LEVEL)
-    assert cap_levels({"acme.bank": 7}, 19) == {"acme.bank": 7}
+    assert cap_levels({"acme.bank": 7}, SERVING_LEVEL_MIN) == {"acme.bank": 7}
 
 
 @pytest.mark.slow
 async def test_command_on_a_directory_keeps_the_cap_of_its_programs(tmp_path):
-    async with copycat.open(tmp_path, level_max=19) as cc:
+    async with copycat.open(tmp_path, level_max=SERVING_LEVEL_MIN) as cc:
         before = await levels_of(cc)
     async with open_shared_directory(str(tmp_path), LocalTransport(), ()):
         pass
-    async with copycat.open(tmp_path, level_max=19) as cc:
+    async with copycat.open(tmp_path, level_max=SERVING_LEVEL_MIN) as cc:
         assert await levels_of(cc) == before
 
 
 @pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
-async def test_import_reads_any_line_end_and_whole_floats(end, caplog, monkeypatch):
+async def test_import_reads_any_line_end_and_whole_floats(end, monkeypatch):
     monkeypatch.setattr(importing, "_READ_BYTES", 80)
-    async with copycat.open(level_max=19) as cc:
+    async with copycat.open() as cc:
         with pytest.raises(DecodeError, match=r"line 3: .*ttl_ms"):
             await import_state(cc, io.BytesIO(end.join(EXPORT).replace(b"900000.0", b"0.5")))
-        assert (await import_state(cc, io.BytesIO(end.join(EXPORT)))).made_durable == ["m"]
+        assert (await import_state(cc, io.BytesIO(end.join(EXPORT)))).made_durable == []
         assert repr(await (await cc.get("m", DistributedMap)).get("k")) == "2.0"
-    assert "are durable: 'm'" in caplog.text
 
 
 @pytest.mark.slow
@@ -183,12 +182,10 @@ async def test_directory_that_is_removed_just_before_closing_logs_no_traceback(t
     assert "cannot sync" not in caplog.text
 
 
-async def test_errors_name_the_exception_and_the_call():
-    async with copycat.open(resources=[Journal], level_max=19) as cc:
+async def test_error_names_the_exception():
+    async with copycat.open(resources=[Journal]) as cc:
         with pytest.raises(ApplicationError) as raised:
             await (await cc.create("journal", Journal)).drop(99)
-        with pytest.raises(NotYetSupportedError, match=r"durable=False: \S+ has no query for this call in"):
-            await cc.create("pages", DistributedCache, durable=False)
     for error in (raised.value, pickle.loads(pickle.dumps(raised.value))):
         assert (str(error), repr(error)) == ("99", "ApplicationError('99', kind='KeyError')")
         assert "raised KeyError(99)" in "".join(traceback.format_exception_only(error))
