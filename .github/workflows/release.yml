@@ -75,5 +75,6 @@ jobs:
           GH_REPO: ${{ github.repository }}
         run: |
           version=${GITHUB_REF_NAME#v}
-          gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz --verify-tag \
+          [[ $version =~ (a|b|rc|dev)[0-9] ]] && is_prerelease=true || is_prerelease=false
+          gh release create "$GITHUB_REF_NAME" dist/*.whl dist/*.tar.gz --verify-tag --prerelease="$is_prerelease" \
             --title "Copycat $version" --notes-file "dist/copycat_raft-$version.md"
