@@ -1,4 +1,4 @@
-"""Clusters of processes of several releases, and clients of several releases that write to them."""
+"""Clusters of processes of two releases, and clients of both releases that write to them."""
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
@@ -10,6 +10,7 @@ from tools.release.released import HERE, Release
 
 from copycat.cli.writers import AckTracker, ResultRow, Writer, WriteRate
 from copycat.raft.inquiry import StatusByMember, fetch_cluster_status, summary
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.testing.processes import WAIT_TIMEOUT_S
 from copycat.util.address import Address
 from tests.support.process_cluster import SESSION_SECONDS, ChangingCluster
@@ -36,13 +37,32 @@ class MixedCluster(ChangingCluster):
         """Return the names of the members that run `release`."""
         return [name for name, running in self.releases.items() if running is release]
 
+    async def switch(self, name: str, release: Release) -> None:
+        """Stop a member, start it with `release`, and wait until all members follow one leader."""
+        assert await self.stop(name) == 0
+        self.releases[name] = release
+        self.start([name])
+        await self.wait_for_leader()
+
+    async def levels(self) -> set[int]:
+        """Return the values that the running members report for Copycat's level."""
+        return {each.get("levels", {}).get(CORE_LEVEL_NAME, 1) for each in (await self.query_statuses()).values()}
+
+    async def wait_for_level(self, level: int) -> None:
+        """Wait until all running members are at this level."""
+
+        async def is_reached() -> dict[str, Any] | None:
+            return {} if await self.levels() == {level} else None
+
+        await self.wait_until(is_reached, f"level {level}")
+
     async def make_leader(self, name: str) -> None:
         """Transfer leadership to a member, using the code of its own release. Retry until it is the leader."""
         await self.wait_for_leader()
         module = self.releases[name].module
-        configuration, transport = module("raft.protocol.configuration"), module("io.transport.tcp").TcpTransport()
+        members, transport = module("raft.protocol.members"), module("io.transport.tcp").TcpTransport()
         addresses = [Address(member.host, member.port) for member in self.members.values()]
-        request = configuration.ChangeRequest(configuration.Change.TRANSFER, name)
+        request = members.ChangeRequest(members.Change.TRANSFER, name)
 
         async def leads() -> dict[str, Any] | None:
             cluster = summary(await self.query_statuses())
@@ -57,7 +77,7 @@ class MixedCluster(ChangingCluster):
             await transport.close()
 
     async def wait_for_equal_states(self) -> None:
-        """Wait until every member has passed a state check that covers the current end of the log."""
+        """Wait until every member has passed a state check that covers the end of the log, and without a repair."""
         end = max(status["last_index"] for status in (await self.query_statuses()).values())
 
         async def checked() -> dict[str, Any] | None:
@@ -65,6 +85,7 @@ class MixedCluster(ChangingCluster):
             return answers if all(each.get("checked_index", 0) >= end for each in answers.values()) else None
 
         await self.wait_until(checked, "the members to find their states equal")
+        assert [name for name in self.members if "replaced its state" in self.log_file(name).read_text()] == []
 
 
 class Load:
@@ -146,7 +167,5 @@ class MovingCluster(MixedCluster):
 
     async def restart(self, name: str, *options: str) -> None:
         """Restart a member on the current release, with these flags."""
-        assert await self.stop(name) == 0
-        self.releases[name], self.own[name] = HERE, list(options)
-        self.start([name])
-        await self.wait_for_leader()
+        self.own[name] = list(options)
+        await self.switch(name, HERE)

@@ -1,4 +1,4 @@
-"""Real members go from 0.17 to this release, back, and forth again. A deployment then adds a command and a field.
+"""Real members go from 0.18 to this release, back, and forth again. A deployment then adds a command and a field.
 
 Clients of both releases write all the time. Each prints what it was told about every call.
 """
@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE, Release
 
-from copycat.raft.protocol.levels import NEWEST_LEVEL
+from copycat.raft.protocol.levels import NEWEST_LEVEL, SERVING_LEVEL_MIN
 from copycat.testing.processes import free_ports
 from tests.releases.support import MixedCluster
 from tests.support import forked
@@ -164,14 +164,9 @@ class DiaryCluster(MixedCluster):
         await self.wait_until(probe, f"{what} calls to be {outcome}")
 
     async def restart(self, name, release, diary="first"):
-        assert await self.stop(name) == 0
-        self.releases[name], self.diaries[name] = release, diary
-        self.start([name])
-        await self.wait_for_leader()
+        self.diaries[name] = diary
+        await self.switch(name, release)
         await self.wait_for_calls()
-
-    async def levels(self):
-        return {each.get("levels", {}).get("copycat") for each in (await self.query_statuses()).values()}
 
     async def run_command(self, *arguments):
         command = [sys.executable, "-m", "copycat", *arguments, "--members", self.addresses]
@@ -183,21 +178,18 @@ async def upgrade_roll_back_and_upgrade(cluster, old):
     for release in (HERE, old):
         for name in "abc":
             await cluster.restart(name, release)
-        assert await cluster.levels() == {33}
+        assert await cluster.levels() == {SERVING_LEVEL_MIN}
     cluster.level_after = 1
     for name in "abc":
         await cluster.restart(name, HERE)
-
-    async def has_risen():
-        return await cluster.levels() == {NEWEST_LEVEL} or None
-
-    await cluster.wait_until(has_risen, "the level")
+    await cluster.wait_for_level(NEWEST_LEVEL)
     await cluster.wait_for_equal_states()
 
 
 @pytest.mark.parametrize("kind", ["bare", "resource"])
-async def test_upgrade_rollback_and_deployment_with_a_kill_lose_no_call(tmp_path: Path, kind: str) -> None:
-    old = released("a0a01ab5")
+async def test_upgrade_rollback_and_deployment_with_a_kill_lose_no_call(
+    old: Release, tmp_path: Path, kind: str
+) -> None:
     new_clients = ["cat", "dan"]
     async with started(DiaryCluster(tmp_path, old, kind)) as cluster:
         with ExitStack() as ends:

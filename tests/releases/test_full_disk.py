@@ -1,4 +1,4 @@
-"""Members of earlier releases understand the no-ops with which a client withdraws a refused write."""
+"""Members of the previous release understand the no-ops with which a client withdraws a refused write."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from tests.releases.simulated import MixedCluster
 
 @pytest.mark.long
 @pytest.mark.nightly
-def test_resent_writes_wait_for_space_on_a_member_of_an_earlier_release(old: Release) -> None:
+def test_resent_writes_wait_for_space_on_a_member_of_the_previous_release(old: Release) -> None:
     async def main() -> None:
         async with MixedCluster(old, 1, storage={"free_space_min": FREE_SPACE_MIN}) as cluster:
             await resent_writes_wait_for_space(cluster)

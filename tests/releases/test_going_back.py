@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from tools.host_simulator.machine import DIRECTORY, SharedMachine, simulate_machine
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.keep import PROGRAM, ReleaseArchive, read_without_downtime
 from tools.release.released import released
 
@@ -34,7 +35,8 @@ def save(disk: FaultyDisk, directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_earlier_release_opens_directory_after_a_minute_of_takeovers(kept: ReleaseArchive, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kept", [PREVIOUS_COMMIT], indirect=True, ids=COMMITS.get)
+def test_previous_release_opens_directory_after_a_minute_of_takeovers(kept: ReleaseArchive, tmp_path: Path) -> None:
     """A takeover restarts the member, but must not count as the operator's acceptance of the new release."""
 
     async def work(machine: SharedMachine) -> dict[str, Any]:

@@ -1,8 +1,7 @@
 """Histories of processes that read locally stay linearizable while the serving process is killed or paused.
 
-One of the processes runs an old release, and takes over now and then: 0.9 has no change table, and 0.12 has no cached
-queries. For a longer run, in which keepers serve too, set LOCAL_READ_FAULTS to the number of faults, and run pytest
-with -s --timeout=0.
+One of the processes runs the previous release, and takes over now and then. For a longer run, in which keepers serve
+too, set LOCAL_READ_FAULTS to the number of faults, and run pytest with -s --timeout=0.
 """
 
 import json
@@ -18,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.release.released import HERE, Release, released
+from tools.release.released import HERE, Release
 
 from copycat.testing.history import UNSTATED, Event, History
 from copycat.testing.linearizability import WHOLE, check
@@ -157,16 +156,16 @@ def read_history(folder: Path) -> tuple[History, Counter[str]]:
 @pytest.mark.long
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
-    ("commit", "resources", "kinds"),
+    ("resources", "kinds"),
     [
-        pytest.param("8ba5934e", "built-in", ("blocking", "threads", "asyncio", "django"), id="maps-0.9"),
-        pytest.param("f7ab59c7", "own", ("blocking", "threads", "asyncio", "asyncio"), id="cached-queries-0.12"),
+        pytest.param("built-in", ("blocking", "threads", "asyncio", "django"), id="maps"),
+        pytest.param("own", ("blocking", "threads", "asyncio", "asyncio"), id="cached-queries"),
     ],
 )
 def test_history_with_local_reads_is_linearizable_under_kills_pauses_and_takeovers(
-    tmp_path: Path, commit: str, resources: str, kinds: tuple[str, ...]
+    tmp_path: Path, old: Release, resources: str, kinds: tuple[str, ...]
 ) -> None:
-    workers = Workers(tmp_path, released(commit), resources)
+    workers = Workers(tmp_path, old, resources)
     try:
         workers.start(OLD)
         workers.let_all_work()  # a directory that this release had created would have too high a feature level

@@ -1,4 +1,4 @@
-"""Clients of earlier releases keep their locks through a scan, and recover from an eviction by overflow."""
+"""Clients of the previous release keep their locks through a scan, and recover from an eviction by overflow."""
 
 import asyncio
 from contextlib import suppress

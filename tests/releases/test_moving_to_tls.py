@@ -1,4 +1,4 @@
-"""A cluster of an earlier release migrates to TLS while clients write, without an outage or a lost write."""
+"""A cluster of the previous release migrates to TLS while clients write, without an outage or a lost write."""
 
 from pathlib import Path
 from typing import Any

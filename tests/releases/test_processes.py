@@ -2,18 +2,15 @@
 
 import asyncio
 import sys
-from itertools import cycle
 from pathlib import Path
-from typing import Any
 
 import pytest
-from tools.release.commits import COMMITS
 from tools.release.released import HERE, Release
 
 from copycat.collections import DistributedMap
-from copycat.raft.inquiry import summary
+from copycat.raft.protocol.levels import NEWEST_LEVEL, SERVING_LEVEL_MIN
 from copycat.testing.processes import free_ports
-from tests.releases.support import MixedCluster, writing
+from tests.releases.support import MixedCluster, MovingCluster, writing
 from tests.support import forked
 from tests.support.process_cluster import client_at, started
 
@@ -46,15 +43,48 @@ async def test_mixed_cluster_survives_killed_and_paused_members(old_members: int
         await cluster.wait_for_equal_states()
 
 
-async def test_rolling_upgrade_and_downgrade_of_one_member(old: Release, tmp_path: Path) -> None:
-    async with started(MixedCluster(tmp_path, [old] * 3)) as cluster, writing(cluster, (old, HERE)) as load:
-        for name, release in [*zip("abc", cycle([HERE])), ("b", old)]:
-            assert await cluster.stop(name) == 0
+async def test_rolling_upgrade_raises_the_level_while_clients_of_both_releases_write(
+    old: Release, tmp_path: Path
+) -> None:
+    async with started(MovingCluster(tmp_path, old)) as cluster, writing(cluster, (old, HERE)) as load:
+        for name in "abc":
             await load.wait_for_writes()
-            cluster.releases[name] = release
-            cluster.start([name])
-            await cluster.wait_for_leader()
+            assert await cluster.levels() == {SERVING_LEVEL_MIN}
             await cluster.wait_for_equal_states()
+            await cluster.restart(name, "--level-after", "1")
+
+        await cluster.wait_for_level(NEWEST_LEVEL)
+        await load.wait_for_writes()
+        await cluster.wait_for_equal_states()
+
+        # The previous release now refuses the directory, and leaves it intact.
+        assert await cluster.stop("c") == 0
+        cluster.releases["c"], cluster.own["c"] = old, []
+        cluster.start(["c"])
+        assert await cluster.ended("c") != 0
+        assert f"level {NEWEST_LEVEL:d} of 'copycat'" in cluster.log_file("c").read_text()
+        cluster.releases["c"] = HERE
+        cluster.start(["c"])
+        await cluster.wait_for_leader()
+        await load.wait_for_writes()
+        await cluster.wait_for_equal_states()
+
+
+async def test_all_members_go_back_after_an_upgrade_with_level_max(old: Release, tmp_path: Path) -> None:
+    async with started(MovingCluster(tmp_path, old)) as cluster, writing(cluster, (old, HERE)) as load:
+        for name in "abc":
+            await load.wait_for_writes()
+            await cluster.restart(name, "--level-after", "0", "--level-max", str(SERVING_LEVEL_MIN))
+
+        for name in "abc":
+            await load.wait_for_writes()
+            await cluster.wait_for_equal_states()
+            assert await cluster.levels() == {SERVING_LEVEL_MIN}
+            cluster.own[name] = []
+            await cluster.switch(name, old)
+
+        await load.wait_for_writes()
+        await cluster.wait_for_equal_states()
 
 
 @pytest.mark.parametrize("old_leads", [True, False])
@@ -99,7 +129,7 @@ def restore(release: Release, backup: Path, cluster: MixedCluster, name: str) ->
     forked.run(command, env=release.environment(), check=True, capture_output=True)
 
 
-async def test_backup_of_earlier_release_restores_into_mixed_cluster(old: Release, tmp_path: Path) -> None:
+async def test_backup_of_previous_release_restores_into_mixed_cluster(old: Release, tmp_path: Path) -> None:
     """Both releases can run the restored directories, although each is restored at a different time."""
     await create_backup(old, tmp_path)
     cluster = MixedCluster(tmp_path, [old, HERE, old])
@@ -111,25 +141,3 @@ async def test_backup_of_earlier_release_restores_into_mixed_cluster(old: Releas
         for name in "ab":
             await cluster.make_leader(name)
         await cluster.wait_for_equal_states()
-
-
-@pytest.mark.parametrize("old", list(COMMITS)[:1], ids=list(COMMITS.values())[:1], indirect=True)
-async def test_members_with_different_restored_states_refuse_to_form_cluster(old: Release, tmp_path: Path) -> None:
-    await create_backup(old, tmp_path)
-    cluster = MixedCluster(tmp_path, [old, old, HERE])
-    for name, release in cluster.releases.items():
-        restore(release, tmp_path / "backup", cluster, name)
-
-    cluster.start(cluster.members)
-    try:
-
-        async def refused() -> dict[str, Any] | None:
-            answers = await cluster.query_statuses()
-            said = answers.get("a", {}).get("why_no_leader") or ""
-            return answers if "from the same backup, with the same release" in said else None
-
-        assert not summary(await cluster.wait_until(refused, "a member to hear from the newer one why it is refused"))[
-            "leader"
-        ]
-    finally:
-        cluster.kill(cluster.members)

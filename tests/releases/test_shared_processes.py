@@ -1,13 +1,21 @@
 """Processes of two releases share one directory, and take over from each other."""
 
+import os
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tools.release.commits import COMMITS
-from tools.release.released import HERE, Release, released
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
+from tools.release.released import HERE, Release
+
+from copycat.io.storage.disk import OsDisk
+from copycat.shared.files import read_notes
+from copycat.shared.holder import find_keeper_release
+from copycat.util.release import RELEASE
+from tests.support.waiting import block_until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 
@@ -23,12 +31,20 @@ with blocking.open(sys.argv[1], shared=True, session_timeout=3600) as cc:  # non
         held.wait(3600)
 """
 
+COUNTING_WORKER = """
+import sys
+from copycat import blocking
+
+with blocking.open(sys.argv[1], shared=True, timeout=150) as cc:
+    turns = cc.create("turns", blocking.DistributedCounter)
+    for line in sys.stdin:
+        print(turns.add(), flush=True)
+"""
+
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
-def test_other_release_takes_over_lock_and_data_after_kill(commit: str, tmp_path: Path) -> None:
+def test_other_release_takes_over_lock_and_data_after_kill(old: Release, tmp_path: Path) -> None:
     """Each kill causes a takeover. The new serving process reads the last-will file, which releases the lock."""
-    old = released(commit)
     with ExitStack() as processes:
 
         def start(release: Release) -> subprocess.Popen[str]:
@@ -50,3 +66,64 @@ def test_other_release_takes_over_lock_and_data_after_kill(commit: str, tmp_path
         third = start(old)
         second.kill()
         assert turn(third) == 3
+
+
+@pytest.mark.long
+@pytest.mark.posix
+def test_keepers_and_workers_of_both_releases_take_over_from_each_other(old: Release, tmp_path: Path) -> None:
+    lock_file = tmp_path / "lock"
+    workers: list[subprocess.Popen[str]] = []
+    counts: list[int] = []
+
+    def add_with_each_worker() -> None:
+        for worker in workers:
+            print(file=worker.stdin, flush=True)
+            counts.append(int(worker.stdout.readline()))
+
+    def start(release: Release) -> None:
+        command = [sys.executable, "-c", COUNTING_WORKER, str(tmp_path)]
+        environment = release.environment() | {"COPYCAT_KEEPER": "1"}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        workers.append(processes.enter_context(subprocess.Popen(command, env=environment, text=True, **pipes)))
+        processes.callback(workers[-1].kill)
+        add_with_each_worker()
+
+    def keeper_release() -> str | None:
+        return find_keeper_release(read_notes(OsDisk(), str(lock_file)))
+
+    def serving_pid() -> int:
+        words = lock_file.read_text().split()
+        return int(words[1]) if words else 0
+
+    def stop_all() -> None:
+        while workers:
+            workers.pop(0).communicate()
+            add_with_each_worker()
+        block_until(lambda: OsDisk().describe_lock_holder(str(lock_file)) is None)
+
+    with ExitStack() as processes:
+        start(old)
+        start(old)
+        block_until(lambda: keeper_release() == COMMITS[PREVIOUS_COMMIT])
+        add_with_each_worker()
+
+        start(HERE)  # a worker of a newer release replaces the keeper
+        block_until(lambda: serving_pid() == workers[-1].pid)
+        add_with_each_worker()
+        stop_all()  # after so young a keeper, the next one would start only in a minute
+
+        start(HERE)
+        start(old)
+        block_until(lambda: keeper_release() == RELEASE)
+        add_with_each_worker()
+        workers.pop(0).communicate()
+        add_with_each_worker()
+        assert keeper_release() == RELEASE
+
+        os.kill(serving_pid(), signal.SIGKILL)
+        add_with_each_worker()
+        assert serving_pid() == workers[0].pid  # the worker of the previous release
+        start(HERE)
+        stop_all()
+
+    assert counts == list(range(1, len(counts) + 1))

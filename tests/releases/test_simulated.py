@@ -5,8 +5,7 @@ from functools import partial
 from random import Random
 
 import pytest
-from tools.release.commits import COMMITS
-from tools.release.released import Release, released
+from tools.release.released import Release
 
 from copycat.testing.simulator import cluster
 from copycat_trials.seeds import run
@@ -20,11 +19,7 @@ SECONDS = 20.0
 
 
 def settings_of(seed: int) -> Settings:
-    """Return the seed's settings, without the conditions under which release 0.1 fails even on its own.
-
-    These are load that makes a leader seem dead, slow links, members that are replaced before the cluster has formed,
-    and permanent faults.
-    """
+    """Return the seed's settings with the standard workloads, and without slow links or permanent faults."""
     drawn = Settings.draw(Random(f"{seed}/settings"))
     work = tuple(kind for kind in drawn.work if kind in STANDARD_WORKLOADS)
     return replace(drawn, work=work, bandwidth=0.0, forming=0.0, former=0, mixed=0, last=())
@@ -44,24 +39,23 @@ def test_mixed_cluster_keeps_guarantees_under_faults(seed: int, old: Release, mo
     assert report.ok > 0
 
 
-SINCE_0_2 = [
+OPTIONAL_WORKLOADS = [
     ("queue", "counter"),
     *(
         pytest.param(works, marks=pytest.mark.long)
         for works in (("transactions", "counter"), ("permits", "read-write"), ("watch", "group"), ("guards", "bulk"))
     ),
 ]
-"""Workloads that these releases' clients support. The etcd workload's requests are objects of a single release."""
+"""The etcd workload is missing, because its requests are objects of a single release."""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
-@pytest.mark.parametrize("works", SINCE_0_2, ids="-".join)
+@pytest.mark.parametrize("works", OPTIONAL_WORKLOADS, ids="-".join)
 @pytest.mark.nightly_after(1)
-def test_mixed_cluster_keeps_guarantees_for_workloads_added_in_0_2(
-    works: tuple[str, ...], commit: str, monkeypatch: pytest.MonkeyPatch
+def test_mixed_cluster_keeps_guarantees_for_optional_workloads(
+    works: tuple[str, ...], old: Release, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "SimulatedCluster", partial(MixedCluster, released(commit)))
+    monkeypatch.setattr(cluster, "SimulatedCluster", partial(MixedCluster, old))
 
     report = run.run_seed(0, seconds=SECONDS / 2, settings=replace(settings_of(0), work=works))
 

@@ -1,4 +1,4 @@
-"""Earlier releases drop the history of starts. That never makes a healthy directory look like an older copy."""
+"""Both releases keep the history of starts, so that a healthy directory never looks like an older copy."""
 
 import asyncio
 import random

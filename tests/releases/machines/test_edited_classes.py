@@ -1,4 +1,4 @@
-"""A class is edited while a cluster of 0.11.0 is upgraded, and again afterwards."""
+"""A class is edited when the data of 0.11.0 is upgraded, and again afterwards."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
@@ -14,7 +14,7 @@ from tests.machines.edits.edit_grid import EDITS, KINDS, load, source
 
 @pytest.mark.long
 @pytest.mark.nightly
-async def test_declared_renames_work_beside_0_11_and_a_harmful_edit_stops_one_member(tmp_path):
+async def test_declared_renames_work_on_data_of_0_11_and_a_harmful_edit_stops_one_member(tmp_path):
     members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True))
     old = released("b7900290")
     renames = {"paid": "income", "deliver": "ship", "#machine": '__renamed__ = {"paid": "income", "deliver": "ship"}'}
@@ -23,7 +23,7 @@ async def test_declared_renames_work_beside_0_11_and_a_harmful_edit_stops_one_me
 
     async def start(name, release, *changes):
         if name in replicas:
-            with suppress(CopycatError):
+            with suppress(CopycatError):  # the member has refused to start
                 await replicas[name].close()
         imports = {"copycat.resource": release.module("resource").__name__}
         programs[name] = load(source(*changes, KINDS["dataclass"], imports))
@@ -54,9 +54,9 @@ async def test_declared_renames_work_beside_0_11_and_a_harmful_edit_stops_one_me
 
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(start(name, old) for name in "abc"))
-        for name, release in (("a", HERE), ("a", old), ("a", HERE), ("b", HERE), ("c", HERE)):
-            await pass_a_check()
-            await start(name, release, renames if release is HERE else {})
+        await pass_a_check()
+        await asyncio.gather(*(replicas.pop(name).close() for name in "abc"))
+        await asyncio.gather(*(start(name, HERE, renames) for name in "abc"))
         for _ in range(2):
             await pass_a_check(Level.PLAIN_MACHINES)
 

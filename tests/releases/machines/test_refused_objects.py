@@ -1,6 +1,7 @@
 """A command that meets an object which cannot be encoded has the result that it has in 0.12, until the level rises.
 
-State checks compare the messages of stored failures, so a reworded message would halt a member during the upgrade.
+State checks compare the messages of stored failures, so a reworded message would make a member that replays
+the command differ from one that has its result from a snapshot.
 """
 
 from collections import Counter

@@ -1,18 +1,18 @@
-"""This release and 0.9.0 keep the same bytes for results around every size limit, and pass state checks together.
+"""This release and 0.9.0 keep the same bytes for results around every size limit, and have the same state hashes.
 
 0.9.0 encodes every result before it looks at the size, so it is the reference for the sizes that are now calculated.
 """
 
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE, Release, released
 
 from copycat.collections import map_machine
-from copycat.errors import Outcome, TooLargeError
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import (
     UNBOUNDED_RANGE_END,
@@ -23,15 +23,12 @@ from copycat.etcd.messages import (
     SortTarget,
     TxnRequest,
 )
-from copycat.etcd.store import EtcdStore
 from copycat.raft.protocol.entries import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, SPLIT_RESULTS_BYTES_MAX
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource.operations import CATALOG, TOGETHER
-from tests.releases.support import MixedCluster
 from tests.resource.large_results import ASK, LISTEN, MIB, PUBLISH, RAISE, SHAPES, Member
-from tests.support.process_cluster import client_at, started
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -213,33 +210,45 @@ def test_large_events_leave_the_same_state_and_snapshot(level: int, may_miss: bo
         assert is_same
 
 
+OVERSIZED_RESULT = """
+import asyncio, os, sys
+import copycat
+from copycat.errors import TooLargeError
+from copycat.etcd.messages import PutRequest, RangeRequest, TxnRequest
+from copycat.etcd.store import EtcdStore
+
+async def main(directory, step):
+    async with copycat.open(directory) as cc:
+        store = await cc.create("etcd", EtcdStore)
+        if step == "read":
+            print((await store.range(RangeRequest(b"done"))).count, open("/proc/self/status").read(), flush=True)
+            return
+        await store.put(PutRequest(b"large", bytes(1_000_000)))
+        ranges = TxnRequest(success=(RangeRequest(b"large"),) * 50)
+        try:
+            await store.txn(TxnRequest(success=(PutRequest(b"done"), *[ranges] * 4)))
+        except TooLargeError as error:
+            print(error.outcome.name, flush=True)
+        os._exit(0)  # without a snapshot
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
 @pytest.mark.process
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory of a process from /proc")
-async def test_a_directory_of_0_9_with_an_oversized_result_starts_with_little_memory(tmp_path: Path) -> None:
-    old = released("8ba5934e")
-    ranges = TxnRequest(success=(RangeRequest(b"large"),) * 50)
-    async with started(MixedCluster(tmp_path, [old, HERE, HERE])) as cluster:
-        async with client_at(cluster, "b") as client:
-            store = await client.create("etcd", EtcdStore)
-            await store.put(PutRequest(b"large", bytes(1_000_000)))
-            with pytest.raises(TooLargeError) as raised:
-                await store.txn(TxnRequest(success=(PutRequest(b"done"), *[ranges] * 4)))
-            assert raised.value.outcome is Outcome.APPLIED
-            await cluster.wait_for_equal_states()
+def test_a_directory_of_0_9_with_an_oversized_result_starts_with_little_memory(tmp_path: Path) -> None:
+    def run(release: Release, step: str) -> str:
+        command = [sys.executable, "-c", OVERSIZED_RESULT, str(tmp_path), step]
+        return subprocess.check_output(command, env=release.environment(), text=True)
 
-        cluster.kill()
-        cluster.releases["a"] = HERE
-        cluster.start()
-        await cluster.wait_for_leader()
-        async with client_at(cluster, "a") as client:
-            store = await client.create("etcd", EtcdStore)
-            assert (await store.range(RangeRequest(b"done"))).count == 1
-        await cluster.wait_for_equal_states()
-        for name in cluster.members:
-            status = Path(f"/proc/{cluster.process_id(name)}/status").read_text()
-            assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 150 * MIB
+    assert run(released("8ba5934e"), "write") == "APPLIED\n"
+
+    count, status = run(HERE, "read").split(maxsplit=1)
+
+    assert count == "1"
+    assert int(status.split("VmHWM:")[1].split()[0]) * 1024 < 150 * MIB
 
 
 def _snapshot(member: Member) -> list[bytes]:

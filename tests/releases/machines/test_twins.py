@@ -7,7 +7,7 @@ snapshot of the other.
 from random import Random
 
 import pytest
-from tools.release.commits import COMMITS
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.released import HERE, Release, released
 
 from copycat.raft.protocol.entries import ItemKind
@@ -53,14 +53,21 @@ def parametrize_resource_types(kinds: list[str]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("kinds", [pytest.param(kinds, id="all"), *alone])
 
 
+def parametrize_releases(commits: list[str]) -> pytest.MarkDecorator:
+    """Parametrize a test with these releases, of which CI runs only the previous one."""
+    cases = [pytest.param(each, marks=[pytest.mark.nightly] * (each != PREVIOUS_COMMIT)) for each in commits]
+    return pytest.mark.parametrize("commit", cases, ids=COMMITS.get)
+
+
 @pytest.mark.long
+@parametrize_releases([*COMMITS])
 @parametrize_resource_types(SHIPPED)
-def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], old: Release) -> None:
-    assert_same(kinds, old, {})
+def test_replicas_of_two_releases_agree_at_every_index(kinds: list[str], commit: str) -> None:
+    assert_same(kinds, released(commit), {})
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("commit", list(COMMITS)[1:], ids=list(COMMITS.values())[1:])
+@parametrize_releases([*COMMITS][1:])
 @parametrize_resource_types(SHIPPED + SINCE_0_2)
 def test_replicas_agree_at_highest_levels_of_earlier_release(kinds: list[str], commit: str) -> None:
     old = released(commit)

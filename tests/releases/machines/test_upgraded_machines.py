@@ -1,13 +1,16 @@
-"""Three real servers with a user's class go from 0.11 to the newest level, under load and with timers."""
+"""Real processes with a user's class go from an earlier level to the newest one, under load and with timers."""
 
 import asyncio
+import subprocess
+import sys
 
 import pytest
 from tools.release.released import HERE, released
 
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL
+import copycat
+from copycat.raft.protocol.levels import NEWEST_LEVEL
 from tests.machines.generator import loaded
-from tests.releases.support import MixedCluster
+from tests.releases.support import MixedCluster, writing
 from tests.support.process_cluster import client_of, started
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
@@ -47,9 +50,54 @@ class Shop(StateMachine):
 """
 
 
+BUY_AND_CRASH = """
+import asyncio, os, sys
+import copycat
+from shop import Order, Shop
+
+async def main():
+    async with copycat.open(sys.argv[1], resources=[Shop]) as cc:
+        shop = await cc.create("shop", Shop)
+        await shop.open()
+        while await shop.count() == 0:  # so that some timers have fired, and others are pending
+            await asyncio.gather(*(shop.buy(Order([*"abcdef"])) for _ in range(10)), asyncio.sleep(0.02))
+            print(10, flush=True)
+        os._exit(0)
+
+asyncio.run(main())
+"""
+
+
+async def test_each_timer_in_the_log_of_0_11_fires_once(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP)
+    command = [sys.executable, "-c", BUY_AND_CRASH, "data"]
+    environment = released("b7900290").environment()
+    output = await asyncio.to_thread(subprocess.check_output, command, cwd=tmp_path, env=environment)
+    bought = sum(map(int, output.split()))
+
+    with loaded(SHOP) as module:
+        async with copycat.open(tmp_path / "data", resources=[module.Shop]) as cc:
+            shop = await cc.get("shop", module.Shop)
+            await shop.buy(module.Order(["last"]))  # its timer is due after all others
+            while await shop.count() <= bought:  # noqa: ASYNC110  # the class publishes no event
+                await asyncio.sleep(0.05)
+
+            assert await shop.count() == bought + 1
+
+
 class ShopCluster(MixedCluster):
+    """A cluster that 0.18 keeps at `level_max`, for as long as one of its members leads."""
+
+    def __init__(self, directory, old, level_max):
+        super().__init__(directory, [old] * 3)
+        self.level_max = level_max
+        self.may_campaign = False  # for the members of this release
+
     def command(self, name):
-        return [*super().command(name), "--resources", "shop:Shop", "--level-after", "1"]
+        command = [*super().command(name), "--resources", "shop:Shop", "--level-after", "1"]
+        if self.releases[name] is not HERE:
+            return [*command, "--level-max", str(self.level_max)]
+        return command if self.may_campaign else [*command, "--election-timeout", "60"]
 
     def environment(self, name):
         environment = super().environment(name)
@@ -57,7 +105,8 @@ class ShopCluster(MixedCluster):
         return environment | {"PYTHONPATH": path, "PYTHONHASHSEED": str(ord(name))}
 
 
-async def test_no_member_halts_and_each_timer_fires_once(tmp_path):
+@pytest.mark.parametrize("level_max", [33, 19, *(pytest.param(each, marks=pytest.mark.nightly) for each in (27, 1))])
+async def test_followers_agree_with_leader_of_0_18_at_a_lower_level_and_each_timer_fires_once(level_max, old, tmp_path):
     (tmp_path / "shop.py").write_text(SHOP)
     bought = 0
     tags = [*"abcdef"]
@@ -68,30 +117,32 @@ async def test_no_member_halts_and_each_timer_fires_once(tmp_path):
             await asyncio.gather(*(shop.buy(module.Order(tags)) for _ in range(10)), asyncio.sleep(0.02))
             bought += 10
 
-    async def has_risen():
-        levels = [each.get("levels", {}).get(CORE_LEVEL_NAME) for each in (await cluster.query_statuses()).values()]
-        return levels == [NEWEST_LEVEL] * 3 or None
-
     async def has_delivered():
         return await shop.count() >= bought or None
 
     with loaded(SHOP) as module:
         async with (
-            started(ShopCluster(tmp_path, [released("b7900290")] * 3)) as cluster,
+            started(ShopCluster(tmp_path, old, level_max)) as cluster,
             client_of(cluster, timeout=60, session_timeout=60) as client,
+            writing(cluster, (old, HERE)) as load,
         ):
             shop = await client.create("shop", module.Shop)
             await shop.open()
+            await cluster.make_leader("a")
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(buy())
-                for name in "abc":
+                for name in "bc":
+                    await cluster.switch(name, HERE)
+                    await load.wait_for_writes()
                     await cluster.wait_for_equal_states()
-                    assert await cluster.stop(name) == 0
-                    cluster.releases[name] = HERE
-                    cluster.start([name])
-                    await cluster.wait_for_leader()
-                tags = set(tags)  # no leader of 0.11 is left, which would let each member order the set
-                await cluster.wait_until(has_risen, "the level")
+                assert await cluster.leader() == "a"
+                assert await cluster.levels() == {level_max}
+
+                cluster.may_campaign = True
+                for name in "bca":
+                    await cluster.switch(name, HERE)
+                tags = set(tags)  # a leader of this release does not let each member order the set
+                await cluster.wait_for_level(NEWEST_LEVEL)
                 cluster.kill(["b"])
                 cluster.start(["b"])
                 await cluster.wait_for_leader()

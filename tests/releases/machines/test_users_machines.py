@@ -1,4 +1,4 @@
-"""Members of 0.11 and of this release agree on users' state machines until level 28. Each is a real process."""
+"""This release replays the logs of 0.11 with users' state machines as 0.11 does. Each is a real process."""
 
 import os
 import pickle
@@ -119,9 +119,10 @@ def processes():
         yield start(released("b7900290"), "1"), start(HERE, "2")
 
 
-def replicate(processes, client, leader, call):
-    """Let both releases apply a call and what follows, compare them, and return what the new member has."""
-    blocks, chunks, target = leader("lead(given)", client(f"encode({call})"), client("encode(Shop.run('0'))"))
+def replicate(processes, call, client=None):
+    """Let 0.11 log a call and what follows, compare both releases' replays, and return what the new member has."""
+    write = processes[0]
+    blocks, chunks, target = write("lead(given)", (client or write)(f"encode({call})"), write("encode(Shop.run('0'))"))
     (old_reports, *old), (new_reports, *new) = (each("follow(*given)", blocks) for each in processes)
     for index in old_reports:
         assert differing_sections(comparable_hashes({"old": old_reports[index], "new": new_reports[index]})) == []
@@ -143,25 +144,19 @@ def replicate(processes, client, leader, call):
     ],
 )
 def test_what_0_11_has_logged_keeps_its_result_and_its_snapshot_opens(processes, code):
-    old, _ = processes
-
-    assert replicate(processes, old, old, f"Shop.run({code!r})")[1] == [True, True]
+    assert replicate(processes, f"Shop.run({code!r})")[1] == [True, True]
 
 
-def test_new_leader_converts_for_an_old_client_and_an_old_follower(processes):
-    old, new = processes
-
-    assert "Order" in replicate(processes, old, new, "Shop.place({'tags': {*'abcdefg'}}, {*'hijklmn'})")[0]
+def test_model_that_0_11_has_logged_keeps_its_generated_field(processes):
+    assert "Order" in replicate(processes, "Shop.place(Order(tags=[*'abcdefg']), [*'hijklmn'])")[0]
 
 
-def test_old_leader_accepts_the_subclass_that_a_new_client_sends(processes):
-    old, new = processes
+def test_subclass_that_0_11_has_logged_for_a_later_client_keeps_its_class(processes):
+    _, new = processes
 
-    assert replicate(processes, new, old, "Shop.define(Percent(5))")[0] == "[Percent(percent=5)]"
+    assert replicate(processes, "Shop.define(Percent(5))", new)[0] == "[Percent(percent=5)]"
 
 
 @pytest.mark.nightly
 def test_graph_that_only_the_old_member_hashes_is_no_difference(processes):
-    _, new = processes
-
-    assert replicate(processes, new, new, "Shop.run('self.grow()')")[1] == [True, False]
+    assert replicate(processes, "Shop.run('self.grow()')")[1] == [True, False]

@@ -14,10 +14,11 @@ class Twin:
 
     def __init__(self, release: Release) -> None:
         self._module = release.module
-        context = self._module("raft.machine.host").ReplicaContext()
+        self._chunks = self._module("raft.protocol." + ("chunks" if release.has("raft/protocol/chunks") else "wire"))
+        context = _find(self._module("raft.machine.host"), "ReplicaContext", "Clockwork")()
         own = [self._module("etcd.store").EtcdStore] if release.has("etcd") else []
-        place = "builtin_resources" if release.has("builtin_resources") or release.has("shipped") else "replica"
-        machines = self._module(place).machine_factory(own)(context, self._module("io.serializer").Serializer())
+        make_machines = _find(self._module("builtin_resources"), "machine_factory", "machines_for")(own)
+        machines = make_machines(context, self._module("io.serializer").Serializer())
         self.levels: dict[str, int] = getattr(machines, "levels", {})
         self._executor = self._module("testing.replicas").Replica(context, machines).executor
 
@@ -35,13 +36,28 @@ class Twin:
 
     def install_snapshot(self, other: "Twin") -> "Twin":
         """Install a snapshot of `other`."""
-        chunks = other._module("raft.protocol.wire").encode_chunks(
-            other._module("raft.machine.snapshot").capture(other._executor)
-        )
-        records = self._module("raft.protocol.wire").decode_chunks(chunks)
+        chunks = other._chunks.encode_chunks(other._module("raft.machine.snapshot").capture(other._executor))
+        records = self._chunks.decode_chunks(chunks)
         self._module("raft.machine.snapshot").restore(self._executor, records)
         return self
 
+
+def _find(module: Any, *names: str) -> Any:
+    """Return the attribute of a module that different releases call by these names."""
+    return next(getattr(module, name) for name in names if hasattr(module, name))
+
+
+RENAMED_OUTCOMES = {
+    "AdministrationDone": "AdminCommandApplied",
+    "CheckDue": "StateCheckDue",
+    "Configured": "ConfigurationCommitted",
+    "Ended": "SessionTerminated",
+    "Kept": "KeepAlivesApplied",
+    "Raised": "LevelsRaised",
+    "Refused": "BatchRefused",
+    "Registered": "SessionRegistered",
+}
+"""The current name of each class of outcomes that releases up to 0.9 call differently."""
 
 RENAMED_FIELDS = {"first": "first_sequence", "act": "command", "found": "result"}
 """Fields of outcomes that earlier releases call differently."""
@@ -49,7 +65,7 @@ RENAMED_FIELDS = {"first": "first_sequence", "act": "command", "found": "result"
 
 def _comparable_outcome(outcome: Any) -> list[Any]:
     """Return an outcome's name and fields, because each release has its own classes. Failure messages may differ."""
-    name = type(outcome).__name__
+    name = RENAMED_OUTCOMES.get(type(outcome).__name__, type(outcome).__name__)
     if name == SessionRegistered.__name__:
         return [name, outcome.session.id]
     names = getattr(outcome, "_fields", ()) or type(outcome).__slots__
@@ -60,7 +76,7 @@ def _comparable_outcome(outcome: Any) -> list[Any]:
 
 
 def _plain(value: Any) -> Any:
-    return (value.kind, value.outcome) if type(value).__name__ == OperationFailure.__name__ else value
+    return (value.kind, value.outcome.name) if type(value).__name__ in (OperationFailure.__name__, "Failure") else value
 
 
 ENTRY_TYPES = ["copycat.map", "copycat.cache", "copycat.set", "copycat.value", "copycat.counter"]

@@ -2,7 +2,7 @@
 
 `django` and `fastapi` run four workers of gunicorn or uvicorn under reloads, a request limit, kills, Ctrl-C,
 `sys.exit` on SIGTERM, database restarts and extra runs. They need PostgreSQL, and psycopg or psycopg2. `releases` stops
-workers of 0.11 and of this release that share one job. The exit status is 1 if a figure is wrong.
+workers of 0.18 and of this release that share one job. The exit status is 1 if a figure is wrong.
 """
 
 import os
@@ -28,6 +28,7 @@ from copycat.testing.processes import free_ports
 from tools.endurance.web_jobs import sites, worker
 from tools.endurance.web_jobs.database import Database
 from tools.endurance.web_jobs.journal import Journal, count_skipped_runs
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import HERE, Release, released
 
 ROOT: Final = Path(__file__).parents[3]
@@ -81,7 +82,7 @@ class Campaign:
 
     def run_releases(self, stops: int) -> None:
         """Stop the leader `stops` times, during or after a run, and replace it. Every fifth stop is a kill."""
-        old = released("b7900290")
+        old = released(PREVIOUS_COMMIT)
         kinds = cycle([(old, "blocking"), (HERE, "thread"), (old, "async"), (HERE, "blocking")])
         workers: dict[int, tuple[subprocess.Popen[bytes], Release]] = {}
         for number in range(stops):
@@ -94,7 +95,7 @@ class Campaign:
             self._request_run()
             process.send_signal(signal.SIGKILL if number % 5 == 4 else signal.SIGTERM)
             self.figures["failed exits"] += process.wait(WAIT_SECONDS) not in (0, -signal.SIGKILL)
-            self.figures[f"stops of {'0.11' if release is old else 'this release'}"] += 1
+            self.figures[f"stops of {'the previous release' if release is old else 'this release'}"] += 1
         ended_ms = self._wait_for_due_runs()
         self._count_runs({each.key for each in self._journal.read("finish")}, worker.PERIOD_SECONDS, ended_ms)
 

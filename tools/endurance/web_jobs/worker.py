@@ -1,4 +1,4 @@
-"""A worker of one periodic job, which also runs on 0.11. Its argument is "blocking", "async" or "thread"."""
+"""A worker of one periodic job, which also runs on 0.18. Its argument is "blocking", "async" or "thread"."""
 
 import asyncio
 import signal
