@@ -53,9 +53,7 @@ class Access(Wrapper):
             serial: The certificate's serial number, in hexadecimal or as `openssl x509` prints it.
 
         Raises:
-            ConfigurationError: If the certificate is known to belong to somebody else. Also if the same number was
-                revoked for another user, and the cluster has not yet been upgraded to release 0.10 and its feature
-                level.
+            ConfigurationError: If the certificate is known to belong to somebody else.
         """
         return self._wait(self._awaited.revoke_certificate, user, serial)
 
