@@ -1,12 +1,18 @@
 """Archive the data that each release writes, so that tests can check that later releases still read it.
 
-Run `python -m tools.release.keep` once for each release. It creates `stored/COMMIT.tar.xz` for each released commit
-that has no archive yet, using that commit's own code. An archive contains:
+Run `python -m tools.release.keep` once for each release. It creates the archives that a released commit lacks, using
+that commit's own code. `stored/COMMIT.tar.xz` contains:
 
 - The data that `program.py` writes, and that `threaded.py` writes if the release has `copycat.blocking`.
 - The data that `pickled.py` writes, if the release has `pickle=True`.
 - `told.json`, with the values that these programs read back, and the output of `copycat inspect`.
 - The final state of each data directory, as a `*.state` file written by `copycat repair`.
+
+`stored/COMMIT-samples.tar.xz` has data of every built-in type and plug-in of the release. It contains:
+
+- The two directories, the backup and the export that `samples/program.py` writes.
+- `told.json`, with the values that this program reads back from each of them.
+- `killed.state`, which is the state after a replay of the killed directory's log.
 """
 
 import json
@@ -28,6 +34,7 @@ ARCHIVE_DIRECTORY: Final = ROOT / "tests" / "releases" / "stored"
 PROGRAM: Final = ROOT / "tests" / "releases" / "program.py"
 THREADED_PROGRAM: Final = ROOT / "tests" / "releases" / "threaded.py"
 PICKLED_PROGRAM: Final = ROOT / "tests" / "releases" / "pickled.py"
+SAMPLES_PROGRAM: Final = ("-m", "tests.releases.samples.program")
 RESOURCE_ARGUMENTS: Final = ("--resources", "tests.releases.program:Tally")
 THREADED_RESOURCE_ARGUMENTS: Final = ("--resources", "tests.releases.threaded:Bank")
 INSPECT_ARGUMENTS: Final = (
@@ -97,24 +104,46 @@ def archive_release(commit: str) -> Path:
             for each in inspections
         ]
         (directory / "told.json").write_text(json.dumps(expected))
-        ARCHIVE_DIRECTORY.mkdir(exist_ok=True)
-        with tarfile.open(path, "w:xz", preset=9) as archive:
-            for file in sorted(directory.iterdir()):
-                archive.add(file, arcname=file.name, filter=_filter_tar_entry)
+        _pack(directory, path)
     return path
+
+
+def archive_samples(commit: str) -> Path:
+    """Let the release at `commit` write data of all its types and plug-ins, and return the path of the archive."""
+    path = ARCHIVE_DIRECTORY / f"{commit}-samples.tar.xz"
+    with tempfile.TemporaryDirectory() as name:
+        write_samples(released(commit), COMMITS[commit], Path(name))
+        _pack(Path(name), path)
+    return path
+
+
+def write_samples(release: Release, version: str, directory: Path) -> None:
+    """Fill `directory` with the contents of an archive of samples."""
+    run_python(release, directory, *SAMPLES_PROGRAM, "write", version, ".")
+    (directory / "told.json").write_text(run_python(release, directory, *SAMPLES_PROGRAM, "read", version, "."))
+    run_python(release, directory, *SAMPLES_PROGRAM, "replay", version, ".")
+
+
+def _pack(directory: Path, path: Path) -> None:
+    with tarfile.open(path, "w:xz", preset=9) as archive:
+        for file in sorted(directory.iterdir()):
+            archive.add(file, arcname=file.name, filter=_filter_tar_entry)
 
 
 class ReleaseArchive:
     """The extracted archive of the data that an earlier release wrote.
 
+    Args:
+        suffix: "-samples" selects the archive of samples.
+
     Attributes:
-        expected: The contents of `expected.json`, which records how that release itself read the data.
+        expected: The contents of `told.json`, which records how that release itself read the data.
     """
 
-    def __init__(self, commit: str, directory: Path) -> None:
+    def __init__(self, commit: str, directory: Path, suffix: str = "") -> None:
         self.commit = commit
         self.directory = directory
-        with tarfile.open(ARCHIVE_DIRECTORY / f"{commit}.tar.xz") as archive:
+        with tarfile.open(ARCHIVE_DIRECTORY / f"{commit}{suffix}.tar.xz") as archive:
             archive.extractall(directory, filter="data")
         self.expected: dict[str, Any] = json.loads((directory / "told.json").read_text())
 
@@ -136,3 +165,5 @@ if __name__ == "__main__":
     for each in COMMITS:
         if not (ARCHIVE_DIRECTORY / f"{each}.tar.xz").exists():
             archive_release(each)
+        if not (ARCHIVE_DIRECTORY / f"{each}-samples.tar.xz").exists():
+            archive_samples(each)
