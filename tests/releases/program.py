@@ -187,9 +187,9 @@ def replica(
     )
 
 
-def alone(directory: Path) -> Copycat:
+def alone(directory: Path, **options: Any) -> Copycat:
     """A member without others."""
-    return copycat.open(directory / "alone", resources=[Tally], serializer=serializer())
+    return copycat.open(directory / "alone", resources=[Tally], serializer=serializer(), **options)
 
 
 async def write_alone(directory: Path) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Exports move data from earlier releases to this release, and back."""
+"""Exports move data from every release to this release, and back to the previous release."""
 
 import json
 import tarfile

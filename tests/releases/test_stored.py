@@ -1,4 +1,7 @@
-"""Data that a release has stored opens whole. `program.py` writes it, and `tools/release/keep.py` archives it."""
+"""Data that a release has stored opens whole. `program.py` writes it, and `tools/release/keep.py` archives it.
+
+The tests in `samples` do the same for the data of plug-ins, and for directories whose process was killed.
+"""
 
 import asyncio
 import json
@@ -9,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tools.release.commits import COMMITS
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.keep import (
     PICKLED_PROGRAM,
     PROGRAM,
@@ -28,8 +31,9 @@ from copycat.collections import DistributedSet
 from copycat.coordination import DistributedLock
 from copycat.errors import ConfigurationError
 from copycat.io.transport import LocalRegistry
-from copycat.opening import STANDALONE_MEMBER
 from copycat.portable import export_state, import_state
+from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from tests.releases import pickled, threaded
 from tests.releases.clocks import set_clock
 from tests.releases.program import MOVED, alone, read, replica
@@ -50,15 +54,19 @@ def formats(directory: Path) -> dict[str, int]:
 
 
 @pytest.mark.long
-async def test_standalone_member_reads_all_data_and_keeps_file_formats(kept: ReleaseArchive, tmp_path: Path) -> None:
+async def test_standalone_member_reads_all_data_and_writes_formats_of_previous_release(
+    kept: ReleaseArchive, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     async with alone(kept.copy(tmp_path, "alone")) as cc:
         assert await read(cc) == kept.expected["alone"]
         assert await (await cc.get("lock", DistributedLock)).lock() > 0
+        assert (await cc.status())["levels"]["copycat"] >= SERVING_LEVEL_MIN
         await cc.backup(tmp_path / "new")
 
     written = formats(tmp_path)
     assert {"metadata-a", "metadata-b", "new"} < written.keys()
-    assert set(written.values()) == set(formats(kept.directory / "alone").values())
+    previous = ReleaseArchive(PREVIOUS_COMMIT, tmp_path_factory.mktemp("previous"))
+    assert set(written.values()) == set(formats(previous.directory / "alone").values())
 
 
 @pytest.mark.long
@@ -109,7 +117,7 @@ def test_queues_semaphores_histories_and_leases_are_byte_identical(
 
 @pytest.mark.long
 @since_0_2
-def test_shared_directory_and_etcd_keys_survive_upgrade_and_downgrade(kept: ReleaseArchive, tmp_path: Path) -> None:
+def test_shared_directory_and_etcd_keys_survive_upgrade_and_rollback(kept: ReleaseArchive, tmp_path: Path) -> None:
     told = {name: kept.expected[name] for name in ("shared", "etcd")}
     kept.copy(tmp_path, *told)
     cc = threaded.shared(tmp_path)
@@ -117,12 +125,13 @@ def test_shared_directory_and_etcd_keys_survive_upgrade_and_downgrade(kept: Rele
     cc.close()
     assert asyncio.run(threaded.read_etcd(tmp_path)) == told["etcd"]
 
-    assert read_without_downtime(released(kept.commit), THREADED_PROGRAM, tmp_path) == told
+    if kept.commit == PREVIOUS_COMMIT:  # no other release can open the directories now
+        assert read_without_downtime(released(kept.commit), THREADED_PROGRAM, tmp_path) == told
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kept", list(COMMITS)[7:], indirect=True, ids=list(COMMITS.values())[7:])
-def test_pickled_state_survives_upgrade_and_downgrade(kept: ReleaseArchive, tmp_path: Path) -> None:
+def test_pickled_state_survives_upgrade_and_rollback(kept: ReleaseArchive, tmp_path: Path) -> None:
     kept.copy(tmp_path, "pickled")
     snapshots = b"".join(path.read_bytes() for path in tmp_path.glob("pickled/*.snapshot"))
     assert [name for name in PICKLE_LOADERS if name.encode() not in snapshots] == []
@@ -133,7 +142,9 @@ def test_pickled_state_survives_upgrade_and_downgrade(kept: ReleaseArchive, tmp_
         depot.store("desk", 2)
         described = depot.describe()
 
-    assert read_without_downtime(released(kept.commit), PICKLED_PROGRAM, tmp_path) == {"pickled": described}
+    assert "desk" in described[0]
+    if kept.commit == PREVIOUS_COMMIT:
+        assert read_without_downtime(released(kept.commit), PICKLED_PROGRAM, tmp_path) == {"pickled": described}
 
 
 def lines(export: Path) -> list[str]:
@@ -210,12 +221,17 @@ def test_field_comparison_detects_removed_fields_and_changed_values() -> None:
 
 
 @pytest.mark.long
-async def test_earlier_release_reopens_directory_after_this_release(kept: ReleaseArchive, tmp_path: Path) -> None:
-    old = released(kept.commit)
-    async with alone(kept.copy(tmp_path, "alone")) as cc:
+@pytest.mark.parametrize("kept", [PREVIOUS_COMMIT], indirect=True, ids=[COMMITS[PREVIOUS_COMMIT]])
+@pytest.mark.parametrize(
+    "options", [{}, {"level_max": SERVING_LEVEL_MIN, "level_after": 0}], ids=["within ten minutes", "with level_max"]
+)
+async def test_previous_release_reopens_directory_after_this_release(
+    options: dict[str, int], kept: ReleaseArchive, tmp_path: Path
+) -> None:
+    async with alone(kept.copy(tmp_path, "alone"), **options) as cc:
         await (await cc.get("set", DistributedSet[str])).clear()
         await cc.backup(tmp_path / "new")
 
-    told = read_without_downtime(old, PROGRAM, tmp_path)
+    told = read_without_downtime(released(kept.commit), PROGRAM, tmp_path)
 
     assert told == {**kept.expected["alone"], "set": []}

@@ -1,1 +1,1 @@
-"""Tests of plug-ins, cached functions and periodic jobs beside earlier releases."""
+"""Tests of plug-ins, cached functions and periodic jobs beside the previous release."""

@@ -1,4 +1,4 @@
-"""Django's cache while processes of release 0.9 and of this one use the same server."""
+"""Django's cache while processes of the previous release and of this one use the same server."""
 
 import subprocess
 import sys
@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import HERE, released
 
 from copycat.blocking import DistributedCache
@@ -18,7 +19,6 @@ from tests.django.support import Server, configure_django
 configure_django()
 pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::django.core.cache.backends.base.CacheKeyWarning")]
 
-OLD = "8ba5934e"
 OPTIONS = {"OPTIONS": {"SOCKET_TIMEOUT": 60}}
 WORKER = f"""
 import sys, warnings
@@ -34,7 +34,7 @@ LARGE = "b'x' * (1 << 20)"
 
 @pytest.fixture
 def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server]:
-    with Server(tmp_path, (HERE if request.param == "new" else released(OLD)).environment()) as server:
+    with Server(tmp_path, (HERE if request.param == "new" else released(PREVIOUS_COMMIT)).environment()) as server:
         yield server
 
 
@@ -47,10 +47,10 @@ def cache(server: Server) -> Iterator[Cache]:
 
 @pytest.fixture
 def old(server: Server) -> Iterator[Callable[[str], str]]:
-    """Evaluate an expression in a process of release 0.9, and return the `repr` of its result."""
+    """Evaluate an expression in a process of the previous release, and return the `repr` of its result."""
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(
-        [sys.executable, "-c", WORKER, server.url], env=released(OLD).environment(), **pipes
+        [sys.executable, "-c", WORKER, server.url], env=released(PREVIOUS_COMMIT).environment(), **pipes
     ) as worker:
 
         def evaluate(expression: str) -> str:
@@ -61,7 +61,7 @@ def old(server: Server) -> Iterator[Callable[[str], str]]:
 
 
 def check_locks_and_keys(cache: Cache, old: Callable[[str], str]) -> None:
-    for key in ("invoices", "é" * 2046):  # the longest key that 0.9 takes
+    for key in ("invoices", "é" * 2046):
         for timeout in (None, 1000):
             with cache.lock(key, timeout=timeout):
                 assert old(f"(lock := cache.lock({key!a}, timeout={timeout})).acquire(blocking=False)") == "False"
@@ -78,9 +78,7 @@ def check_locks_and_keys(cache: Cache, old: Callable[[str], str]) -> None:
 
 
 @pytest.mark.parametrize("server", ["old", "new"], indirect=True)
-def test_both_releases_exclude_each_other_and_share_their_entries(
-    cache: Cache, old: Callable[[str], str], request: pytest.FixtureRequest
-) -> None:
+def test_both_releases_exclude_each_other_and_share_their_entries(cache: Cache, old: Callable[[str], str]) -> None:
     check_locks_and_keys(cache, old)
 
     old(f"cache.set('theirs', {LARGE})")
@@ -89,9 +87,8 @@ def test_both_releases_exclude_each_other_and_share_their_entries(
 
     cache.set("theirs", "small")
     old("cache.set('ours', 'small')")
-    is_upgraded = request.node.callspec.params["server"] == "new"
     entries = cache._location.handle("django/cache", DistributedCache)
-    assert entries.size() == (2 if is_upgraded else 20)
+    assert entries.size() == 2
 
     cache.clear()
     for delete in (cache.delete, cache.delete_pattern, lambda key: cache.set(key, 1, 0)):

@@ -1,9 +1,9 @@
-"""Tests that workers of release 0.10 and of this release share cached results, and invalidate each other."""
+"""Tests that workers of the previous and of this release share cached results, and invalidate each other."""
 
 import sys
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE
 
 from tests.support.forked import run
 
@@ -63,7 +63,7 @@ with blocking.open("data") as cc:
 CALLS = 13
 
 
-def test_releases_in_different_directories_share_results_and_invalidations(tmp_path):
+def test_releases_in_different_directories_share_results_and_invalidations(old, tmp_path):
     pytest.importorskip("pydantic")
 
     def work(release, worker, *steps):
@@ -75,10 +75,8 @@ def test_releases_in_different_directories_share_results_and_invalidations(tmp_p
         assert done.returncode == 0, done.stderr
         return done.stdout.split()
 
-    old = released("9cfc85f5")
     assert work(old, "a", "call") == ["a" * CALLS]
     assert work(HERE, "b", "call", "invalidate", "call") == ["a" * CALLS, "b" * CALLS]
     work(old, "c", "invalidate")
     assert work(HERE, "d", "call") == ["d" * CALLS]
-    # Release 0.10 reads a plain entry, and computes a result with a label or with details again.
-    assert work(old, "e", "call") == ["e" * (CALLS - 1) + "d"]
+    assert work(old, "e", "call") == ["d" * CALLS]

@@ -1,10 +1,10 @@
-"""Values that the plug-ins store in parts are read by release 0.9 and by this one, whichever wrote them."""
+"""Values that the plug-ins store in parts are read by the previous and by this release, whichever wrote them."""
 
 import subprocess
 import sys
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE
 
 pytest.importorskip("celery")
 pytest.importorskip("django")
@@ -55,9 +55,8 @@ for step in steps:
 
 
 @pytest.mark.long
-def test_cache_entries_messages_and_results_in_parts_pass_between_the_releases(tmp_path):
+def test_cache_entries_messages_and_results_in_parts_pass_between_the_releases(old, tmp_path):
     """Each value is larger than a command may be, so it can only be stored in parts."""
-    old = released("8ba5934e")
     for release, steps in [(old, ["write old"]), (HERE, ["read old", "write new"]), (old, ["read new"])]:
         command = [sys.executable, "-c", PROGRAM, str(tmp_path / "data"), *steps]
         done = subprocess.run(command, env=release.environment(), capture_output=True, text=True, check=False)

@@ -1,11 +1,11 @@
-"""Worker processes of 0.10 and of this release take turns at one periodic job."""
+"""Worker processes of the previous and of this release take turns at one periodic job."""
 
 import json
 import subprocess
 import sys
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE
 
 from copycat.cli.main import main
 
@@ -35,14 +35,15 @@ asyncio.run(main(*sys.argv[1:]))
 
 @pytest.mark.long
 @pytest.mark.process
-def test_releases_continue_from_each_others_records(tmp_path, capsys):
+def test_releases_continue_from_each_others_records(old, tmp_path, capsys):
     def work(release, *outcomes):
         command = [sys.executable, "-c", WORKER, directory, *outcomes]
         runs.extend(map(int, subprocess.check_output(command, env=release.environment(), timeout=100).split()))
         assert main(["jobs", directory, "--json"]) == 0
         return json.loads(capsys.readouterr().out)
 
-    directory, runs, old = str(tmp_path / "data"), [], released("9cfc85f5")
+    directory = str(tmp_path / "data")
+    runs = []
 
     job = work(old, "return", "raise")
     assert (job["state"], job["last_error"]) == ("failing", "ValueError: no paper")

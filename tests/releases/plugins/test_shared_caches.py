@@ -1,4 +1,4 @@
-"""Processes of release 0.17 and of this release share cached results and large values, while processes are killed."""
+"""Processes of the previous and of this release share cached results and large values, while some are killed."""
 
 import os
 import signal
@@ -7,7 +7,7 @@ import sys
 from contextlib import ExitStack, suppress
 
 import pytest
-from tools.release.released import HERE, released
+from tools.release.released import HERE
 
 from copycat.io.storage.storage import LOCK_FILE
 from tests.support.forked import Popen
@@ -23,15 +23,14 @@ from copycat import blocking, function_cache
 from copycat.function_cache.computation import Computation
 
 function_cache._FAIL_FAST = function_cache.FailFast.create(120, 120)
-number, workers_max, level_max = map(int, sys.argv[1:])
-options = {"level_max": level_max, "level_after": 0} if level_max else {}
+number, workers_max = map(int, sys.argv[1:])
 RING = 4
 rng = random.Random(number)
 atomic_stores = []
-if accept_unlock := getattr(Computation, "accept_unlock", None):
-    Computation.accept_unlock = lambda self, response: atomic_stores.append(response) or accept_unlock(self, response)
+accept_unlock = Computation.accept_unlock
+Computation.accept_unlock = lambda self, response: atomic_stores.append(response) or accept_unlock(self, response)
 
-with blocking.open("data", shared=True, timeout=120, **options) as cc:
+with blocking.open("data", shared=True, timeout=120) as cc:
     numbers = cc.create("numbers", blocking.DistributedMap[str, int])
     pages = cc.create("pages", blocking.DistributedCache[str, bytes])
     written = 0
@@ -73,17 +72,15 @@ with blocking.open("data", shared=True, timeout=120, **options) as cc:
 class Workers:
     """The worker processes of one directory. A worker reports twice in each round of calls."""
 
-    def __init__(self, directory, level_max, stack):
+    def __init__(self, directory, stack):
         self.running = {}
         self.atomic_store_count = 0
         self._directory = directory
-        self._level_max = level_max
         self._stack = stack
         self._started_count = 0
 
     def start(self, release):
-        level_max = self._level_max if release is HERE else 0
-        command = [sys.executable, "-c", PROGRAM, *map(str, (self._started_count, WORKERS_MAX, level_max))]
+        command = [sys.executable, "-c", PROGRAM, *map(str, (self._started_count, WORKERS_MAX))]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         worker = self._stack.enter_context(Popen(command, cwd=self._directory, env=release.environment(), **pipes))
         self._stack.callback(worker.kill)
@@ -125,20 +122,14 @@ class Workers:
 
 
 @pytest.mark.nightly_after(1)
-@pytest.mark.parametrize("level_max", [33, 0])
-def test_no_result_is_stale_and_no_read_is_torn_while_both_releases_are_killed(level_max, tmp_path):
-    old = released("a0a01ab5")
+@pytest.mark.parametrize("creator", ["old", "new"])
+def test_no_result_is_stale_and_no_read_is_torn_while_both_releases_are_killed(creator, old, tmp_path):
     with ExitStack() as stack:
-        workers = Workers(tmp_path, level_max, stack)
-        for release in HERE, old, HERE:
+        workers = Workers(tmp_path, stack)
+        for release in (old, HERE, HERE) if creator == "old" else (HERE, old, HERE):
             workers.start(release)
         workers.run_round(workers.find_server)
         workers.run_round(lambda: next(each.pid for each, release in workers.running.items() if release is old))
         workers.run_round(workers.find_server)
         workers.close()
-        assert bool(workers.atomic_store_count) == (level_max == 0)
-        if level_max:  # the way back is open
-            stack.close()
-            alone = Workers(tmp_path, level_max, stack)
-            alone.start(old)
-            alone.close()
+        assert workers.atomic_store_count > 0
