@@ -190,6 +190,8 @@ def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     assert "end that process first" in text
     assert "export COPYCAT_MEMBERS=a=127.0.0.1:" in text
     browser.press(ESCAPE)
+    # The members report no_spare only after some seconds. Until then, the headline links to another runbook.
+    browser.wait_for("document.querySelector('#state strong').innerText.includes('one more loss stops them')")
     browser.run("document.querySelector('#state a').click()")
     text = browser.wait_for("document.querySelector('dialog[open]')?.innerText")
     assert text.startswith("No spare")
