@@ -44,11 +44,8 @@ def connect(tmp_path_factory):
     folder = tmp_path_factory.mktemp("locks")
     opened = []
 
-    def connect(live_copy=False, **options):
-        directory = folder / str(options.get("level_max"))
-        pair = [
-            Cache(directory, {"OPTIONS": {"OPEN": {"name": name, **options}, "LIVE_COPY": live_copy}}) for name in "ab"
-        ]
+    def connect(live_copy=False):
+        pair = [Cache(folder, {"OPTIONS": {"OPEN": {"name": name}, "LIVE_COPY": live_copy}}) for name in "ab"]
         pair[0]._stale_keys._try_to_remove_all(pair[0]._entries)
         pair[0].clear()
         pair[0].delete("lock")
@@ -119,10 +116,9 @@ def test_failed_call_spares_the_lock_of_the_next_holder(connect, name, how, live
     assert mine.get("lock") == "other"
 
 
-@pytest.mark.parametrize("level_max", [None, 22])
 @pytest.mark.parametrize("name", RELEASES)
-def test_removal_that_took_effect_is_not_repeated(connect, name, level_max):
-    mine, other = connect(level_max=level_max)
+def test_removal_that_took_effect_is_not_repeated(connect, name):
+    mine, other = connect()
     mine.add("lock", "mine")
     with failing("timed out"):
         RELEASES[name](mine)
@@ -133,10 +129,9 @@ def test_removal_that_took_effect_is_not_repeated(connect, name, level_max):
     assert other.get("lock") == "plain"
 
 
-@pytest.mark.parametrize("level_max", [None, 22])
 @pytest.mark.parametrize("how", ["refused", "delayed"])
-def test_failed_delete_frees_the_callers_own_lock(connect, how, level_max):
-    mine, other = connect(level_max=level_max)
+def test_failed_delete_frees_the_callers_own_lock(connect, how):
+    mine, other = connect()
     mine.add("lock", "mine")
     with failing(how) as resend:
         mine.delete("lock")

@@ -157,7 +157,7 @@ def test_large_value_is_stored_in_hidden_parts_that_are_deleted_with_it(
     assert cache.get("large") == asyncio.run(cache.aget("large")) == LARGE
     assert cache.get_many(["large"]) == asyncio.run(cache.aget_many(["large"])) == {"large": LARGE}
     assert cache.keys("*") == ["large"]
-    assert pickle.loads(entries.get(":1:large")) is None  # as a worker of an earlier release reads it
+    assert pickle.loads(entries.get(":1:large")) is None  # the reference starts with a pickled None
     ENDS[end](cache)
     assert entries.size() == 0
 

@@ -1,8 +1,7 @@
 """The lock that `cache.lock` returns. It is stored as a map entry whose value is the holder's token.
 
-It is not a `DistributedLock`, for two reasons. Processes of release 0.9 use the same entries, and mutual exclusion must
-hold during an upgrade. Also, in redis-py's interface a lock with a timeout outlives its process, and another process
-may release it.
+It is not a `DistributedLock`, because in redis-py's interface a lock with a timeout outlives its process, and another
+process may release it. Processes of release 0.18 use the same entries, so their form must not change.
 """
 
 import asyncio
@@ -357,7 +356,7 @@ def _release_in_background(locks: LockMap, name: str, token: str, is_token_uniqu
 
 
 def _stored_token(token: str | bytes) -> str:
-    return stored_key(token, 1 << 20)  # release 0.9 stored text of any length as it is
+    return stored_key(token, 1 << 20)  # stored locks hold a long token as it is, not its digest
 
 
 def _validate_seconds(name: str, seconds: T) -> T:
