@@ -14,7 +14,7 @@ DATA = Path(__file__).resolve().parent / "data"  # in production, a fixed path t
 
 app = Celery("shop", broker=f"copycat://{DATA}", backend=f"copycat://{DATA}")
 app.conf.broker_transport_options = {"queue_order_strategy": "round_robin"}  # no queue starves
-app.conf.result_backend_transport_options = {"count_chords": True}  # upgrade all workers to 0.18 first
+app.conf.result_backend_transport_options = {"count_chords": True}
 app.conf.beat_schedule = {"report": {"task": "with_celery.report", "schedule": 1.0}}
 
 

@@ -1,6 +1,6 @@
 """A Celery application whose messages a test takes and runs one at a time, in Celery's own tracer.
 
-As a program, it sends a chord or runs a queue's messages for each line of its input. It also runs on release 0.17.
+As a program, it sends a chord or runs a queue's messages for each line of its input. It also runs on release 0.18.
 """
 
 import json

@@ -11,7 +11,7 @@ import pytest
 
 from copycat import coordination
 from copycat.blocking import DistributedMap, DistributedQueue
-from copycat.errors import ConfigurationError, DecodeError, NoLeaderError, TooLargeError
+from copycat.errors import ConfigurationError, NoLeaderError, TooLargeError
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
 
@@ -833,14 +833,6 @@ def test_task_fails_with_decode_error_when_its_large_arguments_are_missing(
         with pytest.raises(kombu.exceptions.DecodeError, match="large arguments are no longer stored"):
             result.get(timeout=SOON)
         assert worker.is_idle()
-
-
-def test_older_release_fails_to_decode_large_message_instead_of_acking_it(connect: Connect, place: Location) -> None:
-    """A worker acks a message that it decodes but does not understand. An undecodable message is requeued."""
-    send(connect(), kombu.Queue("early"), LARGE)
-
-    with pytest.raises(DecodeError), place.handle("celery/queue/early", DistributedQueue[dict[str, Any]]).take() as job:
-        _ = job.item
 
 
 def test_large_broadcast_raises_too_large_error(connect: Connect) -> None:

@@ -14,6 +14,7 @@ from multiprocessing import get_context
 from uuid import uuid4
 
 import pytest
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.released import released
 
 from copycat import blocking
@@ -433,17 +434,17 @@ def test_replacement_that_ends_in_a_group_of_one_has_the_same_result_as_outside_
         assert shop.read_notes() == [["body", [alone.result]]]
 
 
-# -- workers of 0.17 ---------------------------------------------------------------------------------------------------
+# -- workers of the previous release -----------------------------------------------------------------------------------
 
 
 @pytest.mark.process
-def test_body_runs_once_in_each_mixture_with_release_0_17(shop, url, tmp_path):
+def test_body_runs_once_in_each_mixture_with_the_previous_release(shop, url, tmp_path):
     command = [sys.executable, chord_shop.__file__, url, tmp_path / "notes"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    environment = released("a0a01ab5").environment()
+    environment = released(PREVIOUS_COMMIT).environment()
     environment["PYTHONPATH"] += os.pathsep + os.path.dirname(celery.__path__[0])
     with subprocess.Popen(command, env=environment, **pipes) as old:
-        assert old.stdout.readline() == "0.17.0\n"
+        assert old.stdout.readline() == f"{COMMITS[PREVIOUS_COMMIT]}\n"
 
         def call(release, method, *arguments):
             if release == "new":
@@ -460,10 +461,6 @@ def test_body_runs_once_in_each_mixture_with_release_0_17(shop, url, tmp_path):
             call(second, "run_queue", "b")
             for _ in range(3):
                 call(poller, "run_queue", "bodies")
-            needs_upgrade = (sender, poller) == ("new", "old") and "old" in (first, second)
-            assert len(shop.read_notes()) == number + (not needs_upgrade), mixture
-            if needs_upgrade:
-                shop.run_all(queue="bodies")
 
             assert shop.read_notes() == [["body", [0, 1]]] * (number + 1), mixture
             assert not shop.take("bodies"), mixture

@@ -5,6 +5,7 @@ import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.released import released
 
 from copycat.blocking import DistributedMap
@@ -304,13 +305,13 @@ def test_beats_of_previous_and_current_release_never_both_send_an_entry(tmp_path
     site = Site(f"copycat://{place}")
     command = [sys.executable, "-c", OLD_BEAT, site.url]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command, env=released("8ba5934e").environment(), **pipes) as old:
+    with subprocess.Popen(command, env=released(PREVIOUS_COMMIT).environment(), **pipes) as old:
 
         def tell_old(line):
             print(line, file=old.stdin, flush=True)
             return old.stdout.readline().split()
 
-        assert tell_old(site.now) == ["0.9.0"]
+        assert tell_old(site.now) == [COMMITS[PREVIOUS_COMMIT]]
         new = site.beat("report")
         assert tell_old(site.now) == []
         site.advance(1)

@@ -1,14 +1,14 @@
 """Counted chords, in which the last task of the header sends the body. The sender's `count_chords` enables them.
 
 The results of the header decide whether a chord is complete. The count only says when to read them, so a task that is
-counted twice causes one more read. A task that is not counted, as after a kill or on a worker of 0.17, causes a delay:
-each chord also has one slow poll, which reads the same results.
+counted twice causes one more read. A task that is not counted, as after a kill, causes a delay: each chord also has one
+slow poll, which reads the same results.
 
 A chord has three parts:
 
 - The *mark*, in the options of the body, has the chord's id and size. Celery copies it into the header's messages.
 - The *record* is the state of a task with the chord's id. It is STARTED, with the ids of the header, and then SUCCESS.
-- The *poll* is Celery's `chord_unlock`, with that task as its header and an empty group as its body. A worker of 0.17
+- The *poll* is Celery's `chord_unlock`, with that task as its header and an empty group as its body. Celery's own code
   therefore repeats the poll until the chord is over, and can neither lose nor send the real body.
 
 A process finishes a chord while it holds a claim, and stores SUCCESS last. If it is killed, the poll or the redelivered

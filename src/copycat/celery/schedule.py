@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-# Earlier releases use the same lock and the same map of times, so that an old and a new beat never both send.
+# Beats of release 0.18 use the same paths, so that an old and a new beat never both send.
 LOCK_PATH: Final = "celery/beat"
 LAST_SENT_PATH: Final = "celery/sent"
 ENTRY_OWNERS_PATH: Final = "celery/owners"
@@ -170,7 +170,7 @@ class Scheduler(beat.Scheduler):
         """Store the time zones of crontab entries, and time each entry from now on if its zone has changed.
 
         Otherwise the same hour of the new zone would count as missed, and the entry would be sent again at once. An
-        entry without a stored zone is new, or comes from an earlier release, and counts as unchanged.
+        entry without a stored zone counts as unchanged.
         """
         stored_zones: dict[str, str] = {}
         with _tolerating_refused_zones():
@@ -194,8 +194,6 @@ class Scheduler(beat.Scheduler):
 
     def _remove_entry_ownership(self, key: str, others: list[str]) -> None:
         """Remove this application from an entry's owners. If no other owners remain, let the entry's records expire."""
-        # Keep the last-sent time for a while. Without it, a standby beat of release 0.9 would send the entry again when
-        # it takes over.
         if not others and (when := self._last_sent_times.get(key)) is not None:
             self._last_sent_times.put(key, when, ttl=REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
         if not others:
@@ -252,7 +250,7 @@ class Scheduler(beat.Scheduler):
 
 @contextmanager
 def _tolerating_refused_zones() -> Iterator[None]:
-    """Keep beat working under rights or a quota that were chosen for a release without the map of zones."""
+    """Keep beat working if its rights or a full quota refuse the map of zones, which sending does not need."""
     try:
         yield
     except (PermissionDeniedError, OverloadedError) as error:
