@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import partial
 
 import pytest
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import HERE, released
 
 from tests.channels.server import running_server
@@ -50,8 +51,8 @@ class Worker:
 
 
 @contextmanager
-def running_worker(release, location, session_timeout=60):
-    command = [sys.executable, "-c", WORKER, str(location), str(session_timeout)]
+def running_worker(release, location, session_timeout=60, setup=""):
+    command = [sys.executable, "-c", setup + WORKER, str(location), str(session_timeout)]
     pipe = subprocess.PIPE
     with subprocess.Popen(command, env=release.environment(), stdin=pipe, stdout=pipe, text=True) as process:
         try:
@@ -60,11 +61,18 @@ def running_worker(release, location, session_timeout=60):
             process.kill()
 
 
+WITHOUT_RIGHT_TO_CONFIRM = """
+from copycat.channels.router import Router
+Router._open_membership_change_map = lambda router: None
+"""
+
+
 @pytest.mark.long
-async def test_workers_of_release_0_9_and_current_release_exchange_messages(place):
-    new = Layer(str(place), socket_timeout=60)
+@pytest.mark.parametrize("setup", ["", WITHOUT_RIGHT_TO_CONFIRM], ids=["confirming", "unconfirming"])
+async def test_workers_of_previous_and_current_release_exchange_messages(tmp_path, setup):
+    new = Layer(tmp_path, socket_timeout=60)
     new_socket = await new.new_channel()
-    with running_worker(released("8ba5934e"), place) as old:
+    with new._location.copycat, running_worker(released(PREVIOUS_COMMIT), tmp_path, setup=setup) as old:
         old_socket = old.call("new_channel")
         old.call("group_add", "chat", old_socket)
         old.call("group_add", "chat", "jobs")
@@ -77,7 +85,7 @@ async def test_workers_of_release_0_9_and_current_release_exchange_messages(plac
         assert [await new.receive(new_socket) for _ in both] == both
         assert [await new.receive("jobs"), old.call("receive", "jobs")] == both
 
-        # Each changes the groups of the other's socket. Release 0.9 neither waits for that nor confirms it.
+        # Each changes the groups of the other's socket. An unconfirming worker does not wait for that.
         old.call("group_discard", "chat", new_socket)
         await new.group_discard("chat", old_socket)
         old.call("group_add", "news", new_socket)
