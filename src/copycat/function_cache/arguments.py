@@ -1,6 +1,6 @@
 """Encodes the arguments of a cached function, so that two arguments have one encoding only if they are the same.
 
-An encoding has two parts. The first goes into the key, and must never change, because all releases invalidate by it.
+An encoding has two parts. The first goes into the key, and must never change, because stored results are found by it.
 The second, the variant, has whatever the first part misses, such as the classes inside a registered type. It is empty
 for most arguments.
 """
