@@ -15,7 +15,6 @@ from tools.release.released import released
 from copycat import blocking
 from copycat.collections import DistributedCache, DistributedMap
 from copycat.plugins import Location, Parts
-from copycat.raft.server.server import RaftServer
 from tests.support.downtime import pretend_downtime
 
 pytest.importorskip("celery")
@@ -65,13 +64,12 @@ app.backend.set("result", b"x" * (1 << 20), 0)
 @pytest.mark.long
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("release", [None, "9cfc85f5"])
-def test_data_without_an_expiry_survives_sixty_years_of_downtime(place, url, monkeypatch, release):
+def test_data_without_an_expiry_survives_sixty_years_of_downtime(place, url, release):
     if release is None:
         exec(WITHOUT_EXPIRY, {"url": url})
     else:
         program = f"url = {url!r}\n{WITHOUT_EXPIRY}"
         subprocess.run([sys.executable, "-c", program], env=released(release).environment(), check=True)
-        monkeypatch.setattr(RaftServer, "quiet_ms", 0)  # raises the feature level at once
 
     for _ in range(3):
         stop(place, 20 * YEAR)

@@ -1,17 +1,13 @@
 """Tests of `durable=False` in the settings of Django's cache and of `limits`."""
 
-import time
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from copycat import plugins
-from copycat.blocking import DistributedCache
-from copycat.errors import ConfigurationError, NotYetSupportedError
-from copycat.handle import Copycat
+from copycat.errors import ConfigurationError
 from copycat.plugins import Location
-from copycat.resource.operations import LIST, SUPPORTS_NON_DURABLE, is_durable
+from copycat.resource.operations import LIST, is_durable
 
 pytest.importorskip("django")
 pytest.importorskip("limits")
@@ -102,23 +98,3 @@ def test_limits_option_applies_to_every_strategy(place: Location, url: str) -> N
         storage.incr("a", 60)
         storage.acquire_entry("a", 5, 60)
         assert non_durable_paths(place) == expected
-
-
-def test_plug_in_stays_durable_until_the_cluster_supports_the_option(
-    place: Location, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    query = Copycat._query
-
-    def query_old_cluster(cc: Copycat, operation_id: int, *arguments: Any) -> Any:
-        if operation_id == SUPPORTS_NON_DURABLE:
-            raise NotYetSupportedError("not yet", kind="UnknownOperation")
-        return query(cc, operation_id, *arguments)
-
-    monkeypatch.setattr(plugins, "_FEATURE_RETRY_SECONDS", 0.01)
-    monkeypatch.setattr(Copycat, "_query", query_old_cluster)
-    assert place.handle("pages", DistributedCache, durable=False).put("a", 1)
-    assert non_durable_paths(place) == []
-
-    monkeypatch.setattr(Copycat, "_query", query)
-    while not non_durable_paths(place):
-        time.sleep(0.01)

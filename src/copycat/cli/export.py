@@ -52,7 +52,7 @@ example: copycat export 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003 > state.jso
 
 The export contains every write that was acknowledged before the command started. The cluster keeps working meanwhile.
 Entries that are tied to a session are omitted; the first line of the export and stderr report how many. `copycat
-import` loads the export into another cluster of any release.
+import` loads the export into another cluster.
 
 JSON: path, index, resources, entries and left_out. The summary goes to stderr, or to stdout with --output.
 

@@ -24,7 +24,7 @@ from copycat.cli.files import rereadable_input_path
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
-from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, describe_made_durable, import_state
+from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, import_state
 from copycat.raft.protocol.rights import escape_unprintable
 
 SETTINGS = (
@@ -106,8 +106,6 @@ def import_(options: Namespace) -> int:
         raise
     finally:
         progress.clear()
-    if done.made_durable:
-        print(f"warning: {describe_made_durable(done.made_durable)}", file=sys.stderr)
     skipped = f"; skipped: {', '.join(done.skipped)}" if done.skipped else ""
     text = f"{options.file}: written; resources {done.resources:,}, entries {done.entries:,}{skipped}"
     print_result(
