@@ -47,7 +47,7 @@ class Grants:
     mode: Mode
     users: dict[str, dict[str, Right]]
     revoked: dict[str, str]
-    etcd_stays_closed: bool = field(default=False, repr=False)  # the repr matches that of older releases
+    etcd_stays_closed: bool = field(default=False, repr=False)
     revoked_certificates: list[tuple[str, str]] = field(default_factory=list, repr=False, compare=False)
 
 
@@ -175,9 +175,7 @@ class Access:
             serial: The certificate's serial number, in hexadecimal or as `openssl x509` prints it.
 
         Raises:
-            ConfigurationError: If the certificate is known to belong to somebody else. Also if the same number was
-                revoked for another user, and the cluster has not yet been upgraded to release 0.10 and its feature
-                level.
+            ConfigurationError: If the certificate is known to belong to somebody else.
         """
         digits = parse_serial(serial) if type(serial) is str else serial  # the cluster refuses any other type
         if await self._administer(AdminCommand.REVOKE_CERTIFICATE, user, digits) is None:
@@ -188,7 +186,8 @@ class Access:
     async def _revoke_for_member_names(self, user: str, serial: str) -> None:
         """Repeat a revocation for each name that the certificate of a member with the id `user` may have.
 
-        Below level 34, a revocation holds only for the exact name, and a name without a prefix is that of a user.
+        A leader of release 0.18 can run below level 34. A revocation then holds only for the exact name, and a name
+        without a prefix is that of a user, so the call would succeed and leave the certificate valid.
         """
         name = qualified_user_name(user)
         is_user = not name.startswith(MEMBER_PREFIX) and (
@@ -196,7 +195,7 @@ class Access:
         )
         names = {MEMBER_PREFIX + name.partition("/")[2], MEMBER_PREFIX + base_name(name)} - {name}
         if names and not is_user:
-            # The given name comes last, because releases before 0.10 keep only the latest name of a serial number.
+            # The given name comes last, because `Grants.revoked` shows only the latest name of a serial number.
             for each in (*sorted(names), user):
                 await self._administer(AdminCommand.REVOKE_CERTIFICATE, each, serial)
 
@@ -286,10 +285,9 @@ class Access:
         """Return the audit log of recent admin commands and refused calls."""
         found = await self._administer(AdminCommand.LOG)
         acts = [Record(index, _to_datetime(at), *who_and_what) for index, at, *who_and_what in found["acts"]]
-        attempts = found.get("attempts") or [""] * len(found["refusals"])  # older releases do not send these
         refusals = [
             Refusal(_to_datetime(at), name, Right(rights), path, attempt)
-            for (at, name, rights, path), attempt in zip(found["refusals"], attempts, strict=True)
+            for (at, name, rights, path), attempt in zip(found["refusals"], found["attempts"], strict=True)
         ]
         return AccessLog(acts, refusals)
 

@@ -24,8 +24,8 @@ from copycat.handle import Copycat
 from copycat.io.storage import Storage
 from copycat.io.storage.metadata import Levels
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.protocol.levels import NEWEST_LEVEL
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine
 from copycat.raft.server.server import RaftServer
 from copycat.replica import CopycatReplica
@@ -80,7 +80,7 @@ async def fill(cc: Copycat) -> None:
     await store.set_history_length(50)
     await store.grant_lease(5, 60)
     await store.put(PutRequest(b"leader", b"\xff", lease=5))
-    await gpus.claim("hold", None, lambda grant: grant, terms=(3, 4))
+    await gpus._acquire("hold", None, lambda grant: grant, terms=(3, 4))
 
 
 async def filled(directory: Path, *, snapshot: bool = True) -> int:

@@ -23,7 +23,7 @@ from copycat.etcd.store import EtcdStore
 from copycat.io.storage import Storage
 from copycat.io.storage.segment import segment_file_name
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.protocol.operations import PersistenceMode
 from copycat.replica import CopycatReplica
 from copycat.resource.resource import Resource

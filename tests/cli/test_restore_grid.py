@@ -126,6 +126,7 @@ class Program:
     options: dict[str, Any] = field(default_factory=dict)
     ids: str = "a"
     is_script: bool = False  # whether its classes are in the module `__main__`, unlike those that a command imports
+    old_level_max: int = 0  # if set, release 0.18 writes the data, with this `level_max`
     repair_error: str = ""  # why its log cannot be replayed
     members: str = ""
 
@@ -137,6 +138,8 @@ class Program:
     async def open(self, root):
         """Start the members, and yield a client and a function that calls an operation by its name."""
         options = {"serializer": self.serializer, **self.options}
+        if self.old_level_max and root == "old":
+            options["level_max"] = self.old_level_max
         if self.machine is None:
             own = [] if self.resource is DistributedMap else [self.resource]
             async with copycat.open(f"{root}/a", id="a", members=self.members, resources=own, **options) as cc:
@@ -160,12 +163,16 @@ class Program:
                     await client.backup("backup")
                 return await call("get", 0)
 
-        if self.is_script and __name__ != "__main__":
-            from tests.support import forked  # the script cannot import this package
+        if (self.is_script or self.old_level_max) and __name__ != "__main__":
+            # The script cannot import these packages.
+            from tools.release.released import HERE, released
+
+            from tests.support import forked
 
             name = next(name for name, each in PROGRAMS.items() if each is self)
             script = [sys.executable, __file__, name, self.members, root]
-            return forked.run(script, stdout=subprocess.PIPE, text=True, check=True).stdout
+            release = released("3db1fcf3") if writes and self.old_level_max else HERE
+            return forked.run(script, env=release.environment(), stdout=subprocess.PIPE, text=True, check=True).stdout
         return asyncio.run(run())
 
     def write(self):
@@ -200,7 +207,7 @@ PROGRAMS["record of a script without an id"] = Program(
     repair_error="no type is registered as '__main__.Money'.*--serializer",
 )
 PROGRAMS["three members"] = replace(PROGRAMS["TypeSerializer"], ids="abc")
-PROGRAMS["log without verdicts"] = replace(PROGRAMS["record"], options={"level_max": 10})
+PROGRAMS["log without verdicts"] = replace(PROGRAMS["record"], old_level_max=10)
 
 
 @pytest.fixture(autouse=True)

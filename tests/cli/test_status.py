@@ -3,9 +3,11 @@
 import asyncio
 import json
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.release.released import released
 
 from copycat.cli.command import EXIT_UNAVAILABLE
 from copycat.cli.main import main
@@ -19,8 +21,11 @@ from copycat.cli.status import (
 )
 from copycat.raft import inquiry
 from copycat.raft.inquiry import fetch_cluster_status, summary
+from copycat.raft.protocol.levels import outdated_release_reason
 from copycat.raft.protocol.members import Member, parse_members
 from copycat.testing.loop import VirtualLoop
+from copycat.web.overview import collect_problems
+from tests.plugins.released_server import running_release
 from tests.support.command_line import one_member
 
 
@@ -69,10 +74,12 @@ def test_summary_lists_each_reason_when_no_member_is_reachable() -> None:
 
 
 def test_member_problems_are_printed_below_the_table() -> None:
-    low = answer("b", term=2, leader="a") | {"space_problem": "member b has 0.5 MiB left", "snapshot_problem": None}
+    low = answer("b", term=2, leader="a") | {
+        "problems": [{"name": "low_space", "text": "b has 0.5 MiB left", "todo": "Free some."}]
+    }
     cluster = summary({"a": answer("a", term=2, leader="a", role="leader"), "b": low})
 
-    assert format_cluster_status(cluster).splitlines()[-2:] == ["a leads term 2", "b: member b has 0.5 MiB left"]
+    assert format_cluster_status(cluster).splitlines()[-2:] == ["a leads term 2", "b: b has 0.5 MiB left. Free some."]
 
 
 def test_problem_reported_by_several_members_is_printed_once_with_advice() -> None:
@@ -119,13 +126,13 @@ def test_status_shows_when_the_leader_refuses_writes(field: str, refuses_for: st
 
 
 def test_table_shows_reachable_and_unreachable_members() -> None:
-    leader = answer("a", term=2, leader="a", role="leader") | {"release": "0.3.0"}
-    earlier = answer("b", term=2, leader="a")  # does not say which it is
-    members = {"a": leader, "b": earlier, "c": {"unreachable": "connection refused"}}
+    leader = answer("a", term=2, leader="a", role="leader") | {"release": "1.0.0"}
+    withheld = answer("b", term=2, leader="a")  # does not say which it is
+    members = {"a": leader, "b": withheld, "c": {"unreachable": "connection refused"}}
 
     assert format_cluster_status(summary(members)).splitlines() == [
         "id   release   role       term   commit   applied   snapshot   checked   sessions",
-        "a    0.3.0     leader        2     1234      1230        900       800          8",
+        "a    1.0.0     leader        2     1234      1230        900       800          8",
         "b              follower      2     1234      1230        900       800          8",
         "c    unreachable: connection refused",
         "a leads term 2",
@@ -164,23 +171,18 @@ def test_feature_levels_are_shown_only_while_an_upgrade_is_possible() -> None:
 
 def test_status_shows_certificate_expiry_and_connections_without_tls() -> None:
     members = {name: answer(name, term=2, leader="a") for name in "abc"}
-    assert format_certificate_lines(members) == []  # as from releases that know of none
+    assert format_certificate_lines(members) == []  # without TLS
 
     for each in members.values():
         each |= {"certificate_until": "2028-12-18", "certificate_problem": None, "connections_unnamed": 0}
     members["b"] = {"unreachable": "connection refused"}
     assert format_certificate_lines(members) == ["certificates are good until 2028-12-18"]
 
-    soon = {
-        "certificate_until": "2027-01-02",
-        "certificate_problem": "the certificate of member c expires on 2027-01-02",
-    }
-    members["c"] |= {"connections_unnamed": 2, **soon}
+    members["c"] |= {"connections_unnamed": 2, "certificate_until": "2027-01-02"}
     assert format_certificate_lines(members) == [
         "certificates are good until 2027-01-02 (c), 2028-12-18 (a)",
         "connections without TLS: a 0, c 2",
     ]
-    assert format_cluster_status(summary(members)).endswith("\nc: the certificate of member c expires on 2027-01-02")
 
 
 async def test_status_queries_discovered_members_and_keys_them_by_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -300,6 +302,30 @@ def test_status_fails_when_no_member_is_reachable(capsys: pytest.CaptureFixture[
     assert cluster["why_no_leader"].startswith("no member answered")
 
 
+def test_outdated_member_is_shown_with_its_refusal_although_the_leader_reaches_it() -> None:
+    refusal = f"h2:1: {outdated_release_reason('the server', 33)}"
+    leader = answer("a", term=2, leader="a", role="leader")
+    cluster = summary({"a": leader, "b": {"unreachable": refusal, "reached_by": ["a"]}})
+
+    assert format_cluster_status(cluster).splitlines()[2:] == [f"b    outdated: {refusal}", "a leads term 2"]
+    assert explain_not_ready(cluster, 0) == f"b is outdated: {refusal}"
+    ((text, todo),) = [(each["text"], each["todo"]) for each in collect_problems(cluster)]
+    assert (text, todo) == (f"b: {refusal}", "")
+
+
+@pytest.mark.long
+@pytest.mark.process
+async def test_status_of_an_outdated_server_says_how_to_upgrade(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with running_release(released("3821c3ec"), tmp_path) as address:  # 0.15
+        assert await asyncio.to_thread(main, ["status", f"a={address}", "--timeout", "100"]) == EXIT_UNAVAILABLE
+
+    _, row, line = capsys.readouterr().out.splitlines()
+    assert row.split(maxsplit=1) == ["a", f"outdated: {address}: {outdated_release_reason('the server', 1)}"]
+    assert line == "the leader is unknown: only members of a release before 0.18 answered"
+
+
 def test_non_admin_user_sees_the_leader() -> None:
     roles = {"a": "leader", "b": "follower"}
     told = {name: {"id": name, "role": role, "term": 3, "leader": "a"} for name, role in roles.items()}
@@ -319,7 +345,7 @@ def test_non_admin_user_does_not_see_why_there_is_no_leader() -> None:
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-def test_readiness_check_covers_every_member_regardless_of_its_release() -> None:
+def test_readiness_check_covers_every_member() -> None:
     leader, new = answer("a", term=2, leader="a", role="leader"), answer("b", term=2, leader="a")
     ready = new | {"why_not_ready": None}
 
@@ -341,7 +367,10 @@ def test_readiness_check_covers_every_member_regardless_of_its_release() -> None
         "the leader a cannot reach b yet: connection refused"
     )
     spare = {"name": "no_spare", "text": "no spare: not reached b"}
-    for more, said in (({"seems_over": False}, "the leader a reports: no spare: not reached b"), ({}, None)):
+    for more, said in (
+        ({"seems_over": False}, "the leader a reports: no spare: not reached b"),
+        ({"seems_over": True}, None),
+    ):
         assert explain_not_ready(summary({"a": leader | {"problems": [spare | more]}, "b": ready}), 1230) == said
     assert explain_not_ready(summary({"b": answer("b", term=2, leader=None, why="2 of 3 are needed")}), 0) == (
         "there is no leader: 2 of 3 are needed"

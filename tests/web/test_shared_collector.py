@@ -6,6 +6,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
+from tools.release.commits import PREVIOUS_COMMIT
 from tools.release.released import released
 
 import copycat
@@ -95,13 +96,10 @@ def test_paused_serving_process_gives_empty_scrapes_and_one_warning(tmp_path, mo
     assert caplog.text.count("no metrics until the serving process answers") == 1
 
 
-def test_serving_process_of_an_older_release_is_named_once(tmp_path, caplog):
-    environment = released("d6827e1a").environment()
-    with serving_process(tmp_path, environment) as process, blocking.open(tmp_path, shared=True) as cc:
-        collector = Collector(cc)
-
-        assert scrape(collector) == scrape(collector) == {}
-    assert caplog.text.count(f"upgrade and restart pid {process.pid}") == 1
+def test_serving_process_of_the_previous_release_reports_its_metrics(tmp_path):
+    environment = released(PREVIOUS_COMMIT).environment()
+    with serving_process(tmp_path, environment), blocking.open(tmp_path, shared=True) as cc:
+        assert scrape(Collector(cc))
 
 
 @pytest.mark.posix

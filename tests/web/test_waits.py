@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from copycat import CopycatReplica
-from copycat.coordination import DistributedLock, DistributedLocks, locks
+from copycat.coordination import DistributedLock, DistributedLocks
 from copycat.coordination.election import ElectionMachine
 from copycat.coordination.lock import LockMachine
 from copycat.coordination.semaphore import SemaphoreMachine
@@ -121,21 +121,3 @@ async def test_console_names_the_awaited_key_among_more_holders_than_it_lists(mo
     assert notice["key"] == "4711"
     assert (page["holding"], len(page["holders"])) == (LISTED_REQUESTS_MAX + 1, LISTED_REQUESTS_MAX)
     assert (page["holders"][0]["key"], page["holders"][0]["token"], page["line"][0]["key"]) == ("4711", token, "4711")
-
-
-async def test_console_lists_holders_without_keys_at_a_member_of_an_earlier_release(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(locks, "LIST_REQUESTS_WITH_KEYS", 99)
-    monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
-    async with CopycatReplica("a", "a=127.0.0.1:1", transport=LocalTransport(), thread=False) as cc:
-        orders = await cc.create("orders", DistributedLocks[int])
-        token = await orders.lock(4711)
-        waiting = orders.lock(4711)
-        assert await orders.try_lock(4711) is None  # which comes after that
-        (holder,) = (await ask(Console(cc), "/resource.json", query="path=orders")).json["holders"]
-        (notice,) = (await ask(Console(cc), "/waits.json")).json["waits"]
-        waiting.cancel()
-
-    assert (holder["token"], "key" in holder) == (token, False)
-    assert (notice["path"], "key" in notice) == ("orders", False)

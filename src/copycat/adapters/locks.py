@@ -22,7 +22,6 @@ from copycat.coordination import (
 )
 from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
-from copycat.errors import NotYetSupportedError
 from copycat.resource.resource import Resource
 from copycat.util.typedefs import JsonValue
 
@@ -126,10 +125,7 @@ class LocksAdapter(_LockLikeAdapter):
     async def console_page(
         self, reader: ConsolePageReader, target: int, prefix: str, after: str
     ) -> dict[str, JsonValue]:
-        try:
-            return await holders_and_waiters_page(reader, target, LIST_REQUESTS_WITH_KEYS)
-        except NotYetSupportedError:  # members that run an earlier release do not report keys
-            return await holders_and_waiters_page(reader, target)
+        return await holders_and_waiters_page(reader, target, LIST_REQUESTS_WITH_KEYS)
 
     def inspect_state(self, parts: DecodedSnapshot) -> JsonValue:
         return lock_snapshot_to_tables(

@@ -7,7 +7,6 @@ queue, or revives or discards its dead-lettered items.
 import asyncio
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from copycat.adapters.base import ADAPTERS, format_inline_value, format_key
@@ -45,7 +44,6 @@ from copycat.coordination.queue_machine import LENGTHS
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     ConfigurationError,
-    NotYetSupportedError,
     PermissionDeniedError,
     ResourceTypeError,
     UnknownResourceError,
@@ -216,10 +214,8 @@ async def _query_lock_state(shell: ShellClient, listed: ListedResource) -> Any:
 
 async def _list_requests(handle: Resource, what: str) -> Any:
     """Return the counts and lists of a lock's holders and waiters. For a lock table, each row ends with its key."""
-    if isinstance(handle, DistributedLocks):
-        with suppress(NotYetSupportedError):  # members that run an earlier release do not report keys
-            return await handle.query(LIST_REQUESTS_WITH_KEYS, LISTED_REQUESTS_MAX, what=what)
-    return await handle.query(LIST_REQUESTS, LISTED_REQUESTS_MAX, what=what)
+    query = LIST_REQUESTS_WITH_KEYS if isinstance(handle, DistributedLocks) else LIST_REQUESTS
+    return await handle.query(query, LISTED_REQUESTS_MAX, what=what)
 
 
 # -- release -----------------------------------------------------------------------------------------------------------

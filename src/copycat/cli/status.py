@@ -31,7 +31,7 @@ from copycat.raft.inquiry import (
     why_certificate_refused,
 )
 from copycat.raft.protocol.health import merge_problem_texts
-from copycat.raft.protocol.levels import cap_levels
+from copycat.raft.protocol.levels import OUTDATED_RELEASE_TEXT, cap_levels
 from copycat.raft.protocol.rights import escape_unprintable
 from copycat.raft.protocol.status import StatusView, describe_absence
 from copycat.util.typedefs import JsonObject
@@ -76,10 +76,6 @@ COLUMNS = {
     "sessions": "sessions",
 }
 
-
-LEGACY_PROBLEM_FIELDS = ("failure", "snapshot_problem", "space_problem", "memory_problem", "check_problem")
-"""The status fields in which earlier releases report problems, because they have no `problems` list."""
-
 WRITE_REFUSAL_TEXTS = {
     "low_space": ", and takes no writes: there is too little disk space",
     "low_memory": ", and accepts only writes that remove data: it has reached its memory limit",
@@ -99,6 +95,8 @@ def format_cluster_status(cluster: JsonObject) -> str:
         line = f"{cluster['leader']} leads term {cluster['term']}{WRITE_REFUSAL_TEXTS.get(cluster['refuses_for'], '')}"
     elif refusal := why_certificate_refused(cluster["members"]):
         line = refusal
+    elif _are_only_outdated_members_up(cluster):
+        line = "the leader is unknown: only members of a release before 0.18 answered"
     else:
         # The table already shows why.
         is_silent = not any(map(is_status_of_reachable_member, cluster["members"].values()))
@@ -111,7 +109,19 @@ def format_cluster_status(cluster: JsonObject) -> str:
     return "\n".join([format_table(list(COLUMNS), rows), *map(escape_unprintable, [line, *lines])])
 
 
+def _is_outdated(answer: StatusView) -> bool:
+    """Return whether a member has answered, but its release is too old for this command."""
+    return not is_status_of_reachable_member(answer) and OUTDATED_RELEASE_TEXT in answer["unreachable"]
+
+
+def _are_only_outdated_members_up(cluster: JsonObject) -> bool:
+    answers = cluster["members"].values()
+    return any(map(_is_outdated, answers)) and not any(map(is_status_of_reachable_member, answers))
+
+
 def _explain_unreachable(answer: StatusView) -> str:
+    if _is_outdated(answer):
+        return f"outdated: {answer['unreachable']}"
     if reached_by := answer.get("reached_by"):
         who = f"{' and '.join(reached_by)} {'reach' if len(reached_by) > 1 else 'reaches'} it"
         return f"{who}, and this host does not: {answer['unreachable']}"
@@ -125,18 +135,12 @@ def format_problem_lines(members: Mapping[str, StatusView]) -> list[str]:
     # Maps (problem, suggested action) to each reporting member's text.
     reported: dict[tuple[str, str], dict[str, str]] = {}
     for name, answer in members.items():
-        # Skip no_leader, because the line about the leader already explains it.
-        if "problems" in answer:
-            problems = [each for each in answer["problems"] if each["name"] != "no_leader"]
-            found = [(each["name"], f". {each['todo']}", each["text"]) for each in problems]
-        else:
-            found = [(answer[field], "", answer[field]) for field in LEGACY_PROBLEM_FIELDS if answer.get(field)]
-        is_listed = any(each["name"] == "certificate_ends" for each in answer.get("problems", ()))
-        if (problem := answer.get("certificate_problem")) and not is_listed:  # earlier releases never list it
-            found.append((problem, "", problem))
-        for kind, todo, text in found:
-            reported.setdefault((kind, todo), {})[name] = text
-    return [f"{', '.join(texts)}: {merge_problem_texts(texts.values())}{todo}" for (_, todo), texts in reported.items()]
+        for problem in answer.get("problems", ()):
+            if problem["name"] != "no_leader":  # the line about the leader already explains it
+                reported.setdefault((problem["name"], problem["todo"]), {})[name] = problem["text"]
+    return [
+        f"{', '.join(texts)}: {merge_problem_texts(texts.values())}. {todo}" for (_, todo), texts in reported.items()
+    ]
 
 
 def format_certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
@@ -162,8 +166,7 @@ def format_certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
 def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
     """Return a line for each feature level that is below the highest level that some member supports.
 
-    The line gives the active level and the members that hold it back. Members whose release does not report feature
-    levels count as level 1.
+    The line gives the active level and the members that hold it back.
     """
     present = {name: answer for name, answer in members.items() if is_status_of_reachable_member(answer)}
     supported = {name: answer.get("levels_known", {}) for name, answer in present.items()}
@@ -190,7 +193,7 @@ def format_feature_level_lines(members: Mapping[str, StatusView]) -> list[str]:
 
 def _describe_level_wait(members: Mapping[str, StatusView]) -> str:
     leader = next((answer for answer in members.values() if answer.get("role") == "leader"), {})
-    if "level_wait_ms" not in leader:  # up to release 0.17
+    if "level_wait_ms" not in leader:  # the leader has not answered, or hides this field from the user
         return "it rises when no member has changed for level-after, ten minutes by default"
     text = f"it has waited {leader['level_wait_ms'] // 1000} of {leader['level_after_ms'] / 1000:g} s (level-after)"
     if len(members) == 1:
@@ -207,9 +210,11 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
     """Return the reason why some member is not ready to serve, or None if all members are ready.
 
     Args:
-        commit_index: An earlier commit index of the leader. A member whose release does not report readiness counts as
-            ready once it has applied this index.
+        commit_index: An earlier commit index of the leader. A member is ready only once it has applied this index.
     """
+    for name, answer in cluster["members"].items():
+        if _is_outdated(answer):
+            return f"{name} is outdated: {answer['unreachable']}"
     if cluster["leader"] is None:
         return f"there is no leader: {cluster['why_no_leader']}"
     for name, answer in cluster["members"].items():
@@ -232,7 +237,7 @@ def explain_not_ready(cluster: JsonObject, commit_index: int) -> str | None:
         return f"the leader {leader} cannot reach {name} yet: {reason}"
     for problem in leader_status.get("problems", ()):
         is_missed = problem["name"] == "no_spare" and "not reached" in problem["text"]  # as opposed to removed
-        if is_missed and not problem.get("seems_over", True):  # earlier releases lack this field
+        if is_missed and not problem["seems_over"]:
             return f"the leader {leader} reports: {problem['text']}"
     return None
 

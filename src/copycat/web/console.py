@@ -26,7 +26,6 @@ from copycat.errors import (
     AuthenticationError,
     ConfigurationError,
     CopycatError,
-    NotYetSupportedError,
     PermissionDeniedError,
     SerializationError,
     TooLargeError,
@@ -369,8 +368,6 @@ async def list_long_lock_waits(source: ConsoleBackend) -> dict[str, JsonValue]:
         if name in LOCK_TYPE_NAMES
     ]
     lines = await source.run_queries([query for _, query in held])
-    if any(isinstance(line, NotYetSupportedError) for line in lines):  # members of earlier releases report no keys
-        lines = await source.run_queries([(target, LIST_REQUESTS, 1) for _, (target, *_) in held])
     found = [
         (path, line)
         for (path, _), line in zip(held, lines, strict=True)

@@ -422,7 +422,6 @@ function renderHoldersAndWaiters(found) {
   ].flat().filter(Boolean);
 }
 
-// Members that run an earlier release list neither the taken items nor the next items.
 function renderQueue(found) {
   const list = (title, heads, some, cells) => (some.length ? [el("h4", {}, title), renderTable(["Item", ...heads], some.map(each => [renderValue(each), ...cells(each)]), "stack")] : []);
   const age = each => (each.age_ms === null ? null : formatDuration(each.age_ms));

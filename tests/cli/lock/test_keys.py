@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import copycat
-from copycat.cli import locks as locks_command
 from copycat.cli.main import main
 from copycat.coordination import DistributedLocks, DistributedQueue
 from copycat.coordination.wait_queue import LISTED_REQUESTS_MAX
@@ -52,15 +51,6 @@ async def test_locks_lists_the_awaited_key_first_and_release_finds_its_token(cc:
     assert [each["key"] for each in (*listed["holders"][:2], *listed["line"])] == [4711, "a\nb", 4711]
     assert f"'orders', key 4711, token {token}," in await run("release", "data", "orders", str(token))
     waiting.cancel()
-
-
-async def test_locks_lists_holders_without_keys_at_members_of_an_earlier_release(
-    cc: Copycat, run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(locks_command, "LIST_REQUESTS_WITH_KEYS", 99)
-    token = await (await cc.create("orders", DistributedLocks)).lock(4711)
-
-    assert f"token {token}" in await run("locks", "data")
 
 
 async def test_first_argument_is_the_directory_unless_members_is_set(cc: Copycat, run: Run) -> None:

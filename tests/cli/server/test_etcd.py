@@ -19,8 +19,8 @@ from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError
 from copycat.handle import Copycat
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.client.client import RaftClient
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.protocol.rights import Right
 from copycat.replica import IN_PROCESS_MEMBER
 from copycat.testing.processes import free_ports

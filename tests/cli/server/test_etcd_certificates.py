@@ -20,8 +20,8 @@ from copycat.cli.etcd import MemberEtcdGateway
 from copycat.etcd import calls
 from copycat.handle import Copycat
 from copycat.io.transport.local import LocalTransport
-from copycat.opening import STANDALONE_MEMBER
 from copycat.raft.client.client import RaftClient
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.protocol.rights import Right
 from copycat.replica import IN_PROCESS_MEMBER
 from copycat.testing.processes import free_ports
