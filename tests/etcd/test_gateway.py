@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import copycat
-from copycat.errors import ConfigurationError, NotYetSupportedError
+from copycat.errors import ConfigurationError, OverloadedError
 from copycat.etcd import Etcd
 from copycat.etcd.session import SET_HISTORY_LENGTH_RETRY_SECONDS
 from copycat.etcd.store import EtcdStore
@@ -52,8 +52,8 @@ def test_gateway_supports_put_range_delete_and_compaction() -> None:
 
 
 @pytest.mark.slow
-def test_history_option_takes_effect_once_all_members_support_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = iter([NotYetSupportedError("b is missing"), None])
+def test_history_option_is_retried_after_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = iter([OverloadedError("the disk is full"), None])
     keep = EtcdStore.set_history_length
 
     def keep_later(store: EtcdStore, revisions: int) -> Awaitable[None]:

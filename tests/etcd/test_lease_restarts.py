@@ -10,18 +10,20 @@ from copycat.etcd import Etcd
 from copycat.etcd.machine import LEASE_RESTART_DELAY_MS, EtcdMachine
 from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.etcd.store import EtcdStore
-from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.entries import BlockKind
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.testing import simulate
-from copycat.testing.simulator.releases import Release
+from copycat.testing.replicas import Block
 from tests.etcd import peer
 from tests.etcd.caller import Caller, text
+from tests.support.claims import handles
+from tests.support.replicas import Replicas
 
 pytestmark = pytest.mark.slow
 
 TTL = 8
 RESTARTED_TTL = TTL + LEASE_RESTART_DELAY_MS / 1000
 OUTAGE_SECONDS = 2 * TTL
-EARLIER = Release.of(EtcdStore, level_max=Level.RESTARTED_LEASES - 1)
 
 
 async def store_with_lease(cluster):
@@ -165,15 +167,19 @@ def test_restarted_lease_does_not_count_downtime():
     simulate(scenario, 1, resources=[EtcdStore])
 
 
-@pytest.mark.parametrize("earlier_members", ["c", "abc"])
-@pytest.mark.parametrize("fault", [lose_leader, lose_followers, lose_power])
-def test_lease_keeps_running_while_a_member_lacks_the_level(earlier_members, fault):
-    async def scenario(cluster):
-        store = await store_with_lease(cluster)
-        await fault(cluster)
-        assert await seconds_until_expiry(cluster, store) < 3
+@pytest.mark.parametrize(("level", "count"), [(Level.RESTARTED_LEASES - 1, 0), (Level.RESTARTED_LEASES, 1)])
+async def test_new_leaders_first_block_restarts_leases_only_from_its_level_on(level, count):
+    replicas = Replicas(EtcdStore, levels={CORE_LEVEL_NAME: level, "copycat.etcd": 2})
+    (store,) = await handles(replicas, EtcdStore, 1)
+    await store.grant_lease(1, TTL)
+    await store.put(PutRequest(b"lock", b"", 1))
+    replicas.advance(TTL - 2)
 
-    simulate(scenario, resources=[EtcdStore], releases=dict.fromkeys(earlier_members, EARLIER))
+    replicas.blocks.append(Block(replicas.index + 1, 1, replicas.time, b"", kind=BlockKind.INITIALIZE))
+    replicas.replicas[0].executor.apply(replicas.blocks[-1])
+    replicas.advance(3)
+
+    assert (await store.range(RangeRequest(b"lock"))).count == count
 
 
 def test_time_to_live_and_the_order_of_leases_include_the_restart():

@@ -171,9 +171,6 @@ class EtcdStore(Resource, machine=EtcdMachine):
 
         0 restores the default of 10,000 changes or 8 MiB. A single revision is retained only if its changes fit within
         that default.
-
-        Raises:
-            NotYetSupportedError: Until every member runs a release that supports this command.
         """
         if revisions.__class__ is not int or not 0 <= revisions <= HISTORY_REVISIONS_MAX:
             raise ConfigurationError(

@@ -3,8 +3,8 @@
 Each change is a pure method, which a worker applies with a compare-and-set. A former leader may report late, so the
 methods that end an attempt leave the record unchanged if it has moved past that run.
 
-Times are in UTC, and the names of fields never change. Workers of 0.10 erase the fields after `schedule`, so no run may
-be skipped or repeated for lack of those fields.
+Times are in UTC, and the names of fields never change. A record that release 0.10 has stored lacks the fields after
+`schedule`, so no run may be skipped or repeated for lack of those fields.
 """
 
 from dataclasses import dataclass, replace
@@ -72,7 +72,7 @@ class JobRecord:
     refused_function: str | None = None
 
     def with_history(self) -> Self:
-        """Derive the last success or error from the last finished run, which a worker of 0.10 may have stored."""
+        """Derive the last success or error from the last finished run, because a stored record may lack both."""
         if self.error is None:
             return replace(self, last_success=self.finished_at)
         return self if self.last_error else replace(self, last_error=self.error, last_error_at=self.finished_at)
@@ -80,8 +80,7 @@ class JobRecord:
     def with_extra_run(self, now: datetime) -> Self:
         """Make a run due at `now`, unless a run is already due or unfinished.
 
-        This needs no field that an earlier release would erase. The scheduled run is not lost, because it is the first
-        scheduled time after the extra run.
+        The scheduled run is not lost, because it is the first scheduled time after the extra run.
         """
         # Even if the caller's clock is slow, `next_run` must stay after every finished run.
         due = now if self.last_run is None else max(now, self.last_run + timedelta(milliseconds=1))

@@ -1,7 +1,6 @@
 """What operators see of periodic jobs, in `copycat jobs`, the console and the metrics.
 
-Servers have no type for jobs. A job is an election beside a value that holds a `JobRecord`, so the jobs of earlier
-releases are found too, on members of any release.
+Servers have no type for jobs. A job is an election beside a value that holds a `JobRecord`.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
