@@ -27,13 +27,9 @@ import copycat
 from copycat.raft.machine.snapshot import capture_in_steps, restore
 from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.wire import decode_chunks, encode_chunks
+from copycat.raft.server.checks.state_checks import StateHasher
 from copycat.resource import StateMachine, command
 from copycat.testing import Replicas, connect
-
-try:
-    from copycat.raft.server.checks.state_checks import StateHasher
-except ImportError:  # release 0.17 or earlier
-    from copycat.raft.server.state_checks import StateHasher
 
 CALLS = 10_000
 CALLS_AT_ONCE = 250
