@@ -23,13 +23,12 @@ from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
-from copycat.errors import CopycatError, ProtocolError, TransportError
+from copycat.errors import CopycatError, TransportError
 from copycat.io.transport.borrowed_socket import BorrowedSocket
 from copycat.io.transport.connection import FairQueue, FramedConnection
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.transport import Connection, TlsSource, Transport
 from copycat.raft.client.in_flight import HELLO
-from copycat.raft.protocol.members import decode_hello
 from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
     HEADER_KEEP_ALIVE_ACK,
@@ -205,9 +204,8 @@ class SharedConnection:
         if isinstance(connection, FramedConnection):
             # An oversized response then fails only the call that requested it.
             connection.set_oversized_frame_handler(oversized_frame_replacement)
-            if _supports_frame_parts(connection):
-                connection.enable_flow_control()
-                self._heartbeat = Heartbeat(connection, self._reclaim_socket)
+            connection.enable_flow_control()
+            self._heartbeat = Heartbeat(connection, self._reclaim_socket)
         self.queue = FairQueue(connection, flush_threshold_bytes=COALESCE_BYTES_MAX)
         connection.on_close.append(self._on_closed)
         connection.on_writable.append(self._on_writable)
@@ -216,15 +214,14 @@ class SharedConnection:
     def traffic(self) -> TrafficCounters:
         """The connection's traffic counters. They are all zero if the transport does not report them."""
         connection = self.connection
-        if not isinstance(connection, FramedConnection):
+        if not isinstance(connection, FramedConnection) or (window := connection.window) is None:
             return TrafficCounters()
-        received = connection.received_bytes
-        is_receiving = connection.is_receiving
-        # With a server of an older release, only the number of unsent bytes is known.
-        if (window := connection.window) is None:
-            return TrafficCounters(received, -connection.buffered_bytes, is_receiving, connection.buffered_bytes > 0)
         return TrafficCounters(
-            received, window.acknowledged_bytes, is_receiving, window.is_awaiting_pong, window.round_trip_seconds
+            connection.received_bytes,
+            window.acknowledged_bytes,
+            connection.is_receiving,
+            window.is_awaiting_pong,
+            window.round_trip_seconds,
         )
 
     @property
@@ -432,13 +429,6 @@ class SharedConnection:
                 callback(error)
 
 
-def _supports_frame_parts(connection: Connection) -> bool:
-    try:
-        return decode_hello(connection.peer_hello).parts
-    except ProtocolError:
-        return False  # the connector reports it
-
-
 # -- pools -------------------------------------------------------------------------------------------------------------
 
 
@@ -595,7 +585,7 @@ class Heartbeat:
     connection quickly. A client that waits for a lock is idle, for example. With the default session timeout, no ping
     is ever needed. One ping serves all clients of the connection.
 
-    The heartbeat runs until `stop` is called. Do not use it with older servers that do not respond to pings.
+    The heartbeat runs until `stop` is called.
 
     Args:
         reclaim_socket: Takes the socket back from threads that are using it without the event loop.

@@ -44,7 +44,7 @@ MARKER_PREFIX: Final = "unsynced-"
 UNKNOWN_BOOT: Final = "unknown"
 UNKNOWN_BOOT_MARKER: Final = MARKER_PREFIX + UNKNOWN_BOOT
 ALL_RESOURCES: Final = -1
-"""Stands in for the resource id of a marker that has none."""
+"""Stands in for the resource id of a marker that has none, such as one from below `Level.IDLE_RESOURCES_KEPT`."""
 
 IDLE_CHECK_SECONDS: Final = 4.0
 """The interval between checks for idle resources. A marker is removed one to two intervals after the last write."""
@@ -144,9 +144,7 @@ class SyncPolicy:
         if self._can_events_end_sessions:
             return False
         marked = self._last_index_by_marked_id
-        if context.level < Level.IDLE_RESOURCES_KEPT:
-            targets = {ALL_RESOURCES}
-        elif due:
+        if due:
             # Expiring entries must not keep the marker of a resource to which nobody writes.
             if any(marked.get(each, 0) <= self._last_index_at_idle_check for each in due - targets):
                 return False
