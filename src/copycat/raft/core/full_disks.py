@@ -7,8 +7,7 @@ The leader therefore sends entries until it reaches its limit on unacknowledged 
 Once the member has space again, it rejects the next append that would leave a gap in its log. The leader then resends
 the missing entries, as after any rejection.
 
-The member reports the full disk in the `hint_index` of a successful `AppendResponse`. Leaders of earlier releases
-ignore this hint, and replicate in the same way.
+The member reports the full disk in the `hint_index` of a successful `AppendResponse`.
 
 Source: protocol §1.9; reliability §4 "Full disk".
 """

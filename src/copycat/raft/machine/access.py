@@ -679,7 +679,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         # The header ends with four optional fields. Empty fields at the end are omitted.
         serials = sorted(self.serials_revoked_for_other_names)
         later = [quotas, self.etcd_stays_closed, self.earlier_revoked_users_by_serial, serials]
-        while later and not later[-1]:  # earlier releases must get exactly the fields that they write
+        while later and not later[-1]:  # the stored and hashed form has no empty fields at its end
             later.pop()
         return chain([[self.mode, self.grants, self.revoked_user_by_serial, self.admin_history, *later]], parts)
 

@@ -43,7 +43,7 @@ CLUSTER_WIDE_RIGHTS: Final = Right.ADMINISTER | Right.BACKUP | Right.METRICS
 """The rights that can be granted only for the whole cluster, not at a path."""
 
 REQUIRED_LEVEL_BY_RIGHT: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRICS: Level.METRICS_RIGHT}
-"""The rights that were added in later releases, each with the feature level from which it can be granted."""
+"""The rights that a logged command grants only from a certain feature level on, each with that level."""
 
 ETCD_PATH: Final = "etcd"
 """The resource path under which the keys of etcd clients are stored.

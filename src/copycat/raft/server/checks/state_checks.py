@@ -95,7 +95,7 @@ STOPPING_CHECK_MS = 200  # the time between checks while a leader that stops wai
 PAUSE_PER_HASHING_TIME = 3  # keeps urgent checks of a large state from following each other without a break
 
 ADVICE_SEPARATOR = ". Advice: "
-"""Precedes the leader's advice in the text of a verdict. Releases up to 0.11 send none, but show the whole text."""
+"""Precedes the leader's advice in the text of a verdict."""
 
 SECTION_NAMES: dict[int, str] = {
     Section.CLOCK: "the clock",

@@ -1,7 +1,7 @@
 """Says which absent members hold back a class or a feature level, in the status and in refusals.
 
 The result of a refused call is replicated, so it cannot say who is connected. The member that sends the result adds
-that to the message. The text precedes the message, because clients of all releases parse the message's end.
+that to the message. The text precedes the message, because clients parse the message's end.
 """
 
 from collections.abc import Callable

@@ -193,9 +193,7 @@ class AccessRulesTracker:
         seconds = wait_seconds
         self._last_request_id += 1
         request = self._last_request_id
-        # The request is an ordinary linearizable query with a reserved route id. A leader on an earlier release does
-        # not recognize that id, and responds with its applied index. That is safe, because the applied index is never
-        # below the index of the latest rule change.
+        # The request is an ordinary linearizable query with a reserved route id.
         query = HEADER_QUERY.pack(Tag.QUERY, request, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1) + _ENCODED_NO_OP_QUERY
         answer: asyncio.Future[int] = loop.create_future()
         self._pending_responses[request] = answer

@@ -4,8 +4,8 @@ A client gets its results from the leader, but its events from the state of its 
 stalled disk still forwards keep-alives, so its clients would win locks without learning of it, and block all others.
 An embedded client has no other server to move to.
 
-The leader therefore sends those events along the path of the results. Followers of all releases pass such frames on,
-and clients drop the duplicates. No session ends because of this module, so a wrong guess costs only bandwidth.
+The leader therefore sends those events along the path of the results. Followers pass such frames on, and clients drop
+the duplicates. No session ends because of this module, so a wrong guess costs only bandwidth.
 
 Events share the link with heartbeats and with the responses to keep-alives, and must not delay either. Each follower
 therefore has a budget, which depends on how much of the earlier traffic has arrived.

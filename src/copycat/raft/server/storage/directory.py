@@ -322,8 +322,6 @@ class Directory:
             raise InvariantError("the directory must be open before it is written to")
         self._metadata = store.save(msgspec.structs.replace(metadata, **changes))
         if self._metadata.cluster_id and not metadata.cluster_id:
-            # Write this file only once the cluster has formed. Until then a backup may be restored here, and earlier
-            # releases refuse to restore next to other files.
             self._storage.write_gitignore()
 
     def open_snapshots(self) -> Snapshots:
@@ -634,7 +632,7 @@ def require_restored_state(storage: Storage, metadata: Metadata, members: Sequen
 def _encode_lease(lease_ms: int) -> int | msgspec.UnsetType:
     """Return the metadata value for a lease duration: UNSET for the default duration, and otherwise `lease_ms`.
 
-    The default is not stored because earlier releases do not have this metadata field.
+    Stored metadata that lacks this field means the default.
     """
     return msgspec.UNSET if lease_ms == _DEFAULT_LEADER_LEASE_MS else lease_ms
 
