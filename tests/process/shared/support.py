@@ -75,6 +75,14 @@ class Sharer:
         # `wait` also waits for the pipes. A natively forked child keeps them if it deadlocks on the inherited GIL.
         await wait_until(lambda: self.process.returncode is not None, interval=0.01)
 
+    async def pause(self) -> None:
+        """Send SIGSTOP, and wait until all threads have stopped.
+
+        The signal takes effect only when one thread is scheduled to handle it. Until then, the other threads serve on.
+        """
+        os.kill(self.process.pid, signal.SIGSTOP)
+        await wait_until(lambda: os.waitpid(self.process.pid, os.WUNTRACED | os.WNOHANG)[0], interval=0.01)
+
     async def close(self) -> int:
         """Let it end in order; returns the exit status."""
         assert self.process.stdin is not None

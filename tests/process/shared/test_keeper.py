@@ -23,6 +23,7 @@ from copycat.shared.copycat import SharedCopycat
 from copycat.shared.keeping import KeeperSpawner
 from tests.process.shared.support import end_of, keeper_of, shared, sharer
 from tests.support.forked import ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.slow]
 
@@ -57,6 +58,8 @@ async def test_calls_block_while_keeper_is_paused_and_last_close_frees_directory
     async with kept(tmp_path) as (cc, keeper):
         numbers = await cc.create("numbers", DistributedMap[str, int])
         os.kill(keeper, signal.SIGSTOP)
+        if sys.platform == "linux":  # the server's thread runs on until the main thread has handled the signal
+            await wait_until(lambda: "\nState:\tT" in Path(f"/proc/{keeper}/status").read_text(), interval=0.01)
         writing = asyncio.ensure_future(numbers.put("x", 2))
         await asyncio.sleep(0.1)
         assert not writing.done()

@@ -84,7 +84,7 @@ async def test_error_names_natively_forked_child_that_keeps_directory_locked(tmp
 @pytest.mark.long
 async def test_paused_serving_process_is_named_in_error_and_not_replaced(tmp_path: Path) -> None:
     async with sharer(tmp_path) as holder:
-        os.kill(holder.process.pid, signal.SIGSTOP)
+        await holder.pause()
         with pytest.raises(ConnectError, match=rf"pid {holder.process.pid} .* holds the replica and does not answer"):
             await shared(tmp_path, timeout=0.5)
         os.kill(holder.process.pid, signal.SIGCONT)
