@@ -217,8 +217,8 @@ async def test_member_takes_over_from_a_worker_of_the_earlier_release_and_not_th
         other.kill()
         await host.add_voter()
         await member.close()
-        # There it finds no leader.
-        await wait_until(lambda: f"pid {old.pid} " in (host.data / "lock").read_text(), interval=0.02)
+        # The worker keeps running, but leaves a directory with other voters to a process that has an address.
+        assert old.poll() is None
         member = await host.member()
         assert await count(member) == 1
         await wait_until(lambda: member.holds)
