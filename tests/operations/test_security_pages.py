@@ -22,7 +22,7 @@ from copycat.coordination import DistributedLock, DistributedLocks
 from copycat.errors import OverloadedError, PermissionDeniedError, UnknownResourceError
 from copycat.portable import export_state, import_state
 from copycat.resource import Resource
-from copycat.retry_locks import ENTRY_LOCKS_PATH, TRANSACTION_LOCK_PATH
+from copycat.retry_locks import ENTRY_LOCKS_PATH, entry_lock_id
 from copycat.testing.processes import free_ports
 from tests.support.command_line import finish, first_line, start
 from tests.support.repository import ROOT
@@ -127,9 +127,8 @@ async def test_team_has_the_rights_with_which_conflicting_transactions_take_turn
                 if len(attempts) < 4:
                     await rival.put("apples", len(attempts))
                 else:
-                    lock = await admin.get(f"{namespace}/{TRANSACTION_LOCK_PATH}".lstrip("/"), DistributedLock)
-                    assert await lock.locked()
-                    await admin.get(f"{namespace}/{ENTRY_LOCKS_PATH}".lstrip("/"), DistributedLocks)
+                    locks = await admin.get(f"{namespace}/{ENTRY_LOCKS_PATH}".lstrip("/"), DistributedLocks[int])
+                    assert await locks.is_locked(entry_lock_id(stock._target, stock._encode_key("apples")))
                 t.use(stock).put("apples", 0)
 
             await cc.transaction(sell)
