@@ -18,7 +18,7 @@ import pytest
 
 import copycat
 from copycat.access import Right
-from copycat.errors import ConfigurationError, OverloadedError, PermissionDeniedError
+from copycat.errors import ConfigurationError, OverloadedError
 from copycat.io.serializer import Serializer
 from copycat.plugins import Location
 from tests.channels.server import running_server
@@ -375,27 +375,23 @@ async def test_group_add_and_discard_accept_channel_of_exited_process(other: Lay
 
 @pytest.mark.long
 @pytest.mark.process
-async def test_layer_needs_rights_at_the_path_channels(tmp_path: Path) -> None:
+async def test_layer_works_without_rights_at_the_map_of_changes(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     admin_file = str(certificates.user("admin"))
     with running_server(tmp_path / "a", str(certificates.member("a")), admin_file) as server:
         async with copycat.open(server.url, tls=admin_file) as admin:
-            for user, path in (
-                ("first", "channels"),
-                ("second", "channels"),
-                ("narrow", "channels/said"),
-                ("narrow", "channels/groups"),
-            ):
-                await admin.access.grant(user, path, Right.READ | Right.WRITE | Right.CREATE)
+            for path in ("channels/said", "channels/groups"):
+                for user in ("narrow", "reader"):
+                    await admin.access.grant(user, path, Right.READ | Right.WRITE | Right.CREATE)
+            await admin.access.grant("reader", "channels", Right.READ)
+            await admin.access.grant("wide", "channels", Right.READ | Right.WRITE | Right.CREATE)
             await admin.access.set_mode("on")
         with ExitStack() as stack:
-            layers = [
-                Layer(server.url, open={"tls": str(certificates.user(user))}) for user in ("first", "second", "narrow")
-            ]
-            for layer in layers:
-                stack.enter_context(layer._location.copycat)
-            with pytest.raises(PermissionDeniedError, match="channels/changes"):
-                await layers.pop().new_channel()
+            layers = []
+            for user in ("narrow", "wide", "reader"):
+                layers.append(Layer(server.url, open={"tls": str(certificates.user(user))}))
+                await layers[-1].new_channel()
+                stack.enter_context(layers[-1]._location.copycat)
 
             for caller, owner in permutations(layers, 2):
                 channel = await owner.new_channel()

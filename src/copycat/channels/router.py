@@ -33,7 +33,7 @@ from copycat.channels.inboxes import (
 )
 from copycat.collections import DistributedMap, MapChange
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.errors import LostError, QueueFullError, UnknownResourceError
+from copycat.errors import LostError, PermissionDeniedError, QueueFullError, UnknownResourceError
 from copycat.io.serializer import Serializer
 from copycat.plugins import (
     TROUBLE,
@@ -75,9 +75,9 @@ GROUP_CHANGE_TTL_SECONDS: Final = 86400.0
 FLUSH_TOPIC_KEY: Final = ("flush",)
 
 CONFIRMING_PROCESS_ID_PREFIX: Final = "v"
-"""The prefix of a router's id, which says that the router confirms other processes' `group_add` and `group_discard`.
+"""The prefix of a router's id if that router acknowledges other processes' `group_add` and `group_discard`.
 
-A router of release 0.18 has a purely hexadecimal id if its user has no right at GROUP_CHANGES_PATH.
+A router whose user lacks the rights at GROUP_CHANGES_PATH sends no acknowledgements, and has a purely hexadecimal id.
 """
 
 DELIVERIES_PER_ITERATION: Final = 500
@@ -138,8 +138,10 @@ class Router:
         # Handles cannot be created on Copycat's event loop.
         topic = self.topic
         _ = self._named_channel_memberships
-        self._membership_change_map = location.handle(GROUP_CHANGES_PATH, GroupChangeMap)
-        self.id = CONFIRMING_PROCESS_ID_PREFIX + uuid4().hex[:11]
+        self._membership_change_map = self._open_membership_change_map()
+        self.id = (
+            uuid4().hex[:12] if self._membership_change_map is None else CONFIRMING_PROCESS_ID_PREFIX + uuid4().hex[:11]
+        )
         self._serializer = topic.serializer
         self._tasks = topic.session.callbacks
         if previous is not None and not previous.loop.is_inherited and previous.generation < self.generation:
@@ -161,6 +163,28 @@ class Router:
     ) -> "tuple[threading.RLock, dict[str, ChannelInbox], WeakSet[asyncio.Task[Any]], ReceiverWaker]":
         """The objects that a successor shares with the `receive` calls that are waiting in this router."""
         return self._lock, self._inboxes, self._consumers, self._waker
+
+    def _open_membership_change_map(self) -> GroupChangeMap | None:
+        """Return the map of unconfirmed group membership changes, or None if this user lacks permission to use it.
+
+        A missing permission is not an error, because a worker that only receives messages may have only the right to
+        read.
+        """
+        absent = "", "", ""
+        try:
+            changes = self._location.handle(GROUP_CHANGES_PATH, GroupChangeMap)
+            self.loop.wait(changes.get, absent)
+            self.loop.wait(changes.remove, absent)
+        except (PermissionDeniedError, UnknownResourceError) as error:
+            _log.warning(
+                "%s: this process cannot use the map %r, so a group_add or group_discard between it and another "
+                "process is not confirmed, and can be lost with a session: %s",
+                self._location.setting,
+                GROUP_CHANGES_PATH,
+                error,
+            )
+            return None
+        return changes
 
     async def _start(self) -> None:
         topic = self.topic
@@ -364,7 +388,8 @@ class Router:
     async def flush(self) -> None:
         """Remove all group memberships, and the unread messages of all sockets in all processes."""
         await self._named_channel_memberships.clear()
-        await self._membership_change_map.clear()
+        if self._membership_change_map is not None:
+            await self._membership_change_map.clear()
         await self.topic.publish(True, key=FLUSH_TOPIC_KEY)
         await self._wait_for_backlog()
 
@@ -394,8 +419,8 @@ class Router:
             await self._join_and_listen(group, channel)
         elif owner == self.id:
             self._leave_group(group, channel)
-        elif owner.startswith(CONFIRMING_PROCESS_ID_PREFIX):
-            await self._request_membership_change(owner, action, group, channel)
+        elif owner.startswith(CONFIRMING_PROCESS_ID_PREFIX) and self._membership_change_map is not None:
+            await self._request_membership_change(self._membership_change_map, owner, action, group, channel)
         else:
             await self.topic.publish([action, group, channel], key=owner)
 
@@ -408,17 +433,18 @@ class Router:
                 self._leave_group(group, channel)
             raise
 
-    async def _request_membership_change(self, owner: str, action: str, group: str, channel: str) -> None:
+    async def _request_membership_change(
+        self, changes: GroupChangeMap, owner: str, action: str, group: str, channel: str
+    ) -> None:
         """Ask the process `owner` to add its `channel` to a group, or to remove the channel from the group.
 
-        The request is published as an event. It is also stored at GROUP_CHANGES_PATH, because an owner that has lost
-        its session misses events. The owner confirms the request by removing it from that map.
+        The request is published as an event. It is also stored in the map `changes`, because an owner that has lost its
+        session misses events. The owner confirms the request by removing it from that map.
 
         For "add", this method waits for the confirmation, because the owner receives no group messages until it has
         subscribed to them. For "discard" it does not wait, because the owner handles the event before any later
         message.
         """
-        changes = self._membership_change_map
         key = owner, group, channel
         token = uuid4().hex
         _, listeners = await asyncio.gather(
@@ -566,7 +592,7 @@ class Router:
     async def _confirm_membership_change(self, action: str, group: str, channel: str, token: str | None) -> None:
         await retry_until_available(self._location, partial(self._listen_to_group, group))
         changes = self._membership_change_map
-        if token is not None:
+        if token is not None and changes is not None:
             await retry_until_available(
                 self._location, lambda: changes.remove((self.id, group, channel), (action, token))
             )
@@ -578,11 +604,11 @@ class Router:
             "They stay in their groups",
             self._location.setting,
         )
-        self._enqueue_handler(self._apply_missed_membership_changes)
+        if self._membership_change_map is not None:
+            self._enqueue_handler(self._apply_missed_membership_changes, self._membership_change_map)
 
-    async def _apply_missed_membership_changes(self) -> None:
+    async def _apply_missed_membership_changes(self, changes: GroupChangeMap) -> None:
         """Apply the membership changes whose events were missed, before any later message is delivered."""
-        changes = self._membership_change_map
         applied = set(self._unconfirmed_change_tokens)
         missed = await retry_until_available(self._location, lambda: changes.items(prefix=(self.id,)))
         for (_, group, channel), (action, token) in missed:
