@@ -151,6 +151,30 @@ async def test_class_method_has_results_for_each_subclass(memoize, ignore):
     assert calls == [Users, Table, Users]
 
 
+@pytest.mark.parametrize("key", [lambda *args, **kwargs: (args, kwargs), lambda city, unit: (city, unit)])
+@pytest.mark.parametrize(("args", "kwargs"), [(["Oslo"], {}), ([], {"city": "Oslo", "unit": "C"})])
+async def test_invalidation_finds_another_spelling_of_the_call_below_an_opaque_decorator(memoize, key, args, kwargs):
+    numbers = iter(range(9))
+
+    def capitalized(function):
+        @functools.wraps(function)
+        async def wrapper(*words, **named):
+            return await function(*[each.capitalize() for each in words], **named)
+
+        return wrapper
+
+    @memoize(key=key)
+    @capitalized
+    async def forecast(city, unit="C"):
+        return next(numbers)
+
+    assert [await forecast("Oslo", "C") for _ in range(2)] == [0, 0]
+
+    await forecast.invalidate(*args, **kwargs)
+
+    assert await forecast("Oslo", "C") == 1
+
+
 async def test_invalidate_takes_no_argument_for_the_instance(memoize):
     numbers = iter(range(9))
 

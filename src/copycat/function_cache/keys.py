@@ -23,6 +23,7 @@ from copycat.io.serializer import Serializer
 from copycat.io.values import encode_plain
 from copycat.util.forwarding import Forwarding
 from copycat.util.function_checks import signature_of
+from copycat.util.interruptions import is_interruption
 
 _Positional = tuple[Any, ...]
 _Keywords = dict[str, Any]
@@ -210,6 +211,15 @@ class CallIdentifier:
             if args[0] is None:  # which may be the method's first real argument just as well
                 keys.append(self.identify((None, *args), kwargs).key)
         keys.append(self.identify(args, kwargs).key)
+        if self._forwarding is not Forwarding.ALL_ARGUMENTS:
+            # The call may have spelled out a default, or passed by position what is a keyword here. The signature shows
+            # that, but a decorator may have moved the arguments, so `key=` may raise anything.
+            try:
+                if (values := self._values_by_signature(args, kwargs)) is not None:
+                    keys.append(self._identify_values(values).key)
+            except Exception as error:
+                if is_interruption(error):
+                    raise
         if not any(keys) and (self._key_function or self._forwarding is Forwarding.ALL_ARGUMENTS):
             (self._key_signature or self._signature).bind(*args, **kwargs)  # raises the TypeError
         return sorted({*keys} - {""})
