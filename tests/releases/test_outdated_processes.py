@@ -247,6 +247,7 @@ def test_command_leaves_outdated_directory_unchanged(command, outdated, tmp_path
 
     assert refused.returncode != 0
     assert "Nothing was changed" in refused.stderr
+    assert f"copycat server --shared --data {data}" in refused.stderr
     assert files_of(data) == before
     assert not out.exists()
 

@@ -26,6 +26,7 @@ from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
 from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
 from copycat.shared.holder import SHARED_SERVER_ADDRESS, why_address_is_needed
 from copycat.util.address import Address
+from copycat.util.clock import CENTURY_SECONDS
 from copycat.util.system.commands import join_command
 
 
@@ -104,18 +105,13 @@ async def open_shared_directory(
         return
     if stored is not None and _would_end_rollback(stored):
         if not _is_in_use(directory):
-            raise ForeignDirectoryError(
-                f"{directory} is below level {SERVING_LEVEL_MIN}, and this command would raise its level, after which "
-                "releases before 0.18 could no longer open it. Nothing was changed. Use the command of the "
-                "release that wrote the directory, or first upgrade the directory by starting your program or "
-                f"`copycat server` on it. To take a backup now, run: {join_command(['copycat', 'repair', directory])} "
-                "--to FILE"
-            )
+            raise _outdated_directory_error(directory, stored)
         with _naming_directory_in_advice(directory):
             yield find_serving_process(directory, network)
         return
     # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
-    # earlier release, or expire entries whose time should stand still.
+    # earlier release, or expire entries whose time should stand still. The program's `level_after` is not stored, so a
+    # command leaves new versions of the user's classes to the program.
     async with AsyncExitStack() as stack:
         try:
             with suppress_logging():
@@ -125,6 +121,7 @@ async def open_shared_directory(
                         shared=True,
                         resources=import_resource_classes(resources),
                         level_max=max(stored.level_max, SERVING_LEVEL_MIN) if stored and stored.level_max else None,
+                        level_after=CENTURY_SECONDS if resources else None,
                         count_downtime=stored is None or stored.count_downtime is not False,
                     )
                 )
@@ -164,6 +161,19 @@ def _would_end_rollback(stored: Metadata) -> bool:
     if levels.tried_since_ms == 0 and levels.tried.get(CORE_LEVEL_NAME, Level.FIRST) > SERVING_LEVEL_MIN:
         return False  # a release after 0.18 has created it, and may have been killed before it stored a level
     return levels.in_force.get(CORE_LEVEL_NAME, Level.FIRST) < SERVING_LEVEL_MIN
+
+
+def _outdated_directory_error(directory: str, stored: Metadata) -> ForeignDirectoryError:
+    if stored.member_id == STANDALONE_MEMBER.id:
+        upgrade = f"start your program, or `{join_command(['copycat', 'server', '--shared', '--data', directory])}`"
+    else:
+        upgrade = f"start member {stored.member_id!r}"
+    return ForeignDirectoryError(
+        f"{directory} is below level {SERVING_LEVEL_MIN}, and this command would raise its level, after which releases "
+        "before 0.18 could no longer open it. Nothing was changed. Use the command of the release that wrote the "
+        f"directory. To upgrade the directory instead, {upgrade}. To take a backup first, run: "
+        f"{join_command(['copycat', 'repair', directory])} --to FILE"
+    )
 
 
 def _is_in_use(directory: str) -> bool:

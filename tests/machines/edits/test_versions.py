@@ -7,6 +7,8 @@ import re
 import pytest
 
 import copycat
+from copycat import blocking
+from copycat.cli.main import main
 from copycat.errors import (
     ApplicationError,
     NotYetSupportedError,
@@ -16,8 +18,10 @@ from copycat.errors import (
 )
 from copycat.testing.simulator.releases import Release
 from copycat.util.class_edits import ROLLBACK_ADVICE
+from copycat.util.clock import SystemClock
 from tests.machines.edits.loading import load
 from tests.machines.edits.releases import IMPORTS, deploy, edited, simulate_releases, wait_for_version
+from tests.releases.clocks import set_clock
 from tests.support.manual import EXAMPLES_TEXT, PAGES, blocks
 from tests.support.repository import ROOT
 from tests.support.waiting import wait_until
@@ -249,3 +253,17 @@ async def test_process_that_holds_back_a_version_is_named_unless_it_stops_in_tim
             monkeypatch.setattr("copycat.shared.holder.ReplicaHost.lock_owner_name", "pid 2 (the new worker)")
 
     assert len(re.findall(r"pid \d+ .* without version 2 of Bank", caplog.text)) == (end != "reload")
+
+
+def test_backup_leaves_a_pending_version_to_the_program(tmp_path, monkeypatch):
+    data = tmp_path / "data"
+    with blocking.open(data, shared=True, resources=[bank_class(1)]) as cc:
+        cc.create("bank", bank_class(1)).deposit(5)
+    blocking.open(data, shared=True, resources=[bank_class(2)], level_after=86400).close()
+    set_clock(monkeypatch, SystemClock().wall_ms() + 3_600_000)
+    monkeypatch.setattr("copycat.cli.shared_directory.import_resource_classes", lambda _names: [bank_class(2)])
+
+    assert main(["backup", str(data), str(tmp_path / "backup"), "--resources", "bank:Bank"]) == 0
+
+    with blocking.open(data, shared=True, resources=[bank_class(1)]) as cc:
+        assert cc.get("bank", bank_class(1)).deposit(1) == 6
