@@ -117,6 +117,17 @@ def test_new_cluster_also_delays_feature_level_rise_after_a_member_restart() -> 
     assert leader.asks(1, log_time=600_000) == [[("copycat", 35)]]
 
 
+def test_restored_cluster_waits_although_its_log_is_younger_than_a_long_delay() -> None:
+    day = 86_400
+    leader = Leader(copycat=35)
+    leader.rising = FeatureLevelRaiser(leader.identity, lambda _name: True, quiet_ms=day * 1000)
+    leader.receive("b", copycat=35)
+    leader.receive("c", copycat=35)
+
+    assert leader.asks(0, log_time=3_600_000) == []
+    assert leader.asks(day) == [[("copycat", 35)]]
+
+
 class WallClock(SystemClock):
     """Goes on only where a test says so."""
 
