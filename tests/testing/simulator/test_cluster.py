@@ -5,6 +5,7 @@ from itertools import repeat
 
 import pytest
 
+from copycat import ServerSelection
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import ConfigurationError, LockLostError
@@ -226,3 +227,25 @@ def test_cluster_survives_each_fault_kind_in_isolation(kind: str) -> None:
         assert cluster.faults or kind == "renew"  # which does nothing once there is a cluster
 
     simulate(scenario, seed=2)
+
+
+@pytest.mark.slow
+def test_level_does_not_wait_for_entries_that_a_deposed_leader_discards() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        client = await cluster.client("writer", selection=ServerSelection.LEADER)
+        users = await client.create("users", DistributedMap[int, int])
+        deposed = await cluster.elected()
+        heal = cluster.partition([deposed, "writer"], [name for name in cluster.nodes if name != deposed])
+
+        async def write() -> None:
+            await asyncio.gather(*(users.put(number, 0) for number in range(200)))
+
+        cluster.run_on("writer", write())
+        await asyncio.sleep(0.2)
+        cluster.crash("writer")  # nobody resends the entries
+        await asyncio.sleep(3)
+        heal()
+
+        assert await cluster.level(5) < 200
+
+    simulate(scenario)
