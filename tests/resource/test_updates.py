@@ -8,10 +8,14 @@ import pytest
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLocks
+from copycat.errors import CopycatError
+from copycat.resource.entries import UPDATE_LOCK_TIMEOUT_SECONDS
+from copycat.testing import LinkRule, SimulatedCluster, simulate
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
 PROCESSES, TASKS = 5, 40
+SLOW_LINKS = LinkRule(latency=(0.1, 0.1))  # an update on a single server takes 0.4 s
 
 
 def update(handle: Any, function: Any, **options: Any) -> Any:
@@ -76,6 +80,55 @@ async def test_update_proceeds_without_local_lock_after_timeout() -> None:
     assert asyncio.get_running_loop().time() >= 2
     stuck.release()
     stuck.release()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_stuck_holder", [False, True])
+@pytest.mark.parametrize("kind", [DistributedMap, DistributedAtomicValue])
+def test_updates_keep_their_turns_however_long_they_wait(kind: Any, has_stuck_holder: bool) -> None:
+    found_values = []
+
+    def one_more(found: int | None) -> int:
+        found_values.append(found)
+        return (found or 0) + 1
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        handle = await (await cluster.client()).create("all", kind)
+        stuck = handle._update_lock(handle.serializer.encode_key("visits") if kind is DistributedMap else b"", None)
+        if has_stuck_holder:
+            await stuck.acquire()
+        began = cluster.now
+        await asyncio.gather(*(update(handle, one_more) for _ in range(TASKS)))
+        assert cluster.now - began > (3 + has_stuck_holder) * UPDATE_LOCK_TIMEOUT_SECONDS
+
+    simulate(scenario, 1, seed=1, rule=SLOW_LINKS)
+    assert found_values == [None, *range(1, TASKS)]
+
+
+@pytest.mark.slow
+def test_updates_that_write_nothing_leave_a_long_queue() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        users = await (await cluster.client()).create("users", DistributedMap[str, int])
+        began = cluster.now
+        await asyncio.gather(*(users.update("ann", lambda found: found) for _ in range(100)))
+        assert cluster.now - began < UPDATE_LOCK_TIMEOUT_SECONDS + 1
+
+    simulate(scenario, 1, seed=1, rule=SLOW_LINKS)
+
+
+@pytest.mark.slow
+def test_wait_for_a_turn_counts_against_the_timeout_in_an_outage() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        users = await (await cluster.client()).create("users", DistributedMap[str, int])
+        cluster.crash(*cluster.nodes)
+        began = cluster.now
+        updates = [users.update("ann", lambda _: 1, timeout=20) for _ in range(10)]
+        errors = await asyncio.gather(*updates, return_exceptions=True)
+        assert all(isinstance(error, CopycatError) for error in errors)
+        assert cluster.now - began < 20 + UPDATE_LOCK_TIMEOUT_SECONDS + 0.1
+        cluster.start(*cluster.nodes)
+
+    simulate(scenario, 1, seed=1)
 
 
 @virtual
