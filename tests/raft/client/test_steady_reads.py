@@ -10,6 +10,7 @@ from copycat import ConsistencyLevel, CopycatClient
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, QueryUnansweredError
+from copycat.io.storage.storage import FREE_SPACE_MIN
 from copycat.raft.client.submitter import Submitter
 from copycat.resource import StateMachine, query
 from copycat.testing import LinkRule, SimulatedCluster, simulate
@@ -194,3 +195,30 @@ def test_deadlines_of_a_large_backlog_are_scanned_less_often(monkeypatch: pytest
         cluster.start(*cluster.nodes)
 
     simulate(scenario, 1, seed=1)
+
+
+@pytest.mark.slow
+def test_delayed_weak_read_does_not_wait_for_a_later_write_that_a_full_disk_holds_back() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        numbers = await (await cluster.client("reader", session_timeout=20)).create("numbers", Numbers)
+        await numbers.put("count", 0)
+        for name in cluster.nodes:
+            cluster.fill_disk(name, FREE_SPACE_MIN // 2)
+        await asyncio.sleep(3)
+
+        strong = numbers.get("count")
+        await asyncio.sleep(ROUND_TRIP_SECONDS / 2)
+        inheriting = numbers.get("count", consistency=SERIALIZABLE)
+        await strong
+        delayed = numbers.get("count", consistency=SERIALIZABLE, timeout=5)
+        await asyncio.sleep(0.002)
+        write = numbers.put("count", 1, timeout=None)
+        later = numbers.get("count", consistency=SERIALIZABLE, timeout=None)
+
+        assert await asyncio.gather(inheriting, delayed) == [0, 0]
+        assert not write.done()
+        write.cancel()
+        later.cancel()
+        cluster.heal()
+
+    simulate(scenario, seed=1, rule=REGIONS, storage={"free_space_min": FREE_SPACE_MIN})
