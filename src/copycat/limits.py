@@ -7,7 +7,8 @@ Importing this module registers the `copycat://` scheme with `limits`.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 from math import floor
 from time import time
 from typing import Any, ClassVar, Final
@@ -15,8 +16,10 @@ from typing import Any, ClassVar, Final
 import limits
 
 from copycat.blocking import DistributedMap
-from copycat.errors import ConfigurationError, ConflictError, CopycatError, OverloadedError
+from copycat.errors import ConfigurationError, CopycatError, OverloadedError
 from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, check_framework, stored_key, stored_ttl
+from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.util.combining import Combiner
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -33,14 +36,10 @@ KEY_BYTES_MAX_BEFORE_SUFFIX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
 """The maximum length of a rate-limit key, in bytes. It leaves room for `EXPIRY_KEY_SUFFIX` within a map key."""
 
 HitRecord = tuple[float, int]
-"""The Unix time of a request, and the number of hits that it counts as."""
+"""A Unix time, and the number of hits that were recorded at that time."""
 
 HitCounterMap = DistributedMap[str, int]
 MovingWindowMap = DistributedMap[str, list[HitRecord]]
-
-
-class _LimitExceededError(Exception):
-    """Aborts the update of a moving window when the new hits would exceed the rate limit."""
 
 
 class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
@@ -72,6 +71,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
                 f"storage_options: durable must be True or False, not {durable!r}", option="durable"
             )
         self._is_durable = durable
+        self._moving_window_hits = Combiner[int, bool]()
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -171,21 +171,35 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         if amount <= 0:
             return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
-        def add_hit(old: list[HitRecord] | None) -> list[HitRecord]:
-            now = time()
-            recent = [each for each in old or () if each[0] >= now - expiry]
-            if sum(number for _, number in recent) + amount > limit:
-                raise _LimitExceededError
-            return [(now, amount), *recent]
+        # Writes of one window conflict with each other, so the threads of a process share a read and a write.
+        record = partial(self._record_hits, _to_stored_key(key), limit, expiry)
+        return self._moving_window_hits.call((key, limit, expiry), amount, record)
 
-        try:
-            while True:
-                # A conflict only means that other processes are recording hits. It is not an outage, so retry.
-                with suppress(ConflictError):
-                    self._moving_windows.update(_to_stored_key(key), add_hit, ttl=_window_ttl(expiry))
-                    return True
-        except _LimitExceededError:
-            return False
+    def _record_hits(self, key: str, limit: int, expiry: int, amounts: list[int]) -> list[bool]:
+        """Record each of `amounts` that still fits into a moving window, in order. Return which ones were recorded."""
+        ttl = _window_ttl(expiry)
+        # A conflict means that another process has recorded its hits. Backing off, as `update` does, would let the
+        # requests of this process pile up, and each process has at most one attempt in flight.
+        while True:
+            windows = self._moving_windows
+            entry = windows.entry(key, consistency=ConsistencyLevel.LINEARIZABLE)
+            now = time()
+            recent = [] if entry is None else [each for each in entry.value if each[0] >= now - expiry]
+            room = limit - sum(number for _, number in recent)
+            added = 0
+            fits = []
+            for amount in amounts:
+                fits.append(added + amount <= room)
+                added += amount * fits[-1]
+            if not added:
+                return fits
+            window = [(now, added), *recent]
+            if entry is None:
+                is_written = windows.insert(key, window, ttl=ttl)
+            else:
+                is_written = windows.replace(key, window, version=entry.version, ttl=ttl)
+            if is_written:
+                return fits
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         """Return the time of the oldest hit in a moving window, and the number of hits.

@@ -2,13 +2,15 @@
 
 import runpy
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from copycat.blocking import DistributedMap
-from copycat.errors import ConflictError, CopycatError
+from copycat.errors import CopycatError
 from copycat.plugins import Location
+from tests.support.combining import wait_for_requests
 from tests.support.repository import ROOT
 
 limits = pytest.importorskip("limits")
@@ -56,18 +58,58 @@ def test_hits_are_counted_even_if_window_expiry_was_never_written(url: str, plac
     assert storage.get("interrupted") == 2
 
 
-def test_moving_window_retries_after_update_conflict(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("earlier_hits", [0, 1])
+def test_moving_window_counts_hits_that_another_process_records_after_its_read(
+    url: str, monkeypatch: pytest.MonkeyPatch, earlier_hits: int
+) -> None:
+    storage, other = (limits.storage.storage_from_string(url) for _ in range(2))
+    key, limit = f"contended {earlier_hits}", earlier_hits + 2
+    for _ in range(earlier_hits):
+        storage.acquire_entry(key, limit, 100)
+    entry = DistributedMap.entry
+
+    def read_and_be_overtaken(*arguments: object, **options: object) -> object:
+        monkeypatch.setattr(DistributedMap, "entry", entry)
+        found = entry(*arguments, **options)
+        assert other.acquire_entry(key, limit, 100) is True
+        return found
+
+    monkeypatch.setattr(DistributedMap, "entry", read_and_be_overtaken)
+
+    assert [storage.acquire_entry(key, limit, 100) for _ in range(2)] == [True, False]
+    assert other.get_moving_window(key, limit + 1, 100)[1] == limit
+
+
+def test_hits_that_wait_for_a_moving_window_share_one_read(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = limits.storage.storage_from_string(url)
-    update = DistributedMap.update
+    costs = [3, 4, 2, 1, 1]
+    waiting = []
+    entry = DistributedMap.entry
+    reads = []
 
-    def lose_once(*_: object, **__: object) -> None:
-        monkeypatch.setattr(DistributedMap, "update", update)
-        raise ConflictError("others wrote each time")
+    def read_while_hits_arrive(*arguments: object, **options: object) -> object:
+        reads.append(None)
+        for cost in costs if len(reads) == 1 else ():
+            waiting.append(threads.submit(storage.acquire_entry, "shared", 7, 100, cost))
+            wait_for_requests(storage._moving_window_hits, len(waiting))
+        return entry(*arguments, **options)
 
-    monkeypatch.setattr(DistributedMap, "update", lose_once)
+    monkeypatch.setattr(DistributedMap, "entry", read_while_hits_arrive)
+    with ThreadPoolExecutor(len(costs)) as threads:
+        assert storage.acquire_entry("shared", 7, 100) is True
 
-    assert storage.acquire_entry("contended", 1, 100) is True
-    assert storage.acquire_entry("contended", 1, 100) is False
+    assert [each.result() for each in waiting] == [True, False, True, True, False]
+    assert len(reads) == 2
+    assert storage.get_moving_window("shared", 100, 100)[1] == 7
+
+
+def test_threads_of_several_storages_get_exactly_the_limit_of_a_moving_window(url: str) -> None:
+    storages = [limits.storage.storage_from_string(url) for _ in range(3)]
+
+    with ThreadPoolExecutor(12) as threads:
+        admitted = list(threads.map(lambda each: each.acquire_entry("exact", 100, 1000), storages * 50))
+
+    assert sum(admitted) == storages[0].get_moving_window("exact", 1000, 1000)[1] == 100
 
 
 def test_identifiers_may_contain_lone_surrogates(url: str) -> None:
