@@ -27,6 +27,7 @@ from benchmarks.cases.cluster import (
     sustained,
     tls,
     topics,
+    traffic,
 )
 from benchmarks.cases.host import cache, cache_growth, calls, frameworks, machines, startup, threads
 from benchmarks.cases.micro import contention, core, etcd, resources, serializer, storage, wire
@@ -77,6 +78,7 @@ BENCHMARKS: Sequence[Benchmark] = (
     tls.BENCHMARK,
     ratios.BENCHMARK,
     peers.BENCHMARK,
+    traffic.BENCHMARK,
     frameworks.BENCHMARK,
     quotas.BENCHMARK,
     gateway.BENCHMARK,

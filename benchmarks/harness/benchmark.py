@@ -68,11 +68,14 @@ class Case:
     Attributes:
         measure: Returns a dict of results, whose keys are those of the benchmark's columns.
         first_round_only: Skip the later rounds, because the case is slow and its results hardly vary.
+        is_needed: Returns False if other results have made the case pointless. It is asked before each measurement, and
+            at the end, when such a case is left out of the results.
     """
 
     name: str
     measure: Callable[[], Awaitable[Measurements]]
     first_round_only: bool = field(default=False, kw_only=True)
+    is_needed: Callable[[], bool] = field(default=lambda: True, kw_only=True)
 
 
 async def do_nothing() -> None:
@@ -87,6 +90,7 @@ class Plan:
         notes: Remarks to print with the results, for example that a system was skipped because it is not installed.
         alternates_order: Reverse the cases in every second round, so that no case always follows the same other case.
         ratios: Ratios in addition to those of the benchmark, for cases whose names depend on the options.
+        conclude: Returns a last note, given the results.
     """
 
     cases: Sequence[Case]
@@ -94,6 +98,7 @@ class Plan:
     notes: list[str] = field(default_factory=list)
     alternates_order: bool = False
     ratios: Sequence[Ratio] = ()
+    conclude: Callable[[Sequence[Measurements]], str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,11 +107,15 @@ class ChartSpec:
 
     Attributes:
         kind: "bars" draws a bar for each case. "lines" takes the number at the end of a case's name as the x value, and
-            the text before that number as the name of the line.
+            the text before that number as the name of the line. "curves" does the same, with a logarithmic y axis.
+        x_label: For "curves", the meaning of the x values.
+        goal: For "curves", a y value to mark.
     """
 
     column: Column
     kind: str = "bars"
+    x_label: str = field(default="", kw_only=True)
+    goal: float | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -156,7 +165,7 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
             await plan.before_round()
             rounds.append({})
             for case in reversed(cases) if plan.alternates_order and number % 2 == 0 else cases:
-                if case.first_round_only and number > 1:
+                if (case.first_round_only and number > 1) or not case.is_needed():
                     continue
                 log_progress(f"{benchmark.name}, round {number} of {options.rounds}: {case.name}")
                 await quiet.wait()
@@ -164,7 +173,8 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
                     rounds[-1][case.name] = await measure_within(case, 2 * options.seconds + benchmark.overtime_seconds)
                 except CopycatError as error:  # keep the results of the other cases
                     plan.notes.append(f"{case.name} was not measured in round {number}: {error}")
-        notes = list(plan.notes)
+        results = [{"case": case.name, **case_medians(case.name, rounds)} for case in cases if case.is_needed()]
+        notes = [*plan.notes, *([plan.conclude(results)] if plan.conclude else [])]
     return {
         "benchmark": benchmark.name,
         "machine": describe_host(),
@@ -174,7 +184,7 @@ async def run(benchmark: Benchmark, options: Options, log_progress: Callable[[st
         "rounds": options.rounds,
         "seconds": options.seconds,
         "notes": notes,
-        "results": [{"case": case.name, **case_medians(case.name, rounds)} for case in cases],
+        "results": results,
         "ratios": [
             found for ratio in (*benchmark.ratios, *plan.ratios) if (found := compute_ratio(ratio, rounds)) is not None
         ],

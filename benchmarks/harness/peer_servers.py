@@ -56,6 +56,8 @@ ETCD = PeerSystem("etcd", "aetcd", "etcd-server", ("etcd",))
 ZOOKEEPER = PeerSystem("ZooKeeper", "kazoo", "zookeeper", ("java", str(ZOOKEEPER_JAR)))
 PYSYNCOBJ = PeerSystem("PySyncObj", "pysyncobj", "", ())
 PEERS = (ETCD, ZOOKEEPER, PYSYNCOBJ)
+REDIS = PeerSystem("Redis", "redis", "redis-server", ("redis-server",))
+"""Redis is not replicated here, and `hosts` starts it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -91,6 +91,52 @@ def line_chart(title: str, series: Mapping[str, Sequence[tuple[float, float]]], 
     return svg_document(title, bottom + 32 + len(series) * ROW_HEIGHT, parts)
 
 
+def curve_chart(
+    title: str, series: Mapping[str, Sequence[tuple[float, float]]], x_label: str, goal: float | None = None
+) -> str:
+    """Draw a line with dots for each series of positive (x, y) points, on two logarithmic axes with a grid.
+
+    Args:
+        goal: A y value to mark with a dashed line.
+    """
+    goals = [] if goal is None else [goal]
+    x_ticks = _enclosing_ticks([x for line in series.values() for x, _ in line])
+    y_ticks = _enclosing_ticks([*goals, *(y for line in series.values() for _, y in line)])
+    right = WIDTH - VALUE_WIDTH // 2
+    bottom = TOP_MARGIN + PLOT_HEIGHT
+
+    def svg_x(x: float) -> float:
+        return round(PLOT_LEFT + (right - PLOT_LEFT) * math.log(x / x_ticks[0], x_ticks[-1] / x_ticks[0]), 1)
+
+    def svg_y(y: float) -> float:
+        return round(bottom - PLOT_HEIGHT * math.log(y / y_ticks[0], y_ticks[-1] / y_ticks[0]), 1)
+
+    parts = [svg_text((PLOT_LEFT + right) / 2, bottom + 34, x_label, "middle")]
+    for x in x_ticks:
+        parts.append(f'<path d="M{svg_x(x)},{TOP_MARGIN}V{bottom}" stroke="#ddd"/>')
+        parts.append(svg_text(svg_x(x), bottom + 16, f"{x:,g}", "middle"))
+    for y in y_ticks:
+        parts.append(f'<path d="M{PLOT_LEFT},{svg_y(y)}H{right}" stroke="#ddd"/>')
+        parts.append(svg_text(PLOT_LEFT - 6, svg_y(y) + 4, f"{y:,g}", "end"))
+    parts += [f'<path d="M{PLOT_LEFT},{svg_y(y)}H{right}" stroke="#222" stroke-dasharray="4 4"/>' for y in goals]
+    for number, (name, line) in enumerate(series.items()):
+        colour = COLOURS[number % len(COLOURS)]
+        path = " ".join(f"{svg_x(x)},{svg_y(y)}" for x, y in line)
+        parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="2"/>')
+        parts += [f'<circle cx="{svg_x(x)}" cy="{svg_y(y)}" r="3" fill="{colour}"/>' for x, y in line]
+        parts.append(svg_text(PLOT_LEFT, bottom + 48 + number * ROW_HEIGHT, f"● {name}", colour=colour))
+    return svg_document(title, bottom + 44 + len(series) * ROW_HEIGHT, parts)
+
+
+def _enclosing_ticks(values: Sequence[float]) -> list[float]:
+    """Return the shortest run of at least two of …, 0.5, 1, 2, 5, 10, … that encloses all values."""
+    first, last = _exponent_range(values)
+    ticks = [digit * 10.0**power for power in range(first, last + 1) for digit in (1, 2, 5)]
+    start = max(sum(tick <= min(values, default=1.0) for tick in ticks) - 1, 0)
+    end = sum(tick < max(values, default=1.0) for tick in ticks)
+    return ticks[start : max(end, start + 1) + 1]
+
+
 def _exponent_range(values: Sequence[float]) -> tuple[int, int]:
     """Return the exponents of the powers of ten that enclose all values. The exponents differ by at least 1."""
     first = math.floor(math.log10(min(values, default=1.0)))

@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from benchmarks.cases.cluster import traffic
 from benchmarks.cases.host import cache, calls, machines
 from benchmarks.cases.host.machines import FORK, INDEXED, PICKLED
 from benchmarks.harness.peer_servers import ETCD, ZOOKEEPER
 from benchmarks.reporting.charts import grouped_bar_chart
-from benchmarks.reporting.figures import PER_SECOND, Column
+from benchmarks.reporting.figures import P99_MS, PER_SECOND, Column
 from benchmarks.reporting.report import BUSY_MACHINE_WARNING, Report, format_ratio, was_busy
+from copycat.cli.text import format_number
 
 TABLE_PATTERN: Final = re.compile(
     r"(<!-- make bench ARGS=page writes the table (\w+) -->\n).*?(<!-- to here -->)", re.S
@@ -103,6 +105,9 @@ MACHINES_ROWS: Final = (
 )
 """The label, the result and the unit of each row, and the variant of the shop."""
 
+TRAFFIC_LOAD: Final = 1_000
+"""The reads per second at which the table of `traffic` compares latencies."""
+
 COMPARISON_HEADER: Final = "| | Copycat | Redis `always` | Redis `everysec` | diskcache |\n|---|---:|---:|---:|---:|\n"
 UNITS: Final = {calls.MEMORY_MIB: "MiB", calls.BYTES_PER_KEY: "bytes"}
 """The units of the results that are not microseconds."""
@@ -118,7 +123,12 @@ def fill_summary_tables(page: str, directory: Path) -> str:
     Raises:
         FileNotFoundError: If a table refers to a benchmark that has no result file.
     """
-    formatters = {"machines": format_machines_table, "cache": format_cache_table, "calls": format_calls_table}
+    formatters = {
+        "machines": format_machines_table,
+        "cache": format_cache_table,
+        "calls": format_calls_table,
+        "traffic": format_traffic_table,
+    }
 
     def format_result(found: re.Match[str]) -> str:
         benchmark, case, key, form = found.groups()
@@ -200,6 +210,28 @@ def format_machines_table(report: Report) -> str:
         cases += [machines.case_name(peer.name, size, of_peers) for peer in machines.PEERS]
         table += format_row(label, unit, [results.get(case, {}).get(column.key) for case in cases])
     return table
+
+
+def format_traffic_table(report: Report) -> str:
+    """Format a report of `traffic` as a table with a column for each system."""
+    results = results_by_case(report)
+    common = [TRAFFIC_LOAD] * len(traffic.SYSTEMS)
+    highest = [traffic.find_highest_load(report["results"], system) for system in traffic.SYSTEMS]
+
+    def format_cells(loads: Sequence[int | None], column: Column, digits: int, unit: str) -> list[str]:
+        cases = [traffic.case_name(system, load or 0) for system, load in zip(traffic.SYSTEMS, loads, strict=True)]
+        figures = [results.get(case, {}).get(column.key) for case in cases]
+        return ["–" if each is None else f"{format_number(each, digits)} {unit}" for each in figures]
+
+    rows = {
+        f"Reads at {TRAFFIC_LOAD:,} a second, 99th percentile": format_cells(common, P99_MS, 1, "ms"),
+        "The mirror's lag at that load, 99th percentile": format_cells(common, traffic.LAG_P99_MS, 1, "ms"),
+        f"Most reads a second with a 99th percentile under {traffic.GOAL_P99_MS} ms": [*map(format_number, highest)],
+        "The reader's share of a processor at that load": format_cells(highest, traffic.READER_CPU, 0, "%"),
+        "The servers' share of a processor at that load": format_cells(highest, traffic.SERVERS_CPU, 0, "%"),
+    }
+    header = f"| | {' | '.join(traffic.SYSTEMS)} |\n|---|{'---:|' * len(traffic.SYSTEMS)}\n"
+    return header + "".join(f"| {label} | {' | '.join(cells)} |\n" for label, cells in rows.items())
 
 
 def format_comparison(report: Report, workload: str, column: Column, system: str, peers: Sequence[str]) -> str:

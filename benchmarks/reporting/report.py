@@ -7,7 +7,7 @@ from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark
 from benchmarks.harness.idle import IDLE_UTILIZATION_MAX
-from benchmarks.reporting.charts import bar_chart, line_chart
+from benchmarks.reporting.charts import bar_chart, curve_chart, line_chart
 from benchmarks.reporting.figures import Column
 from copycat.cli.text import format_number, markdown_table
 
@@ -124,6 +124,8 @@ def draw_chart(benchmark: Benchmark, report: Report) -> str:
     for name, value in known:
         line, _, number = name.rpartition(" ")
         series.setdefault(line, []).append((float(number.replace(",", "")), value))
+    if benchmark.chart.kind == "curves":
+        return curve_chart(title, series, benchmark.chart.x_label, benchmark.chart.goal)
     return line_chart(title, series, column.digits)
 
 
