@@ -1,0 +1,1 @@
+"""A web application on three servers under open-loop load: `python -m tools.endurance.traffic`."""
