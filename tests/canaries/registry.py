@@ -22,6 +22,7 @@ from tests.canaries.sessions import SESSIONS
 from tests.canaries.sharing import FAST_PATHS, SHARING
 from tests.canaries.stalls import STALLS
 from tests.canaries.storage import STORAGE
+from tests.canaries.traffic import TRAFFIC
 
 CANARIES: tuple[Canary, ...] = (
     *CONSENSUS,
@@ -46,6 +47,7 @@ CANARIES: tuple[Canary, ...] = (
     *SHARING,
     *FAST_PATHS,
     *INCREMENTAL,
+    *TRAFFIC,
 )
 
 

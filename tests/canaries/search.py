@@ -45,10 +45,13 @@ ALONE = {
 }
 """Of clusters a part that is searched for itself, because few seeds have it: how their settings are drawn."""
 
+BURST_ALONE = {"work": ("value",), "election_timeout_ms": 500, "heartbeat_ms": 100, "lease_ms": 250, "pace": 1.0}
+
 RESTRICTED = {
     "corruption": {"work": ("map",), "faults": ("rot",)},  # 20 seconds of mixed faults seldom damage a log
     "atomic groups": {"work": ("guards", "transactions")},  # other workloads raise before a checker can report the bug
     "queues": {"work": ("queue", "workers")},  # without knobs, because their replay of snapshots would fail first
+    **{f"burst of {name}": {**BURST_ALONE, "bursts": (name,)} for name in ("reads", "queries", "responses")},
 }
 """Simulations with only some workloads or faults: how their settings differ from the defaults."""
 

@@ -28,6 +28,7 @@ from copycat.testing.simulator.cluster import MEMBER_NAMES, MEMBERS_MAX
 from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Action, ArgumentValue
 from copycat_trials.seeds.knobs import parse_knobs
+from copycat_trials.seeds.overload import BURSTS
 from copycat_trials.seeds.run import Report, Settings, run_seed
 from copycat_trials.workload.workload import WORKLOADS
 
@@ -90,6 +91,8 @@ class Script:
             raise ScriptError("a script needs at least 1 client")
         if not settings.work or not set(settings.work) <= WORKLOADS.keys():
             raise ScriptError(f"the workloads are {', '.join(WORKLOADS)}, not {' '.join(settings.work) or 'nothing'}")
+        if len(BURSTS.keys() & settings.bursts) < len(settings.bursts):
+            raise ScriptError(f"the bursts are {', '.join(BURSTS)}, each at most once, not {' '.join(settings.bursts)}")
         if not 0 < self.seconds < math.inf:
             raise ScriptError(f"seconds must be positive and finite, not {self.seconds:g}")
         try:

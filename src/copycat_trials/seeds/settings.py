@@ -8,6 +8,7 @@ from copycat.raft.core.config import RaftConfig
 from copycat.testing.simulator.cluster import MEMBER_NAMES
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.knobs import draw_knobs
+from copycat_trials.seeds.overload import BURSTS
 from copycat_trials.workload.workload import STANDARD_WORKLOADS, WORKLOADS
 
 DUAL_LEADER_FAULTS = ("refusing-partition", "old-leader")
@@ -76,6 +77,9 @@ WORKLOADS_BESIDE_REPAIRS = (
     "reads",
 )
 
+TRAFFIC_SEED_INTERVAL = 16
+"""Every Nth seed is dedicated to open-loop traffic, where N is this number. None of them enables all faults."""
+
 SPECIAL_PURPOSE_FAULTS = ("renew", "deploy", "upgrade", "forget", "long-scan", *SLOW_APPLY_FAULTS)
 GENERAL_FAULTS = tuple(name for name in FAULTS if name not in SPECIAL_PURPOSE_FAULTS and not name.endswith("-for-good"))
 """The faults that may start at any time, and any number of times."""
@@ -105,7 +109,9 @@ Seeds that use DUAL_LEADER_FAULTS never get a slow network.
 SLOW_LINK_BYTES_PER_ELECTION_TIMEOUT = 800_000  # bytes per election timeout
 
 OPTIONAL_WORKLOADS = tuple(
-    kind for kind in WORKLOADS if kind not in (*STANDARD_WORKLOADS, "bulk", "drift", "slow-commands", "session-ends")
+    kind
+    for kind in WORKLOADS
+    if kind not in (*STANDARD_WORKLOADS, "bulk", "drift", "slow-commands", "session-ends", "traffic")
 )
 """The workloads that only some seeds run.
 
@@ -136,6 +142,7 @@ SPECIAL_CONDITION_PREDICATES: dict[str, Callable[["Settings"], bool]] = {
     "writes that rest on a lock": lambda settings: "guards" in settings.work,
     "transactions": lambda settings: "transactions" in settings.work,
     "members that differ": lambda settings: "drift" in settings.work,
+    "open-loop traffic": lambda settings: "traffic" in settings.work,
     "tiny bounds": lambda settings: bool(settings.knobs),
     "commands that take time": lambda settings: "slow-commands" in settings.work,
     "answers that take longer than a heartbeat": lambda settings: 2000 * settings.latency[0] > settings.heartbeat_ms,
@@ -187,6 +194,7 @@ class Settings:
         backup_interval: The interval between backups. 0 disables them.
         disk_stall: How long the leader's disk stalls at the very end, which must cost no session. 0 skips this check.
         final_scan: How long all members scan their state at the end, which must cost no session. 0 skips this check.
+        bursts: The bursts of open-loop load that the healed cluster must pass, as keys of `overload.BURSTS`.
         ignores_downtime: 1 if the members run with `count_downtime=False`.
         free_space_min: The bytes that each member keeps free on its disk. 0 means that free space is not measured.
     """
@@ -219,6 +227,7 @@ class Settings:
     backup_interval: float = 0.0
     disk_stall: float = 0.0
     final_scan: float = 0.0
+    bursts: tuple[str, ...] = ()
     ignores_downtime: int = 0
     free_space_min: int = 0
 
@@ -227,6 +236,8 @@ class Settings:
         """Return the random settings that `seed` determines."""
         has_all_faults = (seed + 1) % ALL_FAULTS_SEED_INTERVAL == 0
         drawn = cls.draw(Random(f"{seed}/settings"), has_all_faults=has_all_faults)
+        if (seed + 3) % TRAFFIC_SEED_INTERVAL == 0:
+            return drawn.with_traffic(Random(f"{seed}/traffic"))
         rng = Random(f"{seed}/repairs")
         if rng.random() < REPAIR_SEED_FRACTION and not drawn.bandwidth:  # seeds with narrow links are too rare to spare
             return drawn.with_repairs(rng)
@@ -376,6 +387,26 @@ class Settings:
         ).with_random_knobs_and_intervals(rng)
         knobs = [each for each in drawn.knobs if not each.startswith("hashed-sections")]  # edits must be recognized
         return replace(drawn, knobs=tuple(knobs), check_interval=rng.choice((1.0, 2.0)), backup_interval=0.0)
+
+    def with_traffic(self, rng: Random) -> "Settings":
+        """Return settings in which calls arrive at a steady rate under all general faults, and in bursts at the end."""
+        config = RaftConfig()  # the limits on a member's steps suit the default timeouts
+        drawn = Settings(
+            members=rng.choice((1, 3, 3, 3, 3, 5)),
+            election_timeout_ms=config.election_timeout_ms,
+            heartbeat_ms=config.heartbeat_ms,
+            lease_ms=config.lease_ms,
+            snapshot_log_size=max(32 << 10, self.snapshot_log_size),
+            latency=rng.choice(((0.0005, 0.005), (0.002, 0.03))),
+            session_timeout=self.session_timeout,
+            work=("traffic", "lock"),
+            pace=3.0,
+            fault_pause=max(1.5, self.fault_pause),
+            fault_length=self.fault_length,
+            faults=GENERAL_FAULTS,
+            bursts=tuple(rng.sample(list(BURSTS), 2)),
+        )
+        return drawn.with_upgrade(rng)
 
     def with_slow_applying(self) -> "Settings":
         """Return a copy of the settings that adds slow commands and slow replays to the other faults.

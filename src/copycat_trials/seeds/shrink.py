@@ -21,7 +21,7 @@ from copycat_trials.seeds.script import SETTING_FIELDS_BY_NAME, Script, ScriptEr
 SHRINK_RUNS_MAX = 200
 """The default limit on candidate runs. For a one-minute simulation, they take a few minutes."""
 DEFAULT_SETTINGS = Settings()
-SEPARATELY_SHRUNK_SETTINGS = ("members", "clients", "work")  # reduced, instead of being reset to their defaults
+SEPARATELY_SHRUNK_SETTINGS = ("members", "clients", "work", "bursts")  # reduced, instead of being reset
 WARM_UP_SECONDS = 1.0  # by then, most clusters have a leader and active clients
 
 _SEED_AND_TIME_PREFIX_PATTERN = re.compile(r"^(seed -?\d+: )?(at [\d.]+ s(, member \w+)?: )?")
@@ -81,6 +81,7 @@ class _Shrinker:
             self._remove_fault_types,
             self._remove_faults,
             self._remove_hosts_from_faults,
+            partial(self._remove_items_of_setting, "bursts"),
             partial(self._remove_items_of_setting, "work"),
             partial(self._reduce_host_count, "clients"),
             partial(self._reduce_host_count, "members"),

@@ -7,6 +7,7 @@ from tests.canaries.canary import Canary
 from tests.canaries.registry import CANARIES
 from tests.canaries.returning import RETURNING
 from tests.canaries.search import search
+from tests.canaries.traffic import TRAFFIC
 from tests.support.seeds import seeds
 
 pytestmark = [pytest.mark.simulation, pytest.mark.slow]
@@ -60,6 +61,13 @@ def test_sick_member_that_blocks_the_others_is_found_within_ten_seeds(canary: Ca
 )
 def test_bug_in_a_deployment_is_found_within_ten_seeds(canary: Canary) -> None:
     assert search(canary, 0, seeds=10).seed is not None
+
+
+@pytest.mark.nightly
+@pytest.mark.long
+@pytest.mark.parametrize("canary", TRAFFIC, ids=lambda it: it.name)
+def test_bug_under_open_loop_load_is_found_within_three_seeds(canary: Canary) -> None:
+    assert search(canary, 0, seeds=3).seed is not None
 
 
 def test_recorded_seeds_refer_to_existing_canaries() -> None:
