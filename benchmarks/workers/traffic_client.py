@@ -4,6 +4,7 @@ Each line on stdin is a JSON list of a method of `Client` and its arguments. The
 """
 
 import asyncio
+import gc
 import json
 import random
 import struct
@@ -206,6 +207,8 @@ async def serve(system: str, location: str, role: str) -> None:
 
     async with CONNECTORS[system](location, record_lag if role == READER else None) as store:
         client = Client(store, role, lags)
+        # Otherwise the pause of a full collection would grow with all that this program has imported.
+        gc.freeze()
         print(READY_MESSAGE, flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             method, *arguments = json.loads(line)
