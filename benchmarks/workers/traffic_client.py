@@ -164,6 +164,9 @@ class Client:
         """Draw the arrivals of the next `run`."""
         self._offsets = poisson_arrivals(per_second, 0.0, seconds, self._rng)
         self._lags.clear()
+        # Otherwise the pause of a full collection would grow with all that this program has imported so far.
+        gc.collect()
+        gc.freeze()
         return {}
 
     async def run(self, start: float) -> Measurements:
@@ -207,8 +210,6 @@ async def serve(system: str, location: str, role: str) -> None:
 
     async with CONNECTORS[system](location, record_lag if role == READER else None) as store:
         client = Client(store, role, lags)
-        # Otherwise the pause of a full collection would grow with all that this program has imported.
-        gc.freeze()
         print(READY_MESSAGE, flush=True)
         while line := await asyncio.to_thread(sys.stdin.readline):
             method, *arguments = json.loads(line)

@@ -55,7 +55,7 @@ NOTES = (
     f"{TIMEOUT_SECONDS:g} s. The mirror's lag counts from the write's scheduled arrival, and after each step the "
     f"mirror must equal the store. A system's last row is the first with a p99 above {SUSTAINED_P99_MS_MAX} ms for "
     "reads or writes. CPU is in percent of one processor, which is the most that a Python client can use. "
-    "Each client calls `gc.freeze()` once it is connected.",
+    "Each client calls `gc.freeze()` before each step.",
     "All reads are linearizable, and all writes are flushed. The clients of Copycat's servers and of etcd talk to the "
     "leader. etcd's client is aetcd, and its mirror is a watch. Redis runs with `appendfsync always`. Its client is "
     f"`redis.asyncio` with {REDIS_CONNECTIONS} connections to a Unix socket, "
