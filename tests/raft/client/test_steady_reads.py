@@ -74,6 +74,28 @@ def test_overlapping_weak_reads_become_fast_again_after_a_linearizable_read(
 
 
 @pytest.mark.slow
+def test_weak_reads_between_own_writes_return_to_their_level() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        numbers = await (await client_beside(cluster, is_leader=True)).create("numbers", Numbers)
+
+        async def timed_read() -> float:
+            began = cluster.now
+            await numbers.get("count", consistency=LEASE)
+            return cluster.now - began
+
+        strong = numbers.get("count")
+        writes, reads = await asyncio.gather(
+            start_steadily(lambda: numbers.add("count"), 20, 0.75 * ROUND_TRIP_SECONDS),
+            start_steadily(timed_read, 120, 0.005),
+        )
+        seconds = await asyncio.gather(*reads)
+        await asyncio.gather(strong, *writes)
+        assert max(seconds[-50:]) < 1.2 * ROUND_TRIP_SECONDS  # a read waits only for the write before it
+
+    simulate(scenario, seed=1, rule=REGIONS)
+
+
+@pytest.mark.slow
 def test_close_answers_weak_reads_that_wait_to_be_sent_at_their_own_level() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cc = await client_beside(cluster, is_leader=True)
