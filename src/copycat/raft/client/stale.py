@@ -206,7 +206,7 @@ class StaleClient(RaftClient):
             )
 
     async def _run_batch(self, operations: list[bytes], futures: list[PendingCall]) -> None:
-        """Run the queries in one request. If the results are too large for one response, run each half separately."""
+        """Run the queries in one request. If they are too large or too slow together, run each half separately."""
         left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
         try:
             _, answer = await read_stale(self._transport, self._address, operations, max(left, 0.0))
