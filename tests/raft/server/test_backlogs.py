@@ -7,12 +7,15 @@ import pytest
 
 from copycat import ConsistencyLevel, ServerSelection
 from copycat.collections import DistributedMap
+from copycat.raft.core.config import RaftConfig
+from copycat.raft.protocol.rights import UNKNOWN_CALLER
 from copycat.raft.server import connections
 from copycat.raft.server.requests.event_delivery import EventDelivery
 from copycat.resource import StateMachine, command, query
 from copycat.testing import simulate
 from copycat.testing.simulator.cluster import engine_of
 from copycat.testing.simulator.loop import Host
+from copycat_trials.faults import start_long_scan
 
 pytestmark = [pytest.mark.simulation, pytest.mark.slow, pytest.mark.stalls]
 
@@ -34,9 +37,9 @@ class Reports(StateMachine, name="tests.backlogs.reports"):
         self.revision += 1
 
 
-def run(scenario, members=3):
+def run(scenario, members=3, **options):
     runs_by_label.clear()
-    simulate(scenario, members=members, resources=[Reports])
+    simulate(scenario, members=members, resources=[Reports], **options)
 
 
 async def open_reports(cluster, count, **options):
@@ -123,6 +126,110 @@ def test_queries_that_wait_on_followers_are_answered_after_an_election():
         await asyncio.sleep(0.1)
         cluster.crash(cluster.leader())
         assert set(await backlog) == {1}
+
+    run(scenario)
+
+
+def test_short_election_timeout_shortens_the_frames_of_queries():
+    async def scenario(cluster):
+        [reports] = await open_reports(cluster, 1)
+        term = newest_term(cluster)
+        for _ in range(6):
+            await asyncio.gather(*(reports.render(10) for _ in range(24)))
+        assert newest_term(cluster) == term
+
+    run(scenario, config=RaftConfig(election_timeout_ms=100))
+
+
+def test_short_election_timeout_shortens_the_blocks():
+    async def scenario(cluster):
+        writers = await open_reports(cluster, 12)
+        log = cluster.nodes[cluster.leader()].server.driver.log
+        for _ in range(3):
+            first = log.last_index + 1
+            await asyncio.gather(*(each.revise(5) for each in writers))
+        assert max(block.count for block in log.read(first, log.last_index, 1 << 20)) <= 4
+
+    run(scenario, config=RaftConfig(election_timeout_ms=100))
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_read_waits_only_once_for_a_backlog_of_commands(members):
+    async def scenario(cluster):
+        reader, *writers = await open_reports(cluster, 4)
+        is_done = False
+
+        async def write_in_turn(reports, delay):
+            await asyncio.sleep(delay)
+            while not is_done:
+                await reports.revise(50)
+
+        writing = asyncio.gather(*(write_in_turn(each, number / 100) for each in writers for number in range(20)))
+        await asyncio.sleep(3)
+        await asyncio.wait_for(reader.render(0), 4)  # 60 commands are in flight, which take 3 s
+        is_done = True
+        await writing
+
+    run(scenario, members)
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_queries_get_their_share_beside_batches_that_outlast_a_heartbeat(members):
+    async def scenario(cluster):
+        writer, *readers = await open_reports(cluster, 6)
+        is_done = False
+
+        async def write():
+            while not is_done:
+                await writer.revise(400)
+
+        writing = asyncio.ensure_future(write())
+        term = newest_term(cluster)
+        calls = []
+        for _ in range(100):  # the queries need 40 % of the leader's time
+            calls += [asyncio.ensure_future(each.render(8)) for each in readers]
+            await asyncio.sleep(0.1)
+        await asyncio.wait_for(asyncio.gather(*calls), 1.5)
+        is_done = True
+        await writing
+        assert newest_term(cluster) == term
+
+    run(scenario, members)
+
+
+async def open_serializable_reader(cluster):
+    [reports] = await open_reports(cluster, 1, selection=ServerSelection.LEADER)
+    return reports.with_consistency(ConsistencyLevel.SERIALIZABLE)
+
+
+@pytest.mark.parametrize(("members", "revision"), [(1, 0), (3, 1)])
+def test_serializable_read_waits_for_a_scanning_leader_only_if_followers_may_be_ahead(members, revision):
+    async def scenario(cluster):
+        [writer] = await open_reports(cluster, 1)
+        reader = await open_serializable_reader(cluster)
+        start_long_scan(cluster, (cluster.leader(),), 3)
+        await asyncio.sleep(0.1)
+        write = asyncio.ensure_future(writer.revise(0))
+        await asyncio.sleep(0.1)
+        assert await reader.render(0) == 0
+        await asyncio.sleep(0.2)
+        assert await reader.render(0) == revision
+        await write
+
+    run(scenario, members)
+
+
+def test_stale_read_states_its_age_on_a_scanning_leader():
+    async def scenario(cluster):
+        [writer] = await open_reports(cluster, 1)
+        stale_reads = cluster.nodes[cluster.leader()].server.driver.requests.stale_reads
+        start_long_scan(cluster, (cluster.leader(),), 4)
+        await asyncio.sleep(0.1)
+        write = asyncio.ensure_future(writer.revise(0))
+        await asyncio.sleep(3)
+        assert stale_reads.answer([], UNKNOWN_CALLER, 100).age_ms >= 2700
+        await write
+        assert stale_reads.answer([], UNKNOWN_CALLER, 100).age_ms == 0
 
     run(scenario)
 
