@@ -1,4 +1,4 @@
-"""Run the soak test: real servers with TLS, permissions, quotas, backups, state checks, mass expiry and kills.
+"""Run the soak test: real servers with TLS, permissions, quotas, backups, state checks, mass expiry, bursts and kills.
 
 Exit status: 0 passed; 1 failed, and the members' logs and data were kept; 2 wrong usage; 130 interrupted.
 """

@@ -24,6 +24,8 @@ class RequiredEvent(StrEnum):
     MAP_WRITES = "map writes acknowledged"
     BANK_WRITES = "state machine writes acknowledged"
     ETCD_WRITES = "etcd writes acknowledged"
+    STEADY_CALLS = "open-loop calls answered"
+    BURSTS = "bursts of open-loop calls drained"
     BACKUPS = "backups"
     STATE_CHECKS = "state checks"
     SNAPSHOTS = "snapshots"
@@ -49,6 +51,8 @@ def missing_events(plan: Plan, counts: Mapping[RequiredEvent, int]) -> dict[Requ
         RequiredEvent.MAP_WRITES: 1,
         RequiredEvent.BANK_WRITES: 1,
         RequiredEvent.ETCD_WRITES: 1,
+        RequiredEvent.STEADY_CALLS: 1,
+        RequiredEvent.BURSTS: plan.burst_interval,
         RequiredEvent.BACKUPS: plan.backup_interval,
         RequiredEvent.STATE_CHECKS: plan.check_interval,
         RequiredEvent.QUOTA_COUNTS: plan.backup_interval,

@@ -193,10 +193,10 @@ class SoakCluster(ChaosServers):
         }
 
     def client(
-        self, user: str, *, member: Member | None = None, timeout: float | None = CALL_TIMEOUT_SECONDS
+        self, user: str, *, member: Member | None = None, timeout: float | None = CALL_TIMEOUT_SECONDS, **options: Any
     ) -> Copycat:
         """Return a user's client, which is not open yet. With `member`, it connects only to that member."""
-        options = self.client_options(user)
+        options |= self.client_options(user)
         if member:
             options["members"] = str(member)
         return CopycatClient(**options, discover=False, timeout=timeout)

@@ -110,9 +110,10 @@ class Load:
                 self.transient_errors[type(error).__name__] += 1
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _connect(self, cluster: SoakCluster, user: str) -> Copycat:
+    async def connect(self, cluster: SoakCluster, user: str, **options: Any) -> Copycat:
+        """Open a client of `user`, which `close` closes."""
         # A client that fails to open is closed, so each attempt needs a new one.
-        client = await self.retry(lambda: cluster.client(user).open())
+        client = await self.retry(lambda: cluster.client(user, **options).open())
         self._clients.append(client)
         return client
 
@@ -120,7 +121,7 @@ class Load:
 
     async def prepare(self) -> None:
         """Turn on permissions and quotas, create the resources and fill them, and revoke a certificate."""
-        self._admin = await self._connect(self._cluster, "admin")
+        self._admin = await self.connect(self._cluster, "admin")
         access = self._admin.access
         for user in (APP_USER, REVOKED_USER):
             await self.retry(partial(access.grant, user, "", Right.READ | Right.WRITE | Right.CREATE | Right.LOCK))
@@ -128,9 +129,9 @@ class Load:
         await self.retry(partial(access.grant, GUEST_USER, "public", Right.READ))
         await self.retry(partial(access.set_mode, "on"))
 
-        self._app = await self._connect(self._cluster, APP_USER)
+        self._app = await self.connect(self._cluster, APP_USER)
         # A refusal can also fail the commands that were sent with the refused one, so this client sends nothing else.
-        self._quota_client = await self._connect(self._cluster, APP_USER)
+        self._quota_client = await self.connect(self._cluster, APP_USER)
         await self.retry(self._create_resources)
         for path, keys in self._filled_maps():
             for start in range(0, len(keys), FILL_BATCH_SIZE):
@@ -321,7 +322,7 @@ class Load:
 
     async def verify(self, cluster: SoakCluster) -> None:
         """Raise `SoakError` unless `cluster` contains all acknowledged writes and still refuses unauthorized users."""
-        async with await self._connect(cluster, APP_USER) as client:
+        async with await self.connect(cluster, APP_USER) as client:
             for path, keys in self._filled_maps():
                 entries = await self.retry(partial(_read_map, client, path))
                 if entries != {key: initial_value(key) for key in keys}:

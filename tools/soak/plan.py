@@ -45,6 +45,11 @@ class Plan:
         return self._scaled(32)
 
     @property
+    def calls_per_second(self) -> int:
+        """The steady rate of each open-loop client."""
+        return max(20, self._scaled(100))
+
+    @property
     def election_timeout_ms(self) -> int:
         """The election timeout, which grows with the scale.
 
@@ -55,6 +60,10 @@ class Plan:
     @property
     def backup_interval(self) -> float:
         return self._interval(6, 3.0, 20.0)
+
+    @property
+    def burst_interval(self) -> float:
+        return self._interval(3, 5.0, 120.0)
 
     @property
     def check_interval(self) -> int:

@@ -35,6 +35,7 @@ from tools.soak.cluster import (
 )
 from tools.soak.load import APP_USER, Load
 from tools.soak.plan import Plan
+from tools.soak.traffic import Traffic
 
 _log = logging.getLogger(__name__)
 
@@ -71,6 +72,7 @@ class Soak:
         self._cluster = SoakCluster(directory / "members", 3, plan, self._certificates)
         self._restored_cluster = SoakCluster(directory / "restored", 1, plan, self._certificates)
         self._load = Load(self._cluster, plan)
+        self._traffic = Traffic(self._cluster, plan, self._load)
         self._counts = self._load.counts
         self._report = Report()
         self._is_past_planned_duration = False
@@ -114,6 +116,7 @@ class Soak:
                 await self._cluster.wait_until_ready()
             async with _deadline("the cluster to be filled", self._bulk_timeout_seconds):
                 await self._load.prepare()
+                await self._traffic.prepare()
                 workload = await self._start_workload(clients, history)
 
             _log.info("applying load for %g s", plan.seconds)
@@ -167,6 +170,7 @@ class Soak:
             ("a backup", plan.backup_interval, partial(load.back_up, self._directory / "periodic.backup")),
             ("a mass expiry of a map", plan.expiry_interval, load.expire_map),
             ("a mass expiry of a queue", plan.expiry_interval, self._expire_queue),
+            ("a burst of calls", plan.burst_interval, self._burst),
             ("the recovery from a kill", plan.kill_interval, self._kill_next),
             ("the members' statuses", plan.check_interval / 3, self._read_statuses),
             *(
@@ -178,6 +182,7 @@ class Soak:
             for what, interval, step in steps:
                 group.create_task(self._repeat(what, interval, step))
             group.create_task(self._repeat("a progress line", PROGRESS_SECONDS, self._log_progress))
+            group.create_task(self._traffic.run())
             group.create_task(self._replace_member())
             group.create_task(self._kill_children())
             await asyncio.sleep(plan.seconds)
@@ -189,6 +194,9 @@ class Soak:
                     while missing_events(plan, self._counts):
                         await asyncio.sleep(POLL_SECONDS)
             self._stopping.set()
+            async with self._fault_lock:
+                await self._traffic.wait_until_drained()
+            self._traffic.stop()
 
     async def _repeat(self, what: str, interval: float, step: Callable[[], Awaitable[None]]) -> None:
         """Run `step` about once per `interval` until the load stops. Runs of the same step never overlap."""
@@ -214,6 +222,13 @@ class Soak:
             if self._should_inject(RequiredEvent.QUEUE_EXPIRIES):
                 await self._load.expire_queue(self._directory / "expiry.backup")
                 await self._kill(RequiredEvent.LEADER_KILLS)
+
+    async def _burst(self) -> None:
+        """Run a burst of open-loop calls between two faults, so that only the burst can cost the lock."""
+        async with self._fault_lock:
+            if self._should_inject(RequiredEvent.BURSTS):
+                await self._traffic.burst()
+                self._counts[RequiredEvent.BURSTS] += 1
 
     async def _log_progress(self) -> None:
         writes = (RequiredEvent.MAP_WRITES, RequiredEvent.BANK_WRITES, RequiredEvent.ETCD_WRITES)
