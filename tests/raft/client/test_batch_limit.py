@@ -111,8 +111,8 @@ def test_slow_commands_after_fast_calls_cost_no_other_client_its_lock() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         lock = await (await cluster.client()).create("lock", DistributedLock)
         work = await (await cluster.client(session_timeout=60)).create("work", Work)
-        for _ in range(8):
-            await work.run(0)
+        for _ in range(4):  # both the client's batches and the leader's blocks grow
+            await asyncio.gather(*(work.run(0) for _ in range(256)))
         async with lock.hold() as held:
             await asyncio.gather(*(work.run(0.025) for _ in range(256)))
             assert not held.lost
