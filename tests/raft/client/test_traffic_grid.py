@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.raft.client.traffic_grid import Cell, choose_cells, run_cell
+from tests.raft.client.traffic_grid import Cell, choose_cells, choose_cells_of_each_row, run_cell
 
 SEED = 0
 
@@ -30,4 +30,11 @@ def test_client_keeps_up_with_steady_calls(cell: Cell) -> None:
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("cell", [cell for cell in choose_cells(SEED) if cell not in SENSITIVE_CELLS], ids=str)
 def test_client_keeps_up_under_each_pair_of_conditions(cell: Cell) -> None:
+    check_cell(cell)
+
+
+@pytest.mark.long
+@pytest.mark.nightly
+@pytest.mark.parametrize("cell", choose_cells_of_each_row(SEED), ids=str)
+def test_client_keeps_up_with_each_mix_in_each_place_and_fault(cell: Cell) -> None:
     check_cell(cell)

@@ -231,6 +231,22 @@ def choose_cells(seed):
     return sorted(cells, key=lambda cell: list(ALL_ROWS).index(cell.row))
 
 
+def choose_cells_of_each_row(seed):
+    """Return a cell for each row with each place, round trip and fault. Each row also meets each side and each level.
+
+    Trying each side in each of these cells would take four times as long. Hot rows get only the long round trip,
+    because the short one multiplies their capacity, and so their calls, by about 15.
+    """
+    chance = random.Random(seed)
+    cells = []
+    for row in ALL_ROWS:
+        rests = itertools.product(PLACES, (20,) if row in HOT_ROWS else TRIPS_MS, FAULTS)
+        others = list(itertools.product(("nothing",) if row in HOT_ROWS else SIDES, LEVELS))
+        chance.shuffle(others)
+        cells += [Cell(row, *other, *rest) for other, rest in zip(itertools.cycle(others), rests)]
+    return cells
+
+
 async def connect(cluster, cell):
     """Open the web worker's client, and return it with the hosts that a hiccup cuts off."""
     if cell.place != "embedded":

@@ -28,7 +28,8 @@ KINDS = {
     "lease": ConsistencyLevel.LINEARIZABLE_LEASE,
     "serializable": ConsistencyLevel.SERIALIZABLE,
 }
-TRIGGERS = ["kill", "pause", "restart", "burst", "snapshot", "greedy"]
+TRIGGERS = ["kill", "pause", "restart", "burst", "snapshot", "greedy", "batch", "burst+kill"]
+LEADER_STOPPING_TRIGGERS = ["kill", "pause", "restart", "burst+kill"]
 LOAD_PERCENTS = [50, 80]  # of one member's capacity
 CLIENTS = 10
 GREEDY_CALLS = 1000
@@ -97,10 +98,17 @@ class Cell:
                 await asyncio.sleep(0.1)
 
     async def be_greedy(self, client, seconds):
+        """Keep `GREEDY_CALLS` calls in flight for `seconds`. With 0, make that many calls once."""
         method = await self.method(client)
+        if not seconds:  # fast calls first let the client put all of its slow calls into one batch
+            numbers = await client.create("numbers", DistributedMap[int, int])
+            for _ in range(8):
+                await numbers.put(0, 0)
+                await numbers.get(0)
         until = self.cluster.now + seconds
 
         async def repeat():
+            await self.call(method, [0, None])
             while self.cluster.now < until:
                 await self.call(method, [0, None])
 
@@ -128,10 +136,12 @@ class Cell:
             await asyncio.sleep(5)
             resume()
             return self.load * 2
-        if self.trigger == "burst":
+        if self.trigger in ("burst", "burst+kill"):
             self.rate *= 3
             await asyncio.sleep(10)
             self.rate /= 3
+            if self.trigger == "burst+kill":
+                cluster.crash(leader)
             return 10 * (3 * self.load - 1)
         client = await cluster.client("other")
         if self.trigger == "snapshot":
@@ -140,7 +150,7 @@ class Cell:
             await cluster.run_on("other", self.fill(client))
             cluster.start(follower)
             return 0
-        self.greedy_task = cluster.run_on("other", self.be_greedy(client, 10))
+        self.greedy_task = cluster.run_on("other", self.be_greedy(client, 10 if self.trigger == "greedy" else 0))
         await asyncio.sleep(10)
         return GREEDY_CALLS * SECONDS_PER_CALL + 10 * self.load
 
@@ -171,7 +181,7 @@ class Cell:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(5)
+@pytest.mark.nightly_after(9)
 @pytest.mark.parametrize("load_percent", LOAD_PERCENTS)
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("trigger", TRIGGERS)
@@ -182,5 +192,5 @@ def test_loaded_cluster_recovers_without_needless_elections_or_lost_locks(trigge
     simulate(cell.scenario, resources=[Work], **options)
 
     assert cell.has_recovered
-    assert cell.new_terms <= (2 if trigger in ("kill", "pause", "restart") else 0)
+    assert cell.new_terms <= (2 if trigger in LEADER_STOPPING_TRIGGERS else 0)
     assert cell.lost_locks == 0
