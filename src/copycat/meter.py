@@ -273,6 +273,9 @@ def _client_metrics(status: Status, measured: Measurements) -> Iterator[Metric |
     expired = measured.expired_session_count
     yield _unlabelled_metric("sessions", GAUGE, "Open sessions of the cluster", status.sessions)
     yield _unlabelled_metric("clients", GAUGE, "Clients connected to this member", status.clients)
+    yield _unlabelled_metric(
+        "queries_waiting", GAUGE, "Batches of queries that wait at this member", measured.waiting_query_count
+    )
     yield _unlabelled_metric("sessions_expired_total", COUNTER, "Sessions that expired", expired)
     yield _labelled_metric("rejected_total", COUNTER, "Rejected batches of commands", "reason", rejected)
     yield _unlabelled_metric(

@@ -17,7 +17,9 @@ from copycat.coordination import DistributedLock, DistributedQueue
 from copycat.errors import ConfigurationError
 from copycat.meter import BUCKET_BOUNDS_SECONDS, DurationHistogram, Meter, Metric
 from copycat.raft.server.server import RaftServer
+from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
+from copycat.testing.simulator.loop import Host
 from copycat.testing.simulator.node import status_of
 from copycat.web import Collector
 from copycat.web.metrics import METRIC_PREFIX, format_prometheus_text
@@ -82,6 +84,37 @@ def test_metrics_reflect_cluster_activity_and_member_failure() -> None:
         assert values['resources{type="copycat.lock"}'] == 0
 
     simulate(scenario)
+
+
+class Work(StateMachine, name="tests.metrics.work"):
+    @command
+    def write(self) -> None:
+        Host.current().block(0.01)
+
+    @query
+    def read(self) -> None:
+        Host.current().block(0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.stalls
+@pytest.mark.parametrize("method", ["read", "write"])
+def test_metrics_show_a_backlog_until_it_has_drained(method: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        server = cluster.nodes[await cluster.elected()].server
+        handles = [await (await cluster.client()).create("work", Work) for _ in range(5)]
+
+        def backlogs() -> dict[str, bool]:
+            values = values_of(server)
+            return {"read": values["queries_waiting"] > 0, "write": values["commit_index"] > values["applied_index"]}
+
+        calls = asyncio.gather(*(getattr(work, method)() for work in handles * 60))
+        await asyncio.sleep(1.5)
+        assert backlogs()[method]
+        await calls
+        await cluster.until(lambda: not any(backlogs().values()), 1, "the end of the backlog")
+
+    simulate(scenario, resources=[Work])
 
 
 @pytest.mark.slow

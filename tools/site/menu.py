@@ -47,7 +47,7 @@ MENU: Final[Entries] = [
             *_pages("how-to", "before-production", "deploy", "run-in-kubernetes", "runbooks", "secure-a-cluster"),
             "topics/security.md",
             *_pages("how-to", "share-a-cluster-among-teams", "use-the-shell", "use-the-console", "watch-a-cluster"),
-            "topics/logging.md",
+            *_pages("topics", "logging", "overload"),
             *_pages("how-to", "change-members", "upgrade-a-cluster", "spread-over-regions", "limit-disk-and-memory"),
             *_pages("how-to", "back-up-and-restore", "export-and-import"),
             "topics/durability.md",
