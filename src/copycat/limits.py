@@ -54,6 +54,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
+    _moving_window_hits: ClassVar = Combiner[int, bool]()  # shared, because each thread may have its own storage
 
     def __init__(
         self,
@@ -71,7 +72,6 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
                 f"storage_options: durable must be True or False, not {durable!r}", option="durable"
             )
         self._is_durable = durable
-        self._moving_window_hits = Combiner[int, bool]()
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -172,16 +172,17 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             return self.get_moving_window(key, limit, expiry)[1] + amount <= limit
 
         # Writes of one window conflict with each other, so the threads of a process share a read and a write.
-        record = partial(self._record_hits, _to_stored_key(key), limit, expiry)
-        return self._moving_window_hits.call((key, limit, expiry), amount, record)
+        windows = self._moving_windows  # storages with the same location and options get the same handle
+        record = partial(self._record_hits, windows, _to_stored_key(key), limit, expiry)
+        return self._moving_window_hits.call((id(windows), key, limit, expiry), amount, record)
 
-    def _record_hits(self, key: str, limit: int, expiry: int, amounts: list[int]) -> list[bool]:
+    @staticmethod
+    def _record_hits(windows: MovingWindowMap, key: str, limit: int, expiry: int, amounts: list[int]) -> list[bool]:
         """Record each of `amounts` that still fits into a moving window, in order. Return which ones were recorded."""
         ttl = _window_ttl(expiry)
         # A conflict means that another process has recorded its hits. Backing off, as `update` does, would let the
         # requests of this process pile up, and each process has at most one attempt in flight.
         while True:
-            windows = self._moving_windows
             entry = windows.entry(key, consistency=ConsistencyLevel.LINEARIZABLE)
             now = time()
             recent = [] if entry is None else [each for each in entry.value if each[0] >= now - expiry]

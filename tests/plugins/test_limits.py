@@ -1,5 +1,6 @@
 """Tests of the storage for `limits`: each rate-limiting strategy counts the hits of all processes."""
 
+import pickle
 import runpy
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -90,7 +91,8 @@ def test_hits_that_wait_for_a_moving_window_share_one_read(url: str, monkeypatch
     def read_while_hits_arrive(*arguments: object, **options: object) -> object:
         reads.append(None)
         for cost in costs if len(reads) == 1 else ():
-            waiting.append(threads.submit(storage.acquire_entry, "shared", 7, 100, cost))
+            own_storage = limits.storage.storage_from_string(url)
+            waiting.append(threads.submit(own_storage.acquire_entry, "shared", 7, 100, cost))
             wait_for_requests(storage._moving_window_hits, len(waiting))
         return entry(*arguments, **options)
 
@@ -104,12 +106,20 @@ def test_hits_that_wait_for_a_moving_window_share_one_read(url: str, monkeypatch
 
 
 def test_threads_of_several_storages_get_exactly_the_limit_of_a_moving_window(url: str) -> None:
-    storages = [limits.storage.storage_from_string(url) for _ in range(3)]
+    # Storages with different timeouts share no writes, and so conflict like processes.
+    storages = [limits.storage.storage_from_string(url, socket_timeout=seconds) for seconds in (20, 21, 22)]
 
     with ThreadPoolExecutor(12) as threads:
         admitted = list(threads.map(lambda each: each.acquire_entry("exact", 100, 1000), storages * 50))
 
     assert sum(admitted) == storages[0].get_moving_window("exact", 1000, 1000)[1] == 100
+
+
+def test_storage_can_be_pickled_for_another_process(url: str) -> None:
+    storage = limits.storage.storage_from_string(url)
+    assert storage.acquire_entry("pickled", 1, 100) is True
+
+    assert pickle.loads(pickle.dumps(storage)).acquire_entry("pickled", 1, 100) is False
 
 
 def test_identifiers_may_contain_lone_surrogates(url: str) -> None:

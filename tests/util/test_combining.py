@@ -74,6 +74,15 @@ def test_other_threads_repeat_their_requests_after_an_interruption(busy):
     assert [each.result() for each in others] == [2, 3]
 
 
+def test_call_from_a_signal_handler_does_not_wait_for_the_round_of_its_own_thread():
+    combiner = Combiner()
+
+    def interrupted(requests):
+        return [combiner.call("key", 2, lambda inner: inner) + requests[0]]
+
+    assert combiner.call("key", 1, interrupted) == 3
+
+
 def test_forked_child_does_not_wait_for_a_round_of_its_parent(busy, monkeypatch):
     combiner, _ = busy
     with monkeypatch.context() as patch:

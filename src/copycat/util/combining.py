@@ -24,8 +24,32 @@ class _Queue(Generic[T, R]):
         self.running = threading.Lock()  # held during a round
         self.joining = threading.Lock()  # protects `next_round`
         self.next_round: _Round[T, R] | None = None
+        self.threads: set[int] = set()
 
-    def close(self, round_: _Round[T, R]) -> None:
+    def call(self, request: T, handle: Callable[[list[T]], Sequence[R]]) -> R:
+        while True:
+            own = _Round[T, R]()
+            try:
+                with self.joining:
+                    joined = self.next_round = self.next_round or own
+                    position = len(joined.requests)
+                    joined.requests.append(request)
+                if joined is own:
+                    with self.running:
+                        self._close(own)
+                        own.results.set_result(handle(own.requests))
+            except BaseException as error:
+                self._close(own)
+                if not own.results.done():
+                    if isinstance(error, Exception) and not is_interruption(error):
+                        own.results.set_exception(error)
+                    else:
+                        own.results.set_result(None)
+                raise
+            if (results := joined.results.result()) is not None:
+                return results[position]
+
+    def _close(self, round_: _Round[T, R]) -> None:
         with self.joining:
             if self.next_round is round_:
                 self.next_round = None
@@ -49,24 +73,11 @@ class Combiner(Generic[T, R]):
         """
         # A forked child must not wait for a round of its parent's threads.
         queue = self._queues.setdefault((os.getpid(), key), _Queue())
-        while True:
-            own = _Round[T, R]()
-            try:
-                with queue.joining:
-                    joined = queue.next_round = queue.next_round or own
-                    position = len(joined.requests)
-                    joined.requests.append(request)
-                if joined is own:
-                    with queue.running:
-                        queue.close(own)
-                        own.results.set_result(handle(own.requests))
-            except BaseException as error:
-                queue.close(own)
-                if not own.results.done():
-                    if isinstance(error, Exception) and not is_interruption(error):
-                        own.results.set_exception(error)
-                    else:
-                        own.results.set_result(None)
-                raise
-            if (results := joined.results.result()) is not None:
-                return results[position]
+        thread = threading.get_ident()
+        if thread in queue.threads:  # a signal handler must not wait for the call that it has interrupted
+            return handle([request])[0]
+        try:
+            queue.threads.add(thread)
+            return queue.call(request, handle)
+        finally:
+            queue.threads.discard(thread)
