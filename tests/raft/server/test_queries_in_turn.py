@@ -140,6 +140,25 @@ def test_follower_that_campaigns_for_a_moment_loses_no_queued_query(monkeypatch:
     simulate(scenario, seed=1, resources=[Echo])
 
 
+def test_stale_reads_that_overtake_each_other_are_not_taken_for_a_restart() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        numbers = await (await cluster.client()).create("numbers", DistributedMap[str, int])
+        transport = cluster.network.transport(cluster.hosts["client-1"])
+        async with StaleReader([cluster.nodes[cluster.leader()].member], transport=transport) as reader:
+            stale_numbers = await reader.get("numbers", DistributedMap[str, int])
+            writes, reads = [], []
+            for _ in range(100):
+                writes.append(numbers.add("count"))
+                reads.append(stale_numbers.get("count", 0))
+                await asyncio.sleep(0.002)
+            counts = await asyncio.gather(*reads)
+            assert counts != sorted(counts)
+            assert await stale_numbers.get("count") >= max(counts)
+            await asyncio.gather(*writes)
+
+    simulate(scenario, seed=1, rule=LinkRule(latency=(0.001, 0.02)))
+
+
 def test_slow_stale_reads_cost_no_client_its_lock() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cc = await cluster.client()

@@ -1,7 +1,7 @@
 """A read-only client that queries one member's local state. It needs no session, and works without a leader.
 
-The client chooses the reachable member with the highest applied index, and then queries only that member, so its reads
-are monotonic. The data may be stale, but all of it is committed.
+The client chooses the reachable member with the highest applied index, and then queries only that member, so a read is
+never older than one that returned before it began. The data may be stale, but all of it is committed.
 
 Source: protocol §3.11.
 """
@@ -81,7 +81,7 @@ class StaleClient(RaftClient):
 
     Attributes:
         source_member_id: The id of the queried member. It is set by `open`.
-        last_response: That member's latest response, which shows how old its state is.
+        last_response: That member's response with the highest index, which shows how old its state is.
     """
 
     source_member_id: str
@@ -208,14 +208,16 @@ class StaleClient(RaftClient):
     async def _run_batch(self, operations: list[bytes], futures: list[PendingCall]) -> None:
         """Run the queries in one request. If they are too large or too slow together, run each half separately."""
         left = min(future.deadline for future in futures) - asyncio.get_running_loop().time()
+        index_min = self.last_response.index  # only earlier responses count, because requests overtake each other
         try:
             _, answer = await read_stale(self._transport, self._address, operations, max(left, 0.0))
-            if answer.index < self.last_response.index:
+            if answer.index < index_min:
                 raise ConnectError(f"{self.source_member_id} has restarted, and its state is now older: read again")
         except CopycatError as error:
             _fail_futures(futures, error)
             return
-        self.last_response = answer
+        if answer.index >= self.last_response.index:
+            self.last_response = answer
         if answer.results is not None:
             resolve_futures(ResultsReady(futures, decode_results(answer.results), are_commands=False))
         elif len(operations) > 1:
