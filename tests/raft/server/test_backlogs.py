@@ -7,10 +7,12 @@ import pytest
 
 from copycat import ConsistencyLevel, ServerSelection
 from copycat.collections import DistributedMap
+from copycat.coordination import DistributedLock
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.protocol.rights import UNKNOWN_CALLER
 from copycat.raft.server import connections
 from copycat.raft.server.requests.event_delivery import EventDelivery
+from copycat.raft.server.requests.reads import ReadIndexQueue
 from copycat.resource import StateMachine, command, query
 from copycat.testing import simulate
 from copycat.testing.simulator.cluster import engine_of
@@ -173,8 +175,48 @@ def test_read_waits_only_once_for_a_backlog_of_commands(members):
     run(scenario, members)
 
 
-@pytest.mark.parametrize("members", [1, 3])
-def test_queries_get_their_share_beside_batches_that_outlast_a_heartbeat(members):
+def test_reader_leaves_a_leader_that_is_cut_off_during_a_backlog_and_keeps_its_lock():
+    async def scenario(cluster):
+        client = await cluster.client(selection=ServerSelection.LEADER, timeout=60, session_timeout=8)
+        reader = await client.create("reports", Reports)
+        [writer] = await open_reports(cluster, 1, timeout=60, session_timeout=60)
+        async with (await client.create("lock", DistributedLock)).hold():
+            await writer.revise(120)
+            calls = []
+            for _ in range(100):
+                calls.append(asyncio.ensure_future(writer.revise(120)))
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(1)
+            calls.append(asyncio.ensure_future(reader.render(0)))
+            await asyncio.sleep(0.5)
+            leader = cluster.leader()
+            heal = cluster.partition([leader], "abc".replace(leader, ""))
+            await asyncio.gather(*calls)
+            heal()
+
+    run(scenario)
+
+
+def test_queries_do_not_make_the_leader_run_a_slow_command_later_than_its_followers():
+    async def scenario(cluster):
+        [writer] = await open_reports(cluster, 1, session_timeout=60)
+        readers = await open_reports(cluster, 3, selection=ServerSelection.LEADER, timeout=60, session_timeout=60)
+        await writer.revise(400)
+        term = newest_term(cluster)
+        calls = []
+        for _ in range(100):
+            calls += [asyncio.ensure_future(each.render(20)) for each in readers]
+            await asyncio.sleep(0.001)
+        for ms in (400, 400, 400, 400, 1500):
+            calls.append(asyncio.ensure_future(writer.revise(ms)))
+            await asyncio.sleep(0.01)
+        await asyncio.gather(*calls)
+        assert newest_term(cluster) == term
+
+    run(scenario)
+
+
+def test_queries_get_their_share_of_a_sole_member_beside_batches_that_outlast_a_heartbeat():
     async def scenario(cluster):
         writer, *readers = await open_reports(cluster, 6)
         is_done = False
@@ -194,7 +236,7 @@ def test_queries_get_their_share_beside_batches_that_outlast_a_heartbeat(members
         await writing
         assert newest_term(cluster) == term
 
-    run(scenario, members)
+    run(scenario, members=1)
 
 
 async def open_serializable_reader(cluster):
@@ -217,6 +259,26 @@ def test_serializable_read_waits_for_a_scanning_leader_only_if_followers_may_be_
         await write
 
     run(scenario, members)
+
+
+def test_reads_that_wait_for_a_scanning_leader_are_not_checked_in_every_turn(monkeypatch):
+    checks = []
+    check = ReadIndexQueue._answer_or_requeue
+    monkeypatch.setattr(ReadIndexQueue, "_answer_or_requeue", lambda *arguments: checks.append(check(*arguments)))
+
+    async def scenario(cluster):
+        [writer] = await open_reports(cluster, 1)
+        reader = await open_serializable_reader(cluster)
+        start_long_scan(cluster, (cluster.leader(),), 2)
+        await asyncio.sleep(0.1)
+        calls = [asyncio.ensure_future(writer.revise(0))]
+        for _ in range(50):
+            calls.append(asyncio.ensure_future(reader.render(0)))
+            await asyncio.sleep(0.02)
+        await asyncio.gather(*calls)
+        assert len(checks) < 2 * len(calls)
+
+    run(scenario)
 
 
 def test_stale_read_states_its_age_on_a_scanning_leader():

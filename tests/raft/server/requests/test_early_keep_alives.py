@@ -7,7 +7,7 @@ import pytest
 from copycat import ServerSelection
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock
-from copycat.errors import CopycatError
+from copycat.errors import CopycatError, NoLeaderError
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.rights import UNKNOWN_CALLER, AdminCommand, Mode, Right
 from copycat.raft.protocol.wire import HEADER_KEEP_ALIVE, KEEP_ALIVE_ENTRY, Tag
@@ -88,8 +88,7 @@ def test_failover_during_a_backlog_costs_no_lock(selection):
     run(scenario)
 
 
-@pytest.mark.parametrize("members", [1, 3])
-def test_long_replay_costs_no_lock_even_if_the_session_begins_at_its_end(members):
+def test_long_replay_costs_no_lock_even_if_the_session_begins_at_its_end():
     async def scenario(cluster):
         await (await submit_backlog(cluster))
         lock = await (await cluster.client(timeout=60)).create("lock", DistributedLock)
@@ -99,7 +98,20 @@ def test_long_replay_costs_no_lock_even_if_the_session_begins_at_its_end(members
             await cluster.client(timeout=60, session_timeout=60)
             assert cluster.now > began + 7
 
-    run(scenario, members)
+    run(scenario)
+
+
+def test_command_that_times_out_during_the_replay_of_a_sole_member_is_not_applied():
+    async def scenario(cluster):
+        await (await submit_backlog(cluster, 6))
+        values = await (await cluster.client()).create("values", DistributedMap)
+        await restart_all(cluster)
+        await asyncio.sleep(2)
+        with pytest.raises(NoLeaderError):
+            await values.put("key", 1, timeout=1)
+        assert await values.get("key") is None
+
+    run(scenario, members=1)
 
 
 @pytest.mark.parametrize("members", [1, 3])
@@ -244,4 +256,4 @@ def test_leader_acknowledges_nothing_while_an_overflow_could_end_a_session(monke
         await asyncio.sleep(5)
         assert keep_alive.confirmed_at == confirmed_at
 
-    run(scenario, members=1)
+    run(scenario)

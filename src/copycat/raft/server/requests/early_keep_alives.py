@@ -44,8 +44,8 @@ SEARCH_BYTES_PER_READ = 256 << 10
 class EarlyKeepAlives:
     """The keep-alives that one leader has received before it is ready.
 
-    Create an instance only if the first entry of the term is committed, and `Level.EARLY_KEEP_ALIVES` is applied. Below
-    that level, any entry may end a session by an overflow.
+    Create an instance only if the leader has peers, the first entry of the term is committed, and
+    `Level.EARLY_KEEP_ALIVES` is applied. Below that level, any entry may end a session by an overflow.
     """
 
     def __init__(self, driver: Driver, role: Leader) -> None:
@@ -72,8 +72,7 @@ class EarlyKeepAlives:
                 self._sessions_with_calls.add(unpack(HEADER_QUERY, frame)[2])
 
     def _queue_keep_alives(self, origin: Origin, entries: bytes) -> None:
-        # A sole member sends no rounds, and needs none.
-        needed_round = self._role.heartbeat_round + bool(self._role.members)
+        needed_round = self._role.heartbeat_round + 1
         for session_id, secret, _, _, stamp in KEEP_ALIVE_ENTRY.iter_unpack(entries):
             self._waiting.append((needed_round, origin, session_id, secret, stamp))
         self._driver.wake()
