@@ -8,6 +8,7 @@ Importing this module registers the `copycat://` scheme with `limits`.
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from math import floor
 from time import time
@@ -42,6 +43,12 @@ HitCounterMap = DistributedMap[str, int]
 MovingWindowMap = DistributedMap[str, list[HitRecord]]
 
 
+@dataclass
+class _Hit:
+    amount: int
+    sent_in: HitRecord | None = None  # set during a write, so it remains if the writing thread is interrupted
+
+
 class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """A storage backend for `limits`. Counting a hit in a fixed window takes one command.
 
@@ -54,7 +61,7 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
-    _moving_window_hits: ClassVar = Combiner[int, bool]()  # shared, because each thread may have its own storage
+    _moving_window_hits: ClassVar = Combiner[_Hit, bool]()  # shared, because each thread may have its own storage
 
     def __init__(
         self,
@@ -174,11 +181,11 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         # Writes of one window conflict with each other, so the threads of a process share a read and a write.
         windows = self._moving_windows  # storages with the same location and options get the same handle
         record = partial(self._record_hits, windows, _to_stored_key(key), limit, expiry)
-        return self._moving_window_hits.call((id(windows), key, limit, expiry), amount, record)
+        return self._moving_window_hits.call((id(windows), key, limit, expiry), _Hit(amount), record)
 
     @staticmethod
-    def _record_hits(windows: MovingWindowMap, key: str, limit: int, expiry: int, amounts: list[int]) -> list[bool]:
-        """Record each of `amounts` that still fits into a moving window, in order. Return which ones were recorded."""
+    def _record_hits(windows: MovingWindowMap, key: str, limit: int, expiry: int, hits: list[_Hit]) -> list[bool]:
+        """Record each of `hits` that still fits into a moving window, in order. Return which ones were recorded."""
         ttl = _window_ttl(expiry)
         # A conflict means that another process has recorded its hits. Backing off, as `update` does, would let the
         # requests of this process pile up, and each process has at most one attempt in flight.
@@ -188,19 +195,26 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
             recent = [] if entry is None else [each for each in entry.value if each[0] >= now - expiry]
             room = limit - sum(number for _, number in recent)
             added = 0
-            fits = []
-            for amount in amounts:
-                fits.append(added + amount <= room)
-                added += amount * fits[-1]
+            fits, sending = [], []
+            for hit in hits:
+                is_recorded = hit.sent_in is not None and hit.sent_in in recent
+                if is_new := not is_recorded and added + hit.amount <= room:
+                    added += hit.amount
+                    sending.append(hit)
+                fits.append(is_recorded or is_new)
             if not added:
                 return fits
             window = [(now, added), *recent]
+            for hit in sending:
+                hit.sent_in = window[0]
             if entry is None:
                 is_written = windows.insert(key, window, ttl=ttl)
             else:
                 is_written = windows.replace(key, window, version=entry.version, ttl=ttl)
             if is_written:
                 return fits
+            for hit in sending:
+                hit.sent_in = None  # with a coarse clock, another process may have written an equal record
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         """Return the time of the oldest hit in a moving window, and the number of hits.

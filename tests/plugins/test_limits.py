@@ -105,6 +105,36 @@ def test_hits_that_wait_for_a_moving_window_share_one_read(url: str, monkeypatch
     assert storage.get_moving_window("shared", 100, 100)[1] == 7
 
 
+@pytest.mark.parametrize("is_written", [True, False])
+def test_hits_count_once_if_the_thread_that_writes_them_is_interrupted(
+    url: str, monkeypatch: pytest.MonkeyPatch, is_written: bool
+) -> None:
+    storage, key = limits.storage.storage_from_string(url), f"interrupted {is_written}"
+    waiting = []
+    insert, replace = DistributedMap.insert, DistributedMap.replace
+
+    def insert_while_hits_arrive(*arguments: object, **options: object) -> object:
+        for _ in range(3):
+            waiting.append(threads.submit(storage.acquire_entry, key, 4, 100))
+            wait_for_requests(storage._moving_window_hits, len(waiting))
+        return insert(*arguments, **options)
+
+    def interrupted_replace(*arguments: object, **options: object) -> None:
+        monkeypatch.setattr(DistributedMap, "replace", replace)
+        if is_written:
+            replace(*arguments, **options)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(DistributedMap, "insert", insert_while_hits_arrive)
+    monkeypatch.setattr(DistributedMap, "replace", interrupted_replace)
+    with ThreadPoolExecutor(3) as threads:
+        assert storage.acquire_entry(key, 4, 100) is True
+
+    assert isinstance(waiting[0].exception(), KeyboardInterrupt)
+    assert [each.result() for each in waiting[1:]] == [True, True]
+    assert storage.get_moving_window(key, 100, 100)[1] == 3 + is_written
+
+
 def test_threads_of_several_storages_get_exactly_the_limit_of_a_moving_window(url: str) -> None:
     # Storages with different timeouts share no writes, and so conflict like processes.
     storages = [limits.storage.storage_from_string(url, socket_timeout=seconds) for seconds in (20, 21, 22)]
