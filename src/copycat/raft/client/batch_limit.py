@@ -7,6 +7,7 @@ their locks. Only the client can split a batch, because a resent batch must have
 
 import msgspec
 
+from copycat.raft.client.in_flight import ENTRY_BYTES_MAX, count_operations_that_fit
 from copycat.raft.protocol.wire import join_msgpack_array
 
 USER_COMMANDS_PER_BATCH_MAX = 64
@@ -20,6 +21,7 @@ class _OperationHead(msgspec.Struct, array_like=True, gc=False):
     target: int
 
 
+_decode_head = msgspec.msgpack.Decoder(_OperationHead).decode
 _decode_heads = msgspec.msgpack.Decoder(list[_OperationHead]).decode
 _SHORT_ARRAY_HEADER_MAX = 0x9F  # of MessagePack
 
@@ -35,8 +37,11 @@ class UserCommandLimit:
         # Target 0 is the sole state machine, or the catalog, whose transactions and guarded commands wrap others.
         self._slots.update((0, target % TARGET_SLOTS))
 
-    def count_that_fit(self, operations: list[bytes], count: int) -> int:
-        """Return how many of the first `count` encoded commands may form a batch."""
+    def count_that_fit(self, operations: list[bytes], count_max: int, bytes_max: int = ENTRY_BYTES_MAX) -> int:
+        """Return how many of the first encoded commands may form a batch, within the given limits."""
+        if self._slots and _decode_head(operations[0]).target % TARGET_SLOTS in self._slots:
+            count_max = min(count_max, USER_COMMANDS_PER_BATCH_MAX)  # the usual case, which needs no search
+        count = count_operations_that_fit(operations, count_max, bytes_max)
         if self._slots:
             # Only the last part of a batch may have users' commands, so that part need not be decoded.
             for end in range(USER_COMMANDS_PER_BATCH_MAX, count, USER_COMMANDS_PER_BATCH_MAX):
