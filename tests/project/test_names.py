@@ -80,6 +80,7 @@ UNNAMED = {
     ),
     "StateReport",
     "StateVerdict",
+    "_OperationHead",
 }
 """Structs that are stored and sent without the names of their fields, or not at all."""
 

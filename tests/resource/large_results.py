@@ -9,7 +9,7 @@ from tools.release.released import Release
 from copycat.collections import map_machine
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import PutRequest, RequestOp, encode_message
-from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, ItemKind, count_indices, pack_item, pack_types
+from copycat.raft.protocol.entries import CLIENT_LEVEL, REGISTER, ItemKind, iterate_items, pack_item, pack_types
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.raft.protocol.wire import encode_operations
 from copycat.resource.operations import CATALOG, CREATE
@@ -130,7 +130,8 @@ class Member:
     def apply(self, *items: bytes) -> list[Any]:
         """Apply one block, and return its outcomes."""
         body = b"".join(items)
-        return list(self.executor.apply(Block(self.executor.applied_index + 1, count_indices(body), 0, body)))
+        count = sum(item[4] for item in iterate_items(body))
+        return list(self.executor.apply(Block(self.executor.applied_index + 1, count, 0, body)))
 
     def register(self) -> int:
         nonce = self.executor.applied_index.to_bytes(16, "big")
