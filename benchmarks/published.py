@@ -37,6 +37,7 @@ class PublishedRun:
 RUNS = (
     # The figures of the README and of docs/reference/performance.md come first.
     PublishedRun("peers", "--rounds 3 --seconds 2", 5.0),  # in shorter runs, ZooKeeper's JVM has little time to warm up
+    PublishedRun("traffic", "--rounds 3", 5.0),
     PublishedRun("machines", "--rounds 3", 6.5),
     PublishedRun("locks", "--rounds 3 --seconds 1", 0.75),
     PublishedRun("failover", "--rounds 1", 2.25),  # a round has 20 failovers for each row
