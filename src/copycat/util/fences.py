@@ -38,6 +38,7 @@ class Fence(Protocol):
     grants: list[Any]
     client: Any
     is_lifted: bool
+    covers_listeners: bool
 
     def for_caller(self) -> "Fence | None":
         """Return the fence that applies to a write that the calling code submits now: this one, or a lifted copy."""
@@ -85,6 +86,14 @@ def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
 def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
     """Call `function` without fences, for work such as a subscription that must succeed after a lock is lost."""
     return _context_with(()).run(function, *arguments, **options)
+
+
+def listener_fences() -> tuple[Fence, ...]:
+    """Return the value of `enclosing_fences` for the calls of a listener that the caller registers now.
+
+    A listener works for the leader that has registered it. A lock's block is short, so its listeners are not fenced.
+    """
+    return tuple(each for each in enclosing_fences.get() if each.covers_listeners)
 
 
 def exempt_from_fences(handle: H) -> H:
