@@ -21,6 +21,7 @@ from typing import Final, ParamSpec, TypeVar, TypeVarTuple
 
 from copycat.util.clock import monotonic, running_loop
 from copycat.util.gate import Gate, get_unpatched_attribute, gevent_hub, is_gevent_patched, new_acquired_lock
+from copycat.util.log_queue import LogQueue
 from copycat.util.open_files import ensure_gevent_hub
 from copycat.util.waiting import Backoff
 
@@ -176,15 +177,24 @@ class ManagedThread(threading.Thread):
 
 
 class ServingThread(ManagedThread):
-    """A thread that runs Copycat's event loop or blocking I/O. It could deadlock if it waited for a Copycat call."""
+    """A thread that runs Copycat's event loop or blocking I/O. It could deadlock if it waited for a Copycat call.
+
+    The handlers of its log records run on another thread.
+    """
 
     def start(self) -> None:
+        log_queue.install()
         self._served_loops = (*served_loops(), running_loop())
         super().start()
 
     def run(self) -> None:
         _this_thread.served_loops = self._served_loops
+        log_queue.protect_current_thread()
         super().run()
+
+
+log_queue: Final = LogQueue(ManagedThread)
+"""The records of this process's `ServingThread`s."""
 
 
 def served_loops() -> tuple[asyncio.AbstractEventLoop | None, ...]:
@@ -273,7 +283,7 @@ class _ExitHook:
 
 def _run_exit_steps() -> None:
     with ExitStack() as steps:  # so that Ctrl-C skips only the step that it interrupts
-        for step in [_stop_all_threads, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
+        for step in [_stop_all_threads, log_queue.flush, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
             steps.callback(step)
 
 
