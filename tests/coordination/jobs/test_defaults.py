@@ -132,9 +132,7 @@ def test_job_is_called_without_the_run(function, is_started, caplog):
     [
         lambda tick: tick,
         lambda run=0: run,
-        lambda _=None: 1,
         lambda *_: 1,
-        lambda tick=False: tick and tick.scheduled_at,
         with_default(None, PeriodicRun | None),
         with_default(None, "Tick | None"),
         with_default(False, "unimported.PeriodicRun | bool"),
@@ -161,10 +159,31 @@ def test_job_gets_the_run(function, is_started, caplog):
         with_default(None, "Unimported | None"),
         lambda tick=0: isinstance(tick, PeriodicRun),
         lambda tick=0: getattr(tick, "scheduled_at", None),
+        lambda _=None: 1,
+        lambda tick=False: tick and tick.scheduled_at,
+        *(decorate(sweep) for decorate in (reading, consuming, delegating, converting, lru_cache)),
+        *(decorate(with_default(None)) for decorate in (passing_on, reading, converting, Timed)),
+        passing_on(consuming(sweep)),
+        partial(lambda region, days=None: days, "eu"),
+    ],
+)
+def test_job_whose_default_the_run_might_replace_is_refused(function, is_started):
+    with pytest.raises(TypeError, match=r"`lambda: job\(\)` to keep the default, or `lambda run: job\(run\)`"):
+        adapt_periodic(function, "job", is_started=is_started)
+
+
+def test_leader_whose_default_the_term_might_replace_is_refused():
+    with pytest.raises(TypeError, match="name the parameter `term`"):
+        adapt_leader(Event().wait, "leader", is_on_thread=True)
+
+
+@each_call
+@pytest.mark.parametrize(
+    "function",
+    [
         lambda *given: given,
         partial(lambda *given, verbose=False: given, 1),
-        *(decorate(sweep) for decorate in (reading, consuming, delegating, converting, lru_cache)),
-        passing_on(consuming(sweep)),
+        converting(lambda noon, deep=False: noon),
         partial(consuming(lambda: 1)),
         MethodType(wraps(lambda self: 1)(lambda *given, **_: given[1]), "self"),
         inserting(lambda session, deep=False: deep),
@@ -209,10 +228,10 @@ def test_command_line_gets_no_run():
     assert adapt_periodic(partial(subprocess.call, "exit 3", shell=True), "job", is_started=False)(RUN) == 3
 
 
-def test_warning_names_the_parameters_without_their_values(caplog):
-    adapt_periodic(lambda since=None, password="swordfish": since, "job", is_started=True)
-    assert "(since, password)" in caplog.text
-    assert "swordfish" not in caplog.text
+def test_refusal_names_the_parameters_without_their_values():
+    with pytest.raises(TypeError, match=r"\(since, password\)") as refusal:
+        adapt_periodic(partial(lambda since=None, password="": since, password="swordfish"), "job", is_started=True)
+    assert "swordfish" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("kind", ["periodic", "run", "keep"])

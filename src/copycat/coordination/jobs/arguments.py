@@ -1,10 +1,10 @@
 """Decides whether to pass the `PeriodicRun` to a periodic job's function, and the `Term` to an election's function.
 
-`def purge(everything=False)` can take an argument, but its author meant the default. Other functions use the argument
-although its parameter has a default, and they must still get it. So this module follows the argument through partials,
-methods and decorators to the parameter that would receive it. The argument is left out only if that parameter is
-evidently meant for something else, and no decorator on the way reads it. If that is unclear, the function gets the
-argument, and a warning says how to make it clear.
+`def purge(everything=False)` can take an argument, but its author meant the default. So this module follows the
+argument through partials, methods and decorators to the parameter that would receive it. An optional parameter gets the
+argument only if its name or annotation asks for it. It keeps its default if it is evidently meant for something else,
+and otherwise the function is refused. If it is unclear what a decorator or `*args` does with the argument, the function
+gets the argument, and a warning says how to make it clear.
 """
 
 import enum
@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hi
 
 from copycat.util.forwarding import Forwarding, FunctionBody, forwarding_of_wrapper
 from copycat.util.function_checks import (
-    report_unusable_hook,
+    check_hook,
     signature_of,
     takes_only_packed_arguments,
     with_one_parameter,
@@ -62,6 +62,7 @@ class _Use(enum.Enum):
     EXPECTS = enum.auto()
     IGNORES = enum.auto()  # it accepts the argument, and never reads it
     LOSES_DEFAULT = enum.auto()  # the argument would replace a default that has another meaning
+    AMBIGUOUS = enum.auto()  # the argument would replace a default, which may or may not be intended
     REJECTS = enum.auto()  # it has no parameter for the argument
     UNKNOWN = enum.auto()
 
@@ -73,6 +74,8 @@ def adapt_periodic(function: Callable[..., T], path: str, *, is_started: bool) -
         is_started: True for `start_periodic`, which has never passed the run to the decorators of a function without
             parameters. With the older `run_periodic`, programs rely on such decorators getting the run.
     """
+    if callable(function):  # otherwise the worker explains the order of the arguments
+        check_hook(function, "a periodic job")
     if is_started:
         inner = unwrap(function, stop=lambda each: not takes_only_packed_arguments(each))
         is_decorated = inner is not function and type(inner) is FunctionType
@@ -87,7 +90,7 @@ def adapt_leader(function: Callable[..., T], path: str, *, is_on_thread: bool) -
     Args:
         is_on_thread: Whether the function cannot be cancelled, and must therefore watch its term.
     """
-    report_unusable_hook(function, "the function of a leader")
+    check_hook(function, "the function of a leader")
     adapted, use = _adapt(function, path, _TERM)
     if is_on_thread and use not in (_Use.EXPECTS, _Use.UNKNOWN):
         message = "%r: %r cannot notice a lost leadership: give it the parameter `term`, and return once `term.lost`"
@@ -107,6 +110,11 @@ def _adapt(function: Callable[..., T], path: str, argument: _Argument) -> tuple[
         use = _Use.UNKNOWN
     if use in (_Use.LOSES_DEFAULT, _Use.REJECTS):
         return IgnoringArgument(function), use
+    if use is _Use.AMBIGUOUS:
+        raise TypeError(
+            f"{path!r}: the {argument.classes[0]} would replace a default of {_describe(function)}: pass "
+            f"`lambda: job()` to keep the default, or `lambda {name}: job({name})`, or name the parameter `{name}`"
+        )
     if use is _Use.UNKNOWN and callable(function):
         _log.warning(
             "%r: %s gets the %s as an argument, and may not expect it: pass `lambda: job()`, or `lambda %s: job(%s)`",
@@ -152,13 +160,15 @@ def _find_use(function: Any, position: int, keywords: frozenset[str], argument: 
 
     use = _find_use(wrapped, position, keywords, argument)
     if forwarding_of_wrapper(function, wrapped, None) is not Forwarding.ALL_ARGUMENTS:
-        # The decorator may keep the argument for itself, or insert another argument before it.
-        may_lose_default = _find_use(wrapped, position + 1, keywords, argument) is _Use.LOSES_DEFAULT
+        # The decorator may pass the argument on, keep it for itself, or insert another argument before it.
+        if use in (_Use.LOSES_DEFAULT, _Use.AMBIGUOUS):
+            return _Use.AMBIGUOUS
+        may_lose_default = _find_use(wrapped, position + 1, keywords, argument) in (_Use.LOSES_DEFAULT, _Use.AMBIGUOUS)
         is_accepted = use in (_Use.EXPECTS, _Use.IGNORES) and not may_lose_default
         return _Use.EXPECTS if is_accepted and _has_parameter_for(wrapped, argument) else _Use.UNKNOWN
     if body is None or body.reads_packed_arguments(wrapped):  # a compiled wrapper may read them too
         # The decorator may need the argument, even if the wrapped function does not.
-        return {_Use.LOSES_DEFAULT: _Use.UNKNOWN, _Use.IGNORES: _Use.EXPECTS}.get(use, use)
+        return {_Use.LOSES_DEFAULT: _Use.AMBIGUOUS, _Use.IGNORES: _Use.EXPECTS}.get(use, use)
     return use
 
 
@@ -207,22 +217,19 @@ def _use_of_parameter(function: Any, body: FunctionBody | None, parameter: Param
     is_ignored = body is not None and not uses and (body.has_loop or not is_named)
     annotation = _resolve_annotation(function, parameter)
     is_annotated = any(word in argument.classes for word in re.findall(r"\w+", str(annotation)))
-    is_attribute_read = any(attribute in argument.attributes for attribute, _ in uses)
     if parameter.default is Parameter.empty or is_named or is_annotated:
         return _Use.IGNORES if is_ignored else _Use.EXPECTS
 
     # The default may be a substitute for manual calls, or an unrelated object with an attribute of the same name.
     default = parameter.default
-    if any(getattr_static(default, each, ...) is not ... for each in argument.attributes):
-        return _Use.UNKNOWN
-    if is_attribute_read:
-        return _Use.EXPECTS
-    # As in `isinstance(tick, PeriodicRun)`, or `getattr(tick, "scheduled_at", None)`.
-    if any(operand.rpartition(".")[2] in (argument.classes[0], argument.attributes[0]) for _, operand in uses):
-        return _Use.UNKNOWN
-    if _is_placeholder(default) and not _names_only_other_classes(annotation):
-        return _Use.IGNORES if is_ignored else _Use.UNKNOWN
-    return _Use.LOSES_DEFAULT
+    has_attribute = any(getattr_static(default, each, ...) is not ... for each in argument.attributes)
+    # As in `tick.scheduled_at`, `isinstance(tick, PeriodicRun)`, or `getattr(tick, "scheduled_at", None)`.
+    is_used_like_argument = any(
+        attribute in argument.attributes or operand.rpartition(".")[2] in (argument.classes[0], argument.attributes[0])
+        for attribute, operand in uses
+    )
+    may_be_missing = _is_placeholder(default) and not _names_only_other_classes(annotation)
+    return _Use.AMBIGUOUS if has_attribute or is_used_like_argument or may_be_missing else _Use.LOSES_DEFAULT
 
 
 def _is_placeholder(default: object) -> bool:
