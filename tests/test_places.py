@@ -105,6 +105,26 @@ def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
     assert {Path(parse_directory(one)), Path(parse_directory(other))} == {tmp_path / name, tmp_path / usual}
 
 
+@pytest.mark.parametrize(
+    "text", [":memory:", ":memory:\n", "file::memory:?cache=shared", "copycat://:memory:", "copycat:///:memory:"]
+)
+def test_name_of_a_database_in_memory_is_refused_everywhere(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    readers = [*FOR_ALL.values(), place_of_members_variable, lambda text, _: read_setting(DATA, text, monkeypatch)]
+    for read in [*readers, *(FOR_URLS.values() if text == "copycat:///:memory:" else ())]:
+        with pytest.raises(Exception, match=r"call copycat\.open\(\) without an argument"):
+            read(text, monkeypatch)
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("text", [":memory:", "file::memory:?cache=shared", "copycat:///:memory:"])
+def test_refusal_of_a_database_in_memory_says_how_to_name_such_a_directory(text: str) -> None:
+    with pytest.raises(ConfigurationError) as refused:
+        parse_location(text)
+    directory = str(refused.value).rpartition("write ")[2].strip("'")
+    assert parse_location(directory) == DataDirectory(directory)
+    assert Path(directory) == Path(text.removeprefix("copycat://"))
+
+
 def test_unescaped_url_path_resolves_to_existing_directory(tmp_path: Path) -> None:
     """`f"copycat://{DATA}"` does not escape its path, and CI systems create folders such as `job%2Fmain`."""
     (tmp_path / "job%2Fmain").mkdir()
