@@ -156,6 +156,21 @@ async def mirror(resource, program, function):
     return local, partial(MIRRORED[resource], program, handle)
 
 
+async def strict_handle(program, resource):
+    """Create a handle whose keys and values are integers."""
+    cls = getattr(blocking, resource.__name__) if program.api == BLOCKING else resource
+    types = (int, int) if resource in (DistributedMap, DistributedCache) else int
+    return await program.call(program.cc.create, resource.__name__, cls[types])
+
+
+async def mirror_with_gaps(resource, program, function):
+    writer = await program.create(resource)
+    reader = await strict_handle(program, resource)
+    local, _ = await program.keep_open(await program.call(reader.mirror, on_gap=function))
+    program.expected_error = "decode"
+    return local, lambda number: MIRRORED[resource](program, writer, str(number))
+
+
 async def campaign(program, function):
     """Run for election behind another handle, which resigns at the first `cause`."""
     rival = await program.create(DistributedLeaderElection)
@@ -180,6 +195,7 @@ for resource, method in EVENTS:
     add_listener(f"{name}(on_gap)", partial(listen_for_loss, resource, method, "on_gap"), count=0)
 for resource in MIRRORED:
     add_listener(f"{resource.__name__}.mirror(on_change)", partial(mirror, resource))
+    add_listener(f"{resource.__name__}.mirror(on_gap)", partial(mirror_with_gaps, resource), count=0)
 add_listener("DistributedLeaderElection.on_election(callback)", campaign)
 add_listener(
     "DistributedLeaderElection.on_election(on_lost)",

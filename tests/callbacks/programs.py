@@ -77,6 +77,7 @@ class Program(logging.Handler):
     def __init__(self):
         super().__init__(logging.WARNING)
         self.records = []
+        self.expected_error = None  # a part of the messages that the cause of an event logs
         self.ends = AsyncExitStack()
         self.replicas = Replicas(*BUILTIN_RESOURCES, Doorbell)
         self.client = None
@@ -95,7 +96,7 @@ class Program(logging.Handler):
 
     def emit(self, record):
         is_due_to_load = hasattr(record, "blocked_s") or getattr(record, "event", "").startswith("slow")
-        if not is_due_to_load:
+        if not is_due_to_load and not (self.expected_error and self.expected_error in record.getMessage()):
             self.records.append(record)
 
     def logged(self, text="", level=logging.WARNING):

@@ -20,6 +20,7 @@ FUNCTIONS_WITHOUT_ROW = {
     "Only Copycat constructs these objects": """
         ChangeWatch(read) HeldScope(claim) Listener(callback) Listener(on_close) Listener(tell) MapMirror(on_change)
         OperationMethod(function) OperationMethod(precheck) Pending(call) SetMirror(on_change) ValueMirror(on_change)
+        MapMirror(on_gap) SetMirror(on_gap) ValueMirror(on_gap)
     """,
     "The ASGI server passes these": """
         Console.__call__(receive) Console.__call__(send) Etcd.__call__(receive) Etcd.__call__(send)

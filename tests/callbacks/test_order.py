@@ -1,27 +1,28 @@
 """The order in which callbacks finish, and the backlog of a slow callback."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 
 import copycat
-from copycat.collections import DistributedMap
-from copycat.coordination import DistributedTopic
+from copycat.atomic import DistributedAtomicValue
+from copycat.collections import DistributedCache, DistributedMap, DistributedSet
+from copycat.coordination import DistributedLeaderElection, DistributedTopic
 from copycat.util import listeners
+from copycat.util.fences import enclosing_fences
 from tests.callbacks.functions import ROWS
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
-from tests.callbacks.programs import assert_stated, in_apis, run
+from tests.callbacks.programs import in_apis, run
 from tests.callbacks.sources import for_each
 
-PAGE = "topics/callbacks.md"
-
-OF_ONE_VALUE = (
-    "DistributedMap.on_update(callback)",
-    "DistributedAtomicValue.on_change(callback)",
-    "DistributedAtomicValue.mirror(on_change)",
-    "DistributedCounter.on_change(callback)",
+OF_SEVERAL_KEYS = (
+    "DistributedMap.on_add(callback)",
+    "DistributedSet.on_add(callback)",
+    "DistributedSet.on_remove(callback)",
 )
+"""The rows whose events each have another key."""
 
 
 def is_of_data(row):
@@ -32,59 +33,128 @@ def is_of_data(row):
     )
 
 
-@pytest.mark.parametrize("has_lock", [True, False])
-@for_each(ROWS, lambda row: row.api == ASYNCIO and is_of_data(row))
-def test_tasks_overlap_unless_they_hold_a_lock_and_an_overtaken_change_is_reported_once(row, has_lock):
-    """Awaiting the tasks one by one would hang a callback that waits for a later event."""
-    assert_stated(PAGE, "later tasks overlap it, and may finish first")
-
+@for_each(ROWS, lambda row: row.api == ASYNCIO and (is_of_data(row) or row.name == "Subscription.add(callback)"))
+def test_calls_overlap_only_if_their_keys_differ(row):
     async def check(program):
-        lock = asyncio.Lock() if has_lock else nullcontext()
         delays = [3, 2, 1]
         finished = []
 
         async def store(_event):
             seconds = delays.pop(0)
-            async with lock:
-                await asyncio.sleep(seconds)
-                finished.append(seconds)
+            await asyncio.sleep(seconds)
+            finished.append(seconds)
 
         _, cause = await row.prepare(program, store)
         for number in (1, 2, 3):
             await cause(number)
             await program.settle()
-        await asyncio.sleep(10)
-        assert finished == ([3, 2, 1] if has_lock else [1, 2, 3])
-        is_of_one_key = row.name in OF_ONE_VALUE or row.name == "DistributedMap.on_remove(callback)"
-        assert len(program.logged("after a newer change")) == (is_of_one_key and not has_lock)
+        await asyncio.sleep(20)
+        assert finished == ([1, 2, 3] if row.name in OF_SEVERAL_KEYS else [3, 2, 1])
+        assert program.logged() == []
 
     run(row.api, check)
 
 
-@pytest.mark.parametrize("has_lock", [True, False])
 @in_apis(ASYNCIO)
-async def test_async_on_gap_overwrites_a_newer_change_unless_both_hold_a_lock(program, has_lock):
-    assert_stated(PAGE, "Without that lock, an older value can overwrite a newer one.")
-    flags = await program.create(DistributedMap)
-    lock = asyncio.Lock() if has_lock else nullcontext()
-    known = {}
+async def test_states_of_the_client_finish_in_order(program):
+    states = []
 
-    async def copy_change(change):
-        async with lock:
-            known[change.key] = change.new
+    async def store(state):
+        await asyncio.sleep(0 if state.name == "CONNECTED" else 1)
+        states.append(state.name)
 
-    async def reload():
-        async with lock:
-            loaded = {key: value async for key, value in flags.items()}
-            await asyncio.sleep(1)
-            known.update(loaded)
-
-    await flags.put("key", "old")
-    await flags.on_update(copy_change, on_gap=reload)
-    await program.lose_session()
-    await flags.put("key", "new")
+    program.cc.on_state_change(store)
+    program.client.suspend()
+    program.client.resume()
     await asyncio.sleep(2)
-    assert known == {"key": "new" if has_lock else "old"}
+    assert states == ["SUSPENDED", "CONNECTED"]
+
+
+@pytest.mark.parametrize("resource", [DistributedMap, DistributedSet])
+@in_apis(ASYNCIO)
+async def test_plain_on_remove_follows_on_add_of_its_key_only(program, resource):
+    handle = await program.create(resource)
+    add = handle.add if resource is DistributedSet else lambda key: handle.put(key, 1)
+    steps = []
+    on_add, release = program.slow(after=lambda _: steps.append("added"))
+    await add("other")
+    await handle.on_add(on_add)
+    await handle.on_add(lambda _: steps.append("seen"))
+    await handle.with_timeout(60).on_remove(lambda event: steps.append(f"removed {getattr(event, 'key', event)}"))
+    await add("key")
+    await handle.remove("key")
+    await handle.remove("other")
+    assert steps == ["seen", "removed other"]
+    release()
+    await program.settle()
+    assert steps[2:] == ["added", "removed key"]
+
+
+@in_apis(ASYNCIO)
+async def test_callback_may_wait_for_a_mirror_of_its_own_handle(program):
+    flags = await program.create(DistributedMap)
+    local, _ = await program.keep_open(flags.mirror())
+    seen = []
+
+    async def wait_for_removal(_change):
+        await local.wait_for(lambda it: "last" in it and "key" not in it)
+        seen.append(program.now())
+
+    await flags.on_add(wait_for_removal, key="key", on_gap=lambda: None)
+    await flags.put("key", 1)
+    await program.lose_session()
+    await asyncio.gather(flags.remove("key"), flags.put("last", 1))
+    await program.settle()
+    assert seen == [program.now()]
+
+
+@in_apis(ASYNCIO)
+async def test_wait_of_ten_seconds_is_logged_once(program):
+    topic = await program.create(DistributedTopic)
+    await topic.on_message(asyncio.sleep)
+    await asyncio.gather(*map(topic.publish, (6, 0)))
+    await asyncio.sleep(5)
+    await asyncio.gather(*map(topic.publish, (30, 0, 0)))
+    await asyncio.sleep(9)
+    assert program.logged() == []
+    await asyncio.sleep(60)
+    assert len(program.logged("has waited 10 s for an earlier callback")) == 1
+
+
+@pytest.mark.parametrize("ending", ["close", "delete"])
+@in_apis()
+async def test_waiting_calls_are_skipped_after_close_but_not_after_a_deletion(program, ending):
+    topic = await program.create(DistributedTopic)
+    begun = []
+    callback, release = program.slow(begun.append)
+    listener = await program.call(topic.on_message, callback)
+    for number in (1, 2):
+        await program.call(topic.publish, number)
+    await program.until(lambda: begun)
+    await program.call(listener.close if ending == "close" else topic.delete)
+    release()
+    await program.settle()
+    assert begun == ([1] if ending == "close" else [1, 2])
+
+
+@in_apis(ASYNCIO)
+async def test_async_on_gap_follows_earlier_changes_and_precedes_later_changes_of_any_kind(program):
+    flags = await program.create(DistributedMap)
+    steps = []
+
+    async def take_time(step):
+        await asyncio.sleep(1)
+        steps.append(step)
+
+    await flags.put("old", 0)
+    await flags.on_add(lambda change: take_time(change.key), on_gap=lambda: take_time("gap"))
+    await flags.on_update(lambda _: steps.append("update"))
+    await flags.put("first", 1)
+    await program.lose_session()
+    await flags.put("old", 1)
+    await flags.put("last", 1)
+    await asyncio.sleep(5)
+    assert steps == ["first", "gap", "update", "last"]
 
 
 @in_apis(BLOCKING)
@@ -102,46 +172,120 @@ async def test_change_during_a_blocking_on_gap_follows_it(program):
     assert steps == ["reloading", "reloaded", "new"]
 
 
-@for_each(ROWS, is_of_data)
-def test_backlog_is_reported_whenever_it_doubles_and_loses_no_event(row, monkeypatch):
-    assert_stated(PAGE, "**This backlog has no limit,** and no event is dropped.")
-    monkeypatch.setattr(listeners, "BACKLOG_WARNING_BYTES", 2 * listeners.EVENT_BYTES_MIN)
+@for_each(ROWS, lambda row: is_of_data(row) and "mirror" not in row.name)
+def test_full_backlog_misses_events_until_it_has_room_again(row, monkeypatch):
+    monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", 4 * listeners.EVENT_BYTES_MIN)
 
     async def check(program):
         finished = []
         callback, release = program.slow(after=finished.append)
-        listener, cause = await row.prepare(program, callback)
-
-        async def cause_events(numbers):
-            for number in numbers:
-                await cause(number)
-                await program.call(getattr(listener, "reached", lambda: None))  # a mirror may merge changes
-
-        await cause_events(range(1, 7))
-        await program.until(lambda: len(program.logged("does not keep up")) == 2)  # at 2 and at 4 events
+        _, cause = await row.prepare(program, callback)
+        for number in range(1, 9):
+            await cause(number)
         release()
-        await program.until(lambda: len(finished) == 6)
-        for number in range(7, 13):
-            await cause_events([number])
+        await program.settle()
+        assert len(finished) == 4
+        for number in range(9, 15):
+            await cause(number)
             await program.settle()
-        assert (len(finished), len(program.logged("does not keep up"))) == (12, 2)
+        assert (len(finished), len(program.logged("does not keep up"))) == (10, 1)
 
     run(row.api, check)
 
 
 @in_apis()
-async def test_listener_with_on_gap_absorbs_a_burst_of_large_messages(program, monkeypatch):
-    """A topic keeps no messages, so `on_gap` could not recover the messages that a limit had dropped."""
-    monkeypatch.setattr(listeners, "BACKLOG_WARNING_BYTES", 50_000)
+async def test_on_gap_stands_in_the_place_of_the_large_messages_that_were_missed(program, monkeypatch):
+    monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", 30_000)
     topic = await program.create(DistributedTopic)
     indexed = []
+    others = []
     index, release = program.slow(after=lambda document: indexed.append(document[0]))
     await program.call(topic.on_message, index, on_gap=lambda: indexed.append("gap"))
+    if program.api == ASYNCIO:  # in the blocking API, a slow listener delays all others
+        await topic.on_message(others.append)
     for number in range(9):
         await program.call(topic.publish, bytes([number]) * 10_000)
     release()
     await program.settle()
-    assert (indexed, len(program.logged("does not keep up"))) == (list(range(9)), 1)
+    await program.call(topic.publish, bytes([9]))
+    await program.settle()
+    assert (indexed, len(others)) == ([0, 1, 2, "gap", 9], 10 if program.api == ASYNCIO else 0)
+
+
+@pytest.mark.parametrize("resource", [DistributedMap, DistributedCache, DistributedSet, DistributedAtomicValue])
+@in_apis()
+async def test_mirror_merges_the_changes_beyond_a_full_backlog(program, resource, monkeypatch):
+    monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", 2 * listeners.EVENT_BYTES_MIN)
+    handle = await program.create(resource)
+    calls = []
+    on_change, release = program.slow(after=calls.append)
+    opening = await program.call(handle.mirror, on_change=on_change, on_gap=lambda: calls.append("gap"))
+    local, _ = await program.keep_open(opening)
+
+    async def write(key, value):
+        if resource is DistributedAtomicValue:
+            await program.call(handle.set, value)
+        elif value is None:
+            await program.call(handle.remove, key)
+        else:
+            await program.call(*((handle.add, key) if resource is DistributedSet else (handle.put, key, value)))
+        await program.call(local.reached)
+
+    for key, value in [("a", 1), ("b", 2), ("c", 3), ("a", None), ("c", None), ("b", None), ("b", 4), ("d", 5)]:
+        await write(key, value)
+    release()
+    await program.settle()
+    await write("e", 6)
+    await program.settle()
+    if resource is DistributedAtomicValue:
+        assert calls == [1, 2, 5, 6]
+    elif resource is DistributedSet:
+        merged = [(each.member, each.is_added) for each in calls[2]]
+        assert (len(calls), merged) == (4, [("a", False), ("d", True)])
+    else:
+        merged = [(each.key, each.old, each.new) for each in calls[2]]
+        assert (len(calls), merged) == (4, [("a", 1, None), ("b", 2, 4), ("d", None, 5)])
+    assert program.logged() == []
+
+
+@in_apis()
+async def test_refused_callback_leaves_no_registration_behind(program):
+    topic = await program.create(DistributedTopic)
+    with pytest.raises(TypeError):
+        await program.call(topic.on_message, lambda _first, _second: None)
+    assert await program.call(topic.publish, 1) == 0
+
+
+@pytest.mark.parametrize("is_registered_by_leader", [True, False])
+@in_apis()
+async def test_calls_that_run_at_once_or_wait_have_only_the_fences_of_their_registration(
+    program, is_registered_by_leader
+):
+    topic = await program.create(DistributedTopic)
+    election = await program.create(DistributedLeaderElection)
+    fence_counts = []
+
+    def record(*_):
+        fence_counts.append(len(enclosing_fences.get()))
+
+    callback, release = program.slow(record)
+    listen = partial(program.call, topic.on_message, callback, on_gap=record)
+    if not is_registered_by_leader:
+        await listen()
+    async with AsyncExitStack() as stack:
+        scope = election.lead()
+        if program.api == ASYNCIO:
+            await stack.enter_async_context(scope)
+        else:
+            stack.enter_context(scope)
+        if is_registered_by_leader:
+            await listen()
+        for number in (1, 2):
+            await program.call(topic.publish, number)
+    await program.on_loop(program.client.expire)
+    release()
+    await program.until(lambda: len(fence_counts) == 3)
+    assert fence_counts == 3 * [int(is_registered_by_leader)]
 
 
 @pytest.mark.slow

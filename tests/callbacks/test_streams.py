@@ -1,4 +1,4 @@
-"""Each stream listens when the manual says, stops when its loop does, and continues in a new session."""
+"""Each stream listens when the manual says, stops when its loop does, and misses nothing in silence."""
 
 import asyncio
 import gc
@@ -8,7 +8,8 @@ import pytest
 
 from copycat import blocking
 from copycat.coordination import DistributedTopic
-from copycat.errors import ClosedError, CommandTimeoutError, UnknownResourceError
+from copycat.errors import ClosedError, CommandTimeoutError, UnknownResourceError, WatchGapError
+from copycat.util import listeners
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
 from tests.callbacks.programs import assert_stated, in_apis, run
 from tests.callbacks.sources import LISTINGS, STREAMS, for_each
@@ -105,11 +106,35 @@ async def test_stream_stops_listening_after_a_break(stream):
     assert not await stream.is_listening()
 
 
-@with_stream()
-async def test_stream_continues_in_a_new_session(stream):
+@with_stream(lambda row: "watch" in row.name)
+async def test_watch_continues_in_a_new_session(stream):
     await stream.begin()
     await stream.program.lose_session()
     await stream.assert_delivers(2)
+
+
+@with_stream(lambda row: "messages" in row.name)
+async def test_messages_finish_their_buffer_and_raise_after_a_lost_session(stream):
+    await stream.begin()
+    await stream.row.write(stream.program, stream.handle, 2)
+    await stream.program.lose_session()
+    await stream.row.write(stream.program, stream.handle, 3)
+    assert await stream.program.next(stream.items) == 2
+    with pytest.raises(WatchGapError, match="the session was lost"):
+        await stream.program.next(stream.items)
+    assert not await stream.is_listening()
+
+
+@in_apis()
+async def test_messages_raise_after_a_full_buffer_of_large_messages(program, monkeypatch):
+    monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", 3000)
+    topic = await program.create(DistributedTopic)
+    messages = topic.with_timeout(60).messages()
+    for number in range(5):
+        await program.call(topic.publish, bytes([number]) * 1000)
+    assert [(await program.next(messages))[0] for _ in range(3)] == [0, 1, 2]
+    with pytest.raises(WatchGapError, match="behind"):
+        await program.next(messages)
 
 
 @with_stream()
@@ -184,12 +209,8 @@ async def test_messages_raise_their_errors_in_the_loop_and_not_at_the_call(progr
     assert program.errors() == []
 
 
-@pytest.mark.parametrize("is_read_at_once", [True, False])
 @in_apis()
-async def test_messages_from_an_outage_register_again_unless_they_are_read_at_once(
-    program, monkeypatch, is_read_at_once
-):
-    monkeypatch.setattr("copycat.coordination.topic.RECENT_FAILURE_SECONDS", 3600 if is_read_at_once else -1)
+async def test_messages_whose_registration_has_failed_raise_instead_of_beginning_late(program):
     topic = await program.create(DistributedTopic)
     awaited = getattr(topic, "_awaited", topic)
 
@@ -202,16 +223,9 @@ async def test_messages_from_an_outage_register_again_unless_they_are_read_at_on
     awaited._submit_command = time_out_once
     messages = topic.messages()
     await program.settle()
-    await program.on_loop(program.client.suspend)  # the client notices the end of an outage late
-    if is_read_at_once:
-        with pytest.raises(CommandTimeoutError, match="no answer"):
-            await program.next(messages)
-        return
-    step = program.in_background(program.next(messages))
-    await program.until(lambda: program.logged("may have missed events: no answer"))
-    assert await program.call(topic.publish, "hello") == 1
-    await program.until(lambda: step)
-    assert step == ["hello"]
+    assert await program.call(topic.publish, "missed") == 0
+    with pytest.raises(CommandTimeoutError, match="no answer"):
+        await program.next(messages)
 
 
 @in_apis(ASYNCIO, is_real=True)

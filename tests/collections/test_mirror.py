@@ -250,28 +250,31 @@ async def test_cancelled_or_exited_mirror_leaks_no_registration(
     assert len(maps[0]._callbacks) == 0
 
 
-async def test_mirror_omits_undecodable_entry_and_raises_on_lookup(
+async def test_mirror_tracks_undecodable_entries_through_changes_and_reloads(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await maps[1].put("before", "no int")
     (strict,) = await handles(replicas, DistributedMap[str, int], 1)  # type: ignore[type-abstract]  # a handle
-    async with strict.mirror() as local:
+    heard: list[Any] = []
+    async with strict.mirror(on_change=heard.append, on_gap=lambda: heard.append("gap")) as local:
         await asyncio.gather(maps[1].put("a", 1), maps[1].put("b", "two"), maps[1].put("c", 3))
         await local.reached()
-        assert dict(local) == {"a": 1, "c": 3}
+        assert (sorted(local), local["a"], local["c"]) == (["a", "b", "before", "c"], 1, 3)
         for key in ("before", "b"):
-            with pytest.raises(DecodeError, match=f"key '{key}' has an unexpected type"):
+            with pytest.raises(DecodeError, match=f"key '{key}' is not of type int"):
                 local.get(key)
         await maps[1].put("b", 2)
         await maps[1].remove("before")
         await maps[1].put("c", "three")
         await local.reached()
-        assert (dict(local), local.get("before")) == ({"a": 1, "b": 2}, None)
+        assert (sorted(local), local["b"], local.get("before")) == (["a", "b", "c"], 2, None)
 
+        heard.clear()
         monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 1)
         await asyncio.gather(maps[1].remove("c"), maps[1].put("d", 4), maps[1].put("e", "five"))
         await local.reached()
-        assert (dict(local), local.get("c")) == ({"a": 1, "b": 2, "d": 4}, None)
+        assert (sorted(local), local["d"], local.get("c")) == (["a", "b", "d", "e"], 4, None)
+        assert ([(each.key, each.new) for each in heard[0]], heard[1:]) == ([("c", None), ("d", 4)], ["gap"])
         with pytest.raises(DecodeError):
             local.get("e")
 
@@ -390,7 +393,7 @@ async def test_set_mirror_equals_set_at_every_version(monkeypatch: pytest.Monkey
         assert view == truth[max(index for index in truth if index <= version)], version
 
 
-async def test_set_mirror_omits_wrongly_typed_members_and_raises_after_deletion() -> None:
+async def test_set_mirror_counts_wrongly_typed_members_and_raises_after_deletion() -> None:
     replicas = Replicas(DistributedSet)
     (writer,), (strict,) = await handles(replicas, DistributedSet, 1), await handles(replicas, DistributedSet[int], 1)
     await asyncio.gather(writer.add(1), writer.add("one"))
@@ -398,7 +401,7 @@ async def test_set_mirror_omits_wrongly_typed_members_and_raises_after_deletion(
     async with strict.mirror() as local:
         await asyncio.gather(writer.add("two"), writer.add(2))
         await local.reached()
-        assert (sorted(local), True in local) == ([1, 2], False)
+        assert (len(local), 2 in local, True in local) == (4, True, False)
         await writer.delete()
         with pytest.raises(UnknownResourceError):
             await local.wait_for(lambda _: False)

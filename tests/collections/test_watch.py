@@ -11,6 +11,7 @@ from copycat.collections import DistributedMap, DistributedSet, MapChange, SetCh
 from copycat.errors import (
     ClosedError,
     ConfigurationError,
+    DecodeError,
     NotYetSupportedError,
     QueryTimeoutError,
     UnknownResourceError,
@@ -284,24 +285,21 @@ async def test_watch_version_advances_only_when_next_batch_is_requested(maps: li
     assert changes.version == third
 
 
-async def test_watch_logs_and_skips_undecodable_change(
-    replicas: Replicas, maps: list[DistributedMap[Any, Any]], caplog: pytest.LogCaptureFixture
+async def test_watch_reports_an_undecodable_old_value_as_none(
+    replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
+    await maps[1].put("b", "two")
     numbers = await (await connect(replicas)).get(PATH, DistributedMap[str, int])
     changes = numbers.watch()
     step = asyncio.ensure_future(anext(changes))
     await turns()
-    await asyncio.gather(maps[1].put("a", 1), maps[1].put("b", "two"))
-    await maps[1].put("b", 2)  # what there was before cannot be read, and does not matter
+    await maps[1].put("b", 2)
 
     (change,) = await step
-    assert (change.key, change.new) == ("a", 1)
-    (change,) = await anext(changes)
     assert (change.key, change.old, change.new) == ("b", None, 2)
-    assert "cannot be decoded: DistributedMap 'the one': key 'b' is not of type int" in caplog.text
 
 
-async def test_watch_delivers_decodable_changes_of_partly_undecodable_transaction(
+async def test_watch_delivers_no_change_of_partly_undecodable_transaction(
     replicas: Replicas, maps: list[DistributedMap[Any, Any]]
 ) -> None:
     cc = await connect(replicas)
@@ -315,7 +313,8 @@ async def test_watch_delivers_decodable_changes_of_partly_undecodable_transactio
             t.use(mixed).put(key, value)
 
     await cc.transaction(write)
-    assert [(change.key, change.new) for change in await step] == [("a", 1), ("c", 3)]
+    with pytest.raises(DecodeError, match="key 'b' is not of type int"):
+        await step
 
 
 async def test_watch_raises_gap_error_if_history_was_truncated(

@@ -382,9 +382,9 @@ def test_members_converge_after_partitions_and_leader_changes(seed: int) -> None
     simulate(scenario, seed=seed, resources=[DistributedGroup])
 
 
-async def test_member_with_undecodable_info_is_omitted_from_team(replicas: Replicas) -> None:
+async def test_member_with_undecodable_info_is_listed_in_team(replicas: Replicas) -> None:
     earlier = await (await connect(replicas)).create(PATH, DistributedGroup[str])
     later = await (await connect(replicas)).create(PATH, DistributedGroup[int])
     async with earlier.join("a", "text"), later.join("b", 2) as team, earlier.join("c", "text"):
         await team.reached()
-        assert dict(team) == {"b": 2}
+        assert (sorted(team), team["b"]) == (["a", "b", "c"], 2)
