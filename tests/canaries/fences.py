@@ -6,7 +6,7 @@ FENCES = (
     Canary(
         name="The block of a lock has no fence",
         module="copycat.coordination.scope",
-        before="grant._fence_caller()",
+        before="enter_block(grant)",
         after="",
         danger="a holder that has stalled overwrites the updates of later holders",
         judges=("39",),
@@ -15,7 +15,7 @@ FENCES = (
     Canary(
         name="A fenced write is not checked when it is submitted",
         module="copycat.util.fences",
-        before="raise refusal",
+        before="raise fence.refuse(what)",
         after="pass",
         danger="a holder that already has a new session writes its stale value",
         judges=("39",),

@@ -396,7 +396,7 @@ async def test_cancellation_at_any_await_leaks_no_claims_or_listeners(
 # -- closing that is cancelled -----------------------------------------------------------------------------------------
 
 
-async def goes_on_for_a_moment(_: Any = None) -> None:
+async def goes_on_for_a_moment(*_: Any) -> None:
     """Work that is not ended at once."""
     try:
         await asyncio.get_running_loop().create_future()

@@ -43,7 +43,7 @@ def cut(cluster: LoopCluster, *names: str) -> None:
     cluster.network.separate(names, cluster.members)
 
 
-async def wait_forever(_: Any = None) -> None:
+async def wait_forever(term: Any = None) -> None:
     await asyncio.get_running_loop().create_future()
 
 

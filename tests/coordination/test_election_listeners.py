@@ -176,7 +176,7 @@ async def test_later_listeners_skip_election_event_if_first_listener_resigns(
 ) -> None:
     second = EventRecorder()
     leading = await start_candidate(elections[1])
-    await elections[0].on_election(elections[0].resign)
+    await elections[0].on_election(lambda epoch: elections[0].resign(epoch))
     await elections[0].on_election(second.elected, on_lost=second.lost)
     behind = await start_candidate(elections[2])
     await cancel_and_wait(leading)

@@ -38,18 +38,9 @@ def test_no_update_is_lost_wherever_the_session_expires(first):
 
 
 @pytest.mark.long
-@pytest.mark.nightly
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, SEEDS_PER_CASE), marks=pytest.mark.nightly)])
-def test_body_is_fenced_without_strict_locks(monkeypatch, seeds):
-    monkeypatch.setattr(FencesWorkload, "strict_locks", None)
-    monkeypatch.setattr(FencesWorkload, "writers", WRITERS[:1])
-    assert check_seeds(seeds)[f"{FencesWorkload.path}: refused"]
-
-
-@pytest.mark.long
 @pytest.mark.nightly_after(1)
-@pytest.mark.parametrize("writer", WRITERS[1:])
-def test_other_writers_lose_updates_without_strict_locks(monkeypatch, writer):
-    monkeypatch.setattr(FencesWorkload, "strict_locks", None)
+@pytest.mark.parametrize("writer", WRITERS)
+def test_writers_lose_updates_without_strict_locks(monkeypatch, writer):
+    monkeypatch.setattr(FencesWorkload, "strict_locks", False)
     monkeypatch.setattr(FencesWorkload, "writers", (writer,))
     assert any("an update is lost" in problem for seed in range(30) for problem in run_fences_seed(seed).problems)

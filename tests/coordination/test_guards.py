@@ -202,6 +202,8 @@ async def test_guarded_write_distinguishes_deleted_lock_from_deleted_map(
     await first.delete()
     with pytest.raises(LockLostError, match="not applied") as lost:
         await stock.put("apples", 3, guard=first.guard(token))
+    with pytest.raises(LockLostError):
+        await first.unlock()
     await stock.delete()
     with pytest.raises(UnknownResourceError, match="put on 'stock': the resource was deleted") as gone:
         await stock.put("apples", 3, guard=second.guard(kept))

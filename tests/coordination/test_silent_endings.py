@@ -1,8 +1,8 @@
 """Code that cannot continue after a loss is logged once, and an ordinary loss or shutdown is not."""
 
 import asyncio
+import inspect
 import logging
-import sys
 import threading
 from abc import ABCMeta
 from asyncio import CancelledError, TaskGroup, create_task, sleep
@@ -13,7 +13,9 @@ import pytest
 from copycat import blocking
 from copycat.coordination import DistributedLocks, Retry
 from copycat.coordination.jobs import threads as job_threads
+from copycat.errors import LockLostError
 from copycat.group import DistributedGroup
+from copycat.testing import local_client
 from tests.coordination.losses import (
     WARNING,
     as_leader,
@@ -31,17 +33,25 @@ async def work():
     await sleep(1000)
 
 
-async def work_after_a_failed_task_group():
-    async def fail():
-        raise OSError
+async def fail():
+    raise OSError
 
+
+async def fail_task_group():
     with suppress(ExceptionGroup):
         async with TaskGroup() as tasks:
             tasks.create_task(fail())
-    if sys.version_info >= (3, 13):  # leave a request behind, as earlier versions do
-        asyncio.current_task().cancel()
-        with suppress(CancelledError):
-            await sleep(0)
+
+
+async def work_after_a_failed_task_group():
+    await fail_task_group()
+    await work()
+
+
+async def work_after_absorbing_a_cancellation():
+    asyncio.current_task().cancel()
+    with suppress(CancelledError):
+        await sleep(0)
     await work()
 
 
@@ -61,7 +71,7 @@ async def as_member(cc, body):
 HOLDERS = [in_lock, in_all_locks, as_leader, as_leader_that_returns, in_nested_blocks, as_member]
 
 
-@pytest.mark.parametrize("body", [work, work_after_a_failed_task_group])
+@pytest.mark.parametrize("body", [work, work_after_absorbing_a_cancellation])
 @pytest.mark.parametrize("hold", HOLDERS)
 def test_loss_is_logged_once_if_it_ends_the_task_as_cancelled(hold, body, caplog):
     async def scenario(cc):
@@ -78,6 +88,65 @@ def test_loss_is_logged_once_if_it_ends_the_task_as_cancelled(hold, body, caplog
 
     run(scenario)
     assert caplog.text.count(WARNING) == (body is not work)
+
+
+@pytest.mark.parametrize("hold", [in_lock, in_all_locks, in_nested_blocks, as_leader])
+def test_failed_task_group_does_not_turn_a_loss_into_a_cancellation(hold, caplog):
+    async def body():
+        calls.append(True)
+        await work_after_a_failed_task_group()
+
+    async def scenario(cc):
+        task = create_task(hold(cc, body))
+        lose_soon(cc)
+        await sleep(30)
+        if hold in (in_lock, in_all_locks):
+            assert isinstance(task.exception(), LockLostError)
+            assert inspect.isbuiltin(task.cancel)
+        else:
+            assert len(calls) == 2
+            task.cancel()
+            await asyncio.wait([task])
+            assert task.cancelled()
+
+    calls = []
+    run(scenario)
+    assert WARNING not in caplog.text
+
+
+def test_leader_campaigns_again_although_a_task_group_failed_before_its_run():
+    async def lead(_):
+        terms.append(True)
+        if len(terms) == 1:
+            await work()
+
+    async def scenario(cc):
+        await fail_task_group()
+        lose_soon(cc)
+        await as_leader(cc, lead)
+
+    terms = []
+    run(scenario)
+    assert len(terms) == 2
+
+
+def test_task_group_whose_body_still_runs_does_not_hide_a_shutdown():
+    async def body():
+        with suppress(ExceptionGroup):
+            async with TaskGroup() as tasks:
+                tasks.create_task(fail())
+                await work()
+        await work()
+
+    async def scenario(cc):
+        task = create_task(in_lock(cc, body))
+        await sleep(1)
+        task.cancel()
+        local_client(cc).expire()
+        await asyncio.wait([task])
+        assert task.cancelled()
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("steps", ["cancel", "close", "cancel and close"])

@@ -34,7 +34,7 @@ def exclusion(*calls, tasks=1):
 
             await run_together(repeat() for _ in range(tasks))
 
-        await run.start(program, 3, strict_locks=True)
+        await run.start(program, 3)
         await run.settle()
 
         assert holders.entry_count >= 3 * 2 * tasks * len(calls)

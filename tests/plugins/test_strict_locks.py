@@ -1,4 +1,4 @@
-"""`strict_locks=True` in the options of a `Location` fences the user's own writes, but not those of a framework."""
+"""The lock of a `Location` fences the user's own writes, but not those of a framework."""
 
 import asyncio
 from contextlib import contextmanager
@@ -13,13 +13,12 @@ from tests.coordination.fences import assert_refused, lose, reported_at_exit
 
 pytestmark = pytest.mark.slow
 
-STRICT = {"strict_locks": True}
 LARGE = "x" * (2 << 20)
 
 
 @pytest.fixture
 def place(tmp_path):
-    place = Location(tmp_path, STRICT, setting="DATA")
+    place = Location(tmp_path, setting="DATA")
     with place.copycat:
         yield place
 
@@ -48,7 +47,7 @@ def test_every_way_to_write_through_a_location_is_fenced(place):
 
 
 def test_user_and_framework_share_a_copycat_but_no_handle(place):
-    framework = FrameworkLocation(str(place), STRICT, setting="CACHE")
+    framework = FrameworkLocation(str(place), setting="CACHE")
     assert framework.copycat is place.copycat
     with lost_block(place):
         framework.handle("stock", blocking.DistributedMap).put("a", 1)
@@ -63,7 +62,7 @@ def test_location_stays_strict_under_the_pytest_fixtures(copycat_blocking, place
 def test_lost_block_invalidates_a_cached_function(place):
     prices = iter([1, 2])
 
-    @FunctionCache(str(place), **STRICT).memoize(ttl=600)
+    @FunctionCache(str(place)).memoize(ttl=600)
     def price() -> int:
         return next(prices)
 
@@ -77,7 +76,7 @@ def test_lost_block_writes_to_the_cache_of_django(place):
     pytest.importorskip("django")
     from copycat.django import Cache
 
-    cache = Cache(str(place), {"OPTIONS": {"OPEN": STRICT}})
+    cache = Cache(str(place), {})
     cache.set("old", 1)
     with lost_block(place), cache.lock("inner"):
         cache.delete("old")
@@ -89,7 +88,6 @@ def test_lost_block_acknowledges_messages_and_stores_results_of_celery(place, ur
     celery = pytest.importorskip("celery")
     pytest.importorskip("copycat.celery")
     app = celery.Celery(broker=url, backend=url, set_as_current=False)
-    app.conf.broker_transport_options = app.conf.result_backend_transport_options = {"open": STRICT}
     with app, app.connection() as connection, lost_block(place):
         with connection.SimpleQueue("jobs") as jobs:
             jobs.put(LARGE)
@@ -105,13 +103,13 @@ def test_lost_block_acknowledges_messages_and_stores_results_of_celery(place, ur
 
 def test_lost_block_counts_hits_of_limits(place, url):
     pytest.importorskip("copycat.limits")
-    storage = pytest.importorskip("limits.storage").storage_from_string(url, open=STRICT)
+    storage = pytest.importorskip("limits.storage").storage_from_string(url)
     with lost_block(place):
         assert storage.incr("ann", 600) == 1
 
 
 def test_lost_block_sends_to_a_channel(place):
-    layer = pytest.importorskip("copycat.channels").Layer(str(place), open=STRICT)
+    layer = pytest.importorskip("copycat.channels").Layer(str(place))
     with lost_block(place):
         asyncio.run(layer.send("jobs", {"type": "failed"}))
     assert asyncio.run(layer.receive("jobs")) == {"type": "failed"}

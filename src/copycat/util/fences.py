@@ -1,6 +1,6 @@
-"""Automatic fencing: a write inside a `with lock:` block is applied only while the cluster holds that lock for it.
+"""Automatic fencing: a holder's write is applied only while the cluster holds its lock or leadership for it.
 
-A thread cannot be cancelled, and a paused task may write before its cancellation arrives. Each block therefore puts a
+A thread cannot be cancelled, and a paused task may write before its cancellation arrives. Each holder therefore puts a
 *fence* into a context variable, and each write of the lock's client checks the fences around it.
 
 The servers need no check of their own. They apply a session's commands in order, and apply none after the session has
@@ -9,9 +9,11 @@ queued in the lock's session before the release, and never moves to a later sess
 whenever it assigns a write to a session.
 """
 
+import sys
+import threading
 from asyncio import AbstractEventLoop, Future
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
@@ -23,34 +25,46 @@ H = TypeVar("H")
 ALL_OPERATIONS: Final = range(2**32)
 """The value of `Resource._unfenced_operations` for a handle whose commands are never fenced."""
 
+_THREADS_INHERIT_CONTEXT: Final[bool] = getattr(sys.flags, "thread_inherit_context", False)  # the default without a GIL
+
 _loops_awaiting_cleanup: WeakSet[AbstractEventLoop] = WeakSet()
+_cleaned_pool_workers: WeakSet[threading.Thread] = WeakSet()
+_probe: Final = ContextVar[object]("copycat_context_probe")
 
 
 class Fence(Protocol):
-    """Makes the writes inside `with lock:` fail once the lock is lost. It is thread-safe.
+    """Marks code as the holder of a lock, a permit or a leadership. It is thread-safe.
 
     Attributes:
-        grants: The held lock, or several locks of one block that are lost together.
         client: The client whose session holds the lock. The fence does not apply to the writes of other clients.
-        is_lifted: Whether the fence only warns of writes, instead of refusing them.
+        covers_listeners: Whether the fence also applies to the listeners that the code registers.
+        has_outlived_block: Whether the holder has exited after a loss, so that only the code that it started is left.
     """
 
-    grants: list[Any]
     client: Any
-    is_lifted: bool
     covers_listeners: bool
+    has_outlived_block: bool
 
-    def for_caller(self) -> "Fence | None":
-        """Return the fence that applies to a write that the calling code submits now: this one, or a lifted copy."""
+    @property
+    def has_ended(self) -> bool:
+        """Whether the fence will never again apply to any code."""
 
-    def lift_if_lost(self) -> "Fence":
-        """Return the fence for code that knows of a loss."""
+    def for_write(self) -> "WriteFence | None":
+        """Return the condition for a write that is submitted now, or None if there is none."""
 
-    def leave(self) -> None:
-        """Record that the calling code leaves the block."""
 
-    def warn(self, what: str) -> None:
-        """Report that the write `what` passes this lifted fence."""
+class WriteFence(Protocol):
+    """The dependence of a write on one grant. It is thread-safe.
+
+    Attributes:
+        checks_on_servers: Whether the write must be sent through `submit_with_check`.
+    """
+
+    checks_on_servers: bool
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the holder has ended its work normally, without a loss."""
 
     def is_lock_gone(self) -> bool:
         """Return whether the lock would be released or lost before a write that is queued now is applied."""
@@ -58,29 +72,59 @@ class Fence(Protocol):
     def refuse(self, what: str) -> Exception:
         """Report that the write `what` is refused, and return the error for its caller."""
 
+    def submit_with_check(self, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Any:
+        """Submit a command together with a check that the servers evaluate."""
+
 
 enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", default=())
 
 
 def submit_fenced(client: Any, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
-    """Submit a command, and attach the caller's fences to it. Raise LockLostError if a lock is already lost."""
-    found = [fence for each in enclosing_fences.get() if each.client is client and (fence := each.for_caller())]
-    fences = [each for each in found if not each.is_lifted]
-    if refusal := find_refusal(fences, what):
-        raise refusal
-    if len(fences) < len(found) and submit == client.command:  # any other function adds a guard
-        next(each for each in reversed(found) if each.is_lifted).warn(what)
+    """Submit a command, and attach the caller's fences to it. Raise LostError if a lock is already lost."""
+    fences = write_fences(client)
+    for fence in fences:
+        if fence.is_lock_gone():
+            raise fence.refuse(what)
+        if fence.checks_on_servers:
+            command = submit, *command
+            submit = fence.submit_with_check
     call = submit(*command, what=what, **options)
     call._fences = fences
     return call  # type: ignore[no-any-return]  # or, in direct mode, a `PreparedCall` that resources only pass on
 
 
-def find_refusal(fences: Iterable[Fence], what: str) -> Exception | None:
+def write_fences(client: Any) -> list[WriteFence]:
+    """Return the conditions for a write that the caller submits to `client` now."""
+    fences = [fence for each in current_fences() if each.client is client and (fence := each.for_write())]
+    if not fences:
+        drop_ended_fences()  # so that later writes take the fast path
+    return fences
+
+
+def find_refusal(fences: Iterable[WriteFence], what: str) -> Exception | None:
     """Return the error for the write `what`, or None if it may be sent."""
     for fence in fences:
         if fence.is_lock_gone():
             return fence.refuse(what)
     return None
+
+
+def current_fences() -> tuple[Fence, ...]:
+    """Return the caller's fences. Code that adds a fence must begin with these."""
+    if _THREADS_INHERIT_CONTEXT:
+        _drop_fences_that_pool_worker_inherited()
+    return enclosing_fences.get()
+
+
+@contextmanager
+def fenced_by(fences: tuple[Fence, ...]) -> Generator[None, None, None]:
+    """Replace the caller's fences during this block. Unlike a copy of the context, this affects no other variable."""
+    earlier = current_fences()
+    enclosing_fences.set(fences)
+    try:
+        yield
+    finally:
+        enclosing_fences.set(earlier)
 
 
 def unfenced(function: Callable[P, R], /, *arguments: P.args, **options: P.kwargs) -> R:
@@ -93,7 +137,7 @@ def listener_fences() -> tuple[Fence, ...]:
 
     A listener works for the leader that has registered it. A lock's block is short, so its listeners are not fenced.
     """
-    return tuple(each for each in enclosing_fences.get() if each.covers_listeners)
+    return tuple(each for each in current_fences() if each.covers_listeners)
 
 
 def exempt_from_fences(handle: H) -> H:
@@ -103,17 +147,20 @@ def exempt_from_fences(handle: H) -> H:
 
 
 def context_for_loop() -> Context | None:
-    """Return the context in which the event loop runs a call of this thread. None means the thread's own context.
-
-    The context has only the fences that cover the caller, because the event loop cannot determine those itself.
-    """
-    fences = enclosing_fences.get()
-    return _context_with(tuple(fence for each in fences if (fence := each.for_caller()))) if fences else None
+    """Return the context in which the event loop runs a call of this thread. None means a copy of the current one."""
+    # The event loop cannot tell which fences a pool's worker has only inherited.
+    return _context_with(current_fences()) if _THREADS_INHERIT_CONTEXT else None
 
 
-def drop_fences(is_dropped: Callable[[Any], bool]) -> None:
+def drop_fences(is_dropped: Callable[[Fence], bool]) -> None:
     """Remove the matching fences from the current context."""
-    enclosing_fences.set(tuple(each for each in enclosing_fences.get() if not is_dropped(each)))
+    enclosing_fences.set(tuple([each for each in current_fences() if not is_dropped(each)]))
+
+
+def drop_ended_fences() -> None:
+    """Remove the fences that have ended from the current context."""
+    if enclosing_fences.get():
+        drop_fences(lambda fence: fence.has_ended)
 
 
 def drop_lost_fences_from_sockets(loop: AbstractEventLoop) -> None:
@@ -135,6 +182,24 @@ def drop_lost_fences_from_sockets(loop: AbstractEventLoop) -> None:
     if hasattr(loop, "_selector") and loop not in _loops_awaiting_cleanup:
         _loops_awaiting_cleanup.add(loop)
         loop.call_soon(clean_up)
+
+
+def _drop_fences_that_pool_worker_inherited() -> None:
+    """Clear the context that a `ThreadPoolExecutor`'s worker inherited at its start, when it is first used.
+
+    A holder's `submit` may start the worker, which goes on to run unrelated jobs. A function in `asyncio.to_thread` has
+    a context of its own, and keeps its fences. This relies on private attributes of `Thread`.
+    """
+    thread = threading.current_thread()
+    is_worker = getattr(getattr(thread, "_target", None), "__module__", None) == "concurrent.futures.thread"
+    if not is_worker or thread in _cleaned_pool_workers or (own := getattr(thread, "_context", None)) is None:
+        return
+    token = _probe.set(mark := object())
+    is_in_own_context = own.get(_probe) is mark
+    _probe.reset(token)
+    if is_in_own_context:
+        _cleaned_pool_workers.add(thread)
+        enclosing_fences.set(())
 
 
 def _context_with(fences: tuple[Fence, ...]) -> Context:

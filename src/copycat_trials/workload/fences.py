@@ -2,8 +2,7 @@
 
 A holder stalls at a random point of its block, usually until its session has expired and another client has entered.
 Only the block's fence then keeps it from writing its stale value. Under mutual exclusion, each write replaces its
-predecessor, and no value is acknowledged twice. The write comes from one of `WRITERS`. All but the first are safe only
-with `strict_locks=True`.
+predecessor, and no value is acknowledged twice. The write comes from one of `WRITERS`.
 """
 
 import asyncio
@@ -38,7 +37,7 @@ class FencesWorkload(ResourceWorkload):
     """
 
     path = "fences/numbers"
-    strict_locks: bool | None = True
+    strict_locks: bool = True
     writers: tuple[str, ...] = WRITERS
 
     async def run_client(self, name: str, client: Copycat, rng: Random) -> None:

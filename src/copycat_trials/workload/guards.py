@@ -14,6 +14,7 @@ from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError, LockLostError, NotHeldError
 from copycat.handle import Copycat
 from copycat.testing.history import FAIL, History
+from copycat.util.fences import unfenced
 from copycat_trials.workload.ledger import Ledger, check_entries, final_entries
 from copycat_trials.workload.work import CheckResult, ResourceWorkload, WorkloadContext, make_check_result
 
@@ -53,7 +54,7 @@ class GuardsWorkload(ResourceWorkload):
                 await asyncio.sleep(rng.uniform(0, 0.1))
 
         async def run_step(_: int) -> None:
-            token = await lock.lock(timeout=rng.uniform(1, 15))
+            token = await unfenced(lock.lock, timeout=rng.uniform(1, 15))  # only the guard may refuse a write
             await write(token, rng.uniform(0, HOLD_SECONDS))
             late = write(token, rng.uniform(0, WRITE_AFTER_RELEASE_SECONDS))
             try:

@@ -1,0 +1,123 @@
+"""The fence of a periodic run, which refuses the run's writes only once a later term has begun.
+
+A run that is safe to repeat records its effect. If a lost run could not do so, even a lone worker would repeat that
+effect after each stall. While the term is held, the run is fenced like any leader. After the loss, only the servers
+know whether a later term has begun, so each write carries a check.
+"""
+
+from asyncio import Future
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from copycat.coordination.block_fence import GrantFence
+from copycat.coordination.election import CHECK_NO_LATER_TERM, Term
+from copycat.errors import LostError, NotYetSupportedError
+from copycat.raft.client.in_flight import RefusedError
+from copycat.raft.protocol.wire import decode_operations, encode_operations
+from copycat.resource.guard import Guard, submit_guarded
+from copycat.resource.operations import CATALOG, TOGETHER
+from copycat.resource.subscription import mark_to_fail_if_blocking_others
+
+_ADVICE: Final = "another worker has taken the job over, so let the run end"
+
+
+class CheckSupport:
+    """Finds out whether the cluster has CHECK_NO_LATER_TERM. Below level 35 it has not, and runs are not fenced."""
+
+    def __init__(self) -> None:
+        self.is_missing = False
+        self._is_confirmed = False
+
+    def ask(self, term: Term) -> None:
+        """Ask without waiting, unless the check is known to exist. The answer precedes that of any later command."""
+        if not self._is_confirmed:
+            asked: Future[None] = term._owner.command(CHECK_NO_LATER_TERM, term.epoch, what="the check of the term")
+            mark_to_fail_if_blocking_others(asked)
+            asked.add_done_callback(self._on_answer)
+
+    def _on_answer(self, asked: Future[None]) -> None:
+        if asked.cancelled():
+            return
+        if (error := asked.exception()) is None:
+            self._is_confirmed = True
+            self.is_missing = False
+        elif isinstance(error, NotYetSupportedError):
+            self.is_missing = True
+
+
+class RunFence(GrantFence):
+    """The fence of one attempt at a run. It ends if the attempt finishes before the term is lost."""
+
+    covers_listeners = True
+    has_outlived_block = False
+    has_ended = False
+
+    def __init__(self, term: Term, support: CheckSupport) -> None:
+        super().__init__(term, "the run will be repeated")
+        self._support = support
+        self._after_loss = _LostRunFence(term, _ADVICE)
+
+    @property
+    def is_released(self) -> bool:
+        """Whether the attempt has finished without a loss."""
+        return self.has_ended
+
+    def for_write(self) -> GrantFence | None:
+        """Return the condition for a write that is submitted now, or None if there is none."""
+        if self.has_ended or self._support.is_missing:
+            return None
+        return self._after_loss if self.grant._peek_lost() else self
+
+    def leave(self) -> None:
+        """End the fence, or keep it for the code that the run has started if the term is lost."""
+        self.has_ended = not self.grant._peek_lost()
+
+
+class _LostRunFence(GrantFence):
+    """Lets a write move to any session, and has the servers refuse it if a later term has begun."""
+
+    checks_on_servers = True
+
+    @property
+    def is_released(self) -> bool:
+        return False
+
+    def is_lock_gone(self) -> bool:
+        return False
+
+    def submit_with_check(self, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Any:
+        target, instance, operation_id, arguments = command
+        guard = _NoLaterTerm(self)
+        if target != CATALOG:
+            _, own_guards = submit.args if isinstance(submit, partial) else (None, ())  # those of `guard=`
+            return submit_guarded(self.client.command, (*own_guards, guard), *command, what=what, **options)
+        if operation_id != TOGETHER:  # the deletion of a resource cannot carry a check
+            raise self.grant._refusal(what)
+        resource_id, check, epoch = guard._condition()
+        operations = [*decode_operations(arguments[0]), [resource_id, 0, check, epoch]]
+        decode = partial(self._decode_transaction, len(operations) - 1, what)
+        return submit(target, instance, TOGETHER, (encode_operations(operations),), decode=decode, what=what, **options)
+
+    def _decode_transaction(self, check_position: int, what: str, response: Any) -> Any:
+        if response.__class__ is not dict:
+            return response[:check_position]
+        if check_position in response:  # the refusals, by position
+            raise RefusedError(self.refuse(what))
+        return response
+
+
+class _NoLaterTerm(Guard):
+    def __init__(self, fence: GrantFence) -> None:
+        self._fence = fence
+
+    @property
+    def lost(self) -> bool:
+        return False
+
+    def _condition(self) -> tuple[int, int, int]:
+        term = self._fence.grant
+        return term._owner._target, CHECK_NO_LATER_TERM, term.token
+
+    def _refusal(self, what: str) -> LostError:
+        return self._fence.refuse(what)
