@@ -7,6 +7,7 @@ from functools import wraps
 import pytest
 
 from copycat import blocking
+from copycat.blocking.iteration import PREFETCH_MESSAGES_MAX
 from copycat.coordination import DistributedTopic
 from copycat.errors import ClosedError, CommandTimeoutError, UnknownResourceError, WatchGapError
 from copycat.util import listeners
@@ -130,9 +131,13 @@ async def test_messages_raise_after_a_full_buffer_of_large_messages(program, mon
     monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", 3000)
     topic = await program.create(DistributedTopic)
     messages = topic.with_timeout(60).messages()
-    for number in range(5):
+    await program.call(topic.publish, b"first")
+    assert await program.next(messages) == b"first"
+    for number in range(25):
         await program.call(topic.publish, bytes([number]) * 1000)
-    assert [(await program.next(messages))[0] for _ in range(3)] == [0, 1, 2]
+        await program.settle()
+    count = 3 if program.api == ASYNCIO else 3 + PREFETCH_MESSAGES_MAX
+    assert [(await program.next(messages))[0] for _ in range(count)] == list(range(count))
     with pytest.raises(WatchGapError, match="behind"):
         await program.next(messages)
 
