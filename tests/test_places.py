@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
+from copycat import Storage
 from copycat.cli.servers import parse_cluster_location, parse_member_addresses
 from copycat.errors import ConfigurationError
 from copycat.plugins import Location
@@ -110,6 +111,7 @@ def test_legacy_directory_with_literal_name_is_used_unless_ambiguous(
 )
 def test_name_of_a_database_in_memory_is_refused_everywhere(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     readers = [*FOR_ALL.values(), place_of_members_variable, lambda text, _: read_setting(DATA, text, monkeypatch)]
+    readers.append(lambda text, _: Storage(text.strip()))
     for read in [*readers, *(FOR_URLS.values() if text == "copycat:///:memory:" else ())]:
         with pytest.raises(Exception, match=r"call copycat\.open\(\) without an argument"):
             read(text, monkeypatch)

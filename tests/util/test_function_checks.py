@@ -11,6 +11,7 @@ from unittest.mock import Mock, create_autospec, patch
 
 import pytest
 
+from copycat import FunctionCache
 from copycat.coordination.jobs.arguments import adapt_periodic
 from copycat.util.function_checks import check_hook, prepare_callback
 from tests.callbacks.functions import ROWS
@@ -85,6 +86,11 @@ def test_listener_or_hook_that_can_never_run_is_refused(callback, advice):
         prepare_callback(callback, "event")
     with pytest.raises(TypeError, match=advice):
         check_hook(callback, "on_fatal", ("event",))
+
+
+def test_condition_of_a_cached_function_that_can_never_run_is_refused(tmp_path):
+    with pytest.raises(TypeError, match="lambda result: "):
+        FunctionCache(tmp_path).memoize(ttl=60, unless=lambda: False)
 
 
 def test_periodic_job_that_is_a_generator_is_refused():

@@ -23,7 +23,7 @@ from copycat.handle import Copycat
 from copycat.io.http import Scope, get_header, is_loopback_client, request_host
 from copycat.io.transport.transport import CERTIFICATE_SCOPE_KEY, PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.protocol.rights import NO_RIGHT, Right
-from copycat.util.function_checks import report_unusable_hook
+from copycat.util.function_checks import check_hook
 from copycat.util.tasks import ask_hook
 
 PermissionCheck = Callable[[Scope, Right], Awaitable[Copycat | None] | Copycat | None]
@@ -73,7 +73,7 @@ class EtcdService:
             raise ConfigurationError(
                 f"history must be a number of revisions from 0 to {HISTORY_REVISIONS_MAX:,}, not {history!r}"
             )
-        report_unusable_hook(check, "etcd's check=", ("scope", "rights"))
+        check_hook(check, "etcd's check=", ("scope", "rights"))
         self._urls = tuple(urls)
         self._insecure = insecure
         self._permission_check = check

@@ -48,7 +48,7 @@ from copycat.periodic.status import list_jobs
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
 from copycat.supervision import SupervisorBase
-from copycat.util.function_checks import report_unusable_hook
+from copycat.util.function_checks import check_hook
 from copycat.util.tasks import ask_hook
 from copycat.util.typedefs import JsonValue
 from copycat.web.overview import ConsoleBackend, build_overview, create_backend
@@ -98,7 +98,7 @@ class Console:
     """
 
     def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
-        report_unusable_hook(allow, "the console's allow=", ("scope", "action"))
+        check_hook(allow, "the console's allow=", ("scope", "action"))
         self._source = cc
         # A supervisor has no Copycat yet, and another one after each start.
         self._backend_by_copycat = {} if isinstance(cc, SupervisorBase) else {cc: create_backend(cc)}
