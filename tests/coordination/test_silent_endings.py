@@ -13,7 +13,7 @@ import pytest
 from copycat import blocking
 from copycat.coordination import DistributedLocks, Retry
 from copycat.coordination.jobs import threads as job_threads
-from copycat.errors import LockLostError
+from copycat.errors import LockLostError, MembershipLostError
 from copycat.group import DistributedGroup
 from copycat.testing import local_client
 from tests.coordination.losses import (
@@ -110,6 +110,18 @@ def test_failed_task_group_does_not_turn_a_loss_into_a_cancellation(hold, caplog
             assert task.cancelled()
 
     calls = []
+    run(scenario)
+    assert WARNING not in caplog.text
+
+
+def test_failed_task_group_does_not_turn_a_lost_membership_into_a_cancellation(caplog):
+    async def scenario(cc):
+        task = create_task(as_member(cc, work_after_a_failed_task_group))
+        await sleep(1)
+        await as_member(cc, lambda: sleep(1))
+        assert isinstance(task.exception(), MembershipLostError)
+        assert inspect.isbuiltin(task.cancel)
+
     run(scenario)
     assert WARNING not in caplog.text
 

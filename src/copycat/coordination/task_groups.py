@@ -1,4 +1,4 @@
-"""Corrects a bug of `asyncio.TaskGroup` before Python 3.13, in the tasks that hold a grant.
+"""Corrects a bug of `asyncio.TaskGroup` before Python 3.13, in the tasks that hold a grant or a membership.
 
 If a child fails while the group waits at its end, the group cancels its parent task, and never withdraws that request.
 A later loss would then look like a shutdown, and end the task in silence. Afterwards, nothing distinguishes the request
