@@ -168,15 +168,25 @@ def drop_lost_fences_from_sockets(loop: AbstractEventLoop) -> None:
 
     asyncio reads a socket in the context of whichever task has last resumed reading (CPython issue 140947), and has no
     public way to reach that context. uvloop has neither this leak nor these attributes.
+
+    The sockets of a leader, or of a block that has started a server, work for that holder, so they keep its fence.
     """
 
     def clean_up() -> None:
         _loops_awaiting_cleanup.discard(loop)
         with suppress(AttributeError, RuntimeError):
-            for key in loop._selector.get_map().values():  # type: ignore[attr-defined]  # see above
-                for handle in filter(None, key.data):
-                    if handle._context.get(enclosing_fences):
-                        handle._context.run(drop_fences, lambda fence: fence.has_outlived_block)
+            keys = loop._selector.get_map().values()  # type: ignore[attr-defined]  # see above
+            handles = [each for key in keys for each in key.data if each and each._context.get(enclosing_fences)]
+            accept = loop._accept_connection  # type: ignore[attr-defined]  # see above
+            serving = {
+                fence for each in handles if each._callback == accept for fence in each._context[enclosing_fences]
+            }
+
+            def has_leaked(fence: Fence) -> bool:
+                return fence.has_outlived_block and not (fence.covers_listeners or fence in serving)
+
+            for handle in handles:
+                handle._context.run(drop_fences, has_leaked)
 
     # A lost session may end one block for each connection, so these blocks share one pass over the sockets.
     if hasattr(loop, "_selector") and loop not in _loops_awaiting_cleanup:
