@@ -1,16 +1,21 @@
 """A run that has lost its term may write until a later term begins."""
 
 import asyncio
+import threading
 from asyncio import create_task, sleep
+from contextlib import suppress
 from contextvars import copy_context
 
 import pytest
 
+from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock
-from copycat.errors import LeadershipLostError, Outcome
+from copycat.errors import LeadershipLostError, Outcome, SessionExpiredError
 from copycat.testing import Replicas, VirtualLoop, connect, local_client
+from tests.coordination.fences import start_ending_session
+from tests.support.waiting import block_until
 
 RESOURCES = DistributedLeaderElection, DistributedAtomicValue, DistributedMap, DistributedLock
 
@@ -77,6 +82,36 @@ def test_lone_worker_records_its_effect_after_a_loss(write):
 def test_write_is_refused_once_a_later_term_has_begun(write):
     error, stored = write_after_a_loss(write, has_rival=True)
     assert (error.outcome, stored) == (Outcome.NOT_APPLIED, None)
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_write_that_was_queued_before_the_loss_can_be_retried_by_a_lone_worker(has_rival):
+    def queue_write():
+        start_ending_session(cc._bridge._client)
+        return sent._awaited.put("ann", 1)
+
+    def job():
+        if outcomes:
+            return
+        try:
+            cc._bridge.wait(queue_write)
+        except SessionExpiredError as error:
+            outcomes.append(error.outcome)
+            if has_rival:
+                with cc.create("job", blocking.DistributedLeaderElection).lead():
+                    pass
+            with suppress(LeadershipLostError):
+                sent.put("ann", 2)
+        finally:
+            outcomes.append(sent.get("ann"))
+            has_ended.set()
+
+    outcomes, has_ended = [], threading.Event()
+    with blocking.open() as cc:
+        sent = cc.create("sent", blocking.DistributedMap[str, int])
+        cc.start_periodic("job", job, every=86400, first_run_now=True)
+        block_until(has_ended.is_set)
+    assert outcomes == [Outcome.NOT_APPLIED, None if has_rival else 2]
 
 
 def test_run_is_not_fenced_while_the_cluster_lacks_the_check(monkeypatch):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from copycat.coordination.block_fence import GrantFence
 from copycat.coordination.election import CHECK_NO_LATER_TERM, Term
-from copycat.errors import LostError, NotYetSupportedError
+from copycat.errors import CopycatError, NotYetSupportedError, SessionExpiredError
 from copycat.raft.client.in_flight import RefusedError
 from copycat.raft.protocol.wire import decode_operations, encode_operations
 from copycat.resource.guard import Guard, submit_guarded
@@ -54,7 +54,7 @@ class RunFence(GrantFence):
     has_ended = False
 
     def __init__(self, term: Term, support: CheckSupport) -> None:
-        super().__init__(term, "the run will be repeated")
+        super().__init__(term, _ADVICE)
         self._support = support
         self._after_loss = _LostRunFence(term, _ADVICE)
 
@@ -68,6 +68,10 @@ class RunFence(GrantFence):
         if self.has_ended or self._support.is_missing:
             return None
         return self._after_loss if self.grant._peek_lost() else self
+
+    def refuse(self, what: str) -> CopycatError:
+        """Return the error for a write that was queued before the loss. It has no check, but its retry will."""
+        return SessionExpiredError(f"{what}: not applied, because the session ended before the write was sent")
 
     def leave(self) -> None:
         """End the fence, or keep it for the code that the run has started if the term is lost."""
@@ -119,5 +123,5 @@ class _NoLaterTerm(Guard):
         term = self._fence.grant
         return term._owner._target, CHECK_NO_LATER_TERM, term.token
 
-    def _refusal(self, what: str) -> LostError:
+    def _refusal(self, what: str) -> CopycatError:
         return self._fence.refuse(what)
