@@ -10,6 +10,7 @@ import copycat
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLeaderElection, DistributedTopic
+from copycat.raft import ClientState
 from copycat.util import listeners
 from copycat.util.fences import enclosing_fences
 from tests.callbacks.functions import ROWS
@@ -123,7 +124,7 @@ async def test_wait_of_ten_seconds_is_logged_once(program):
 
 @pytest.mark.parametrize("ending", ["close", "delete"])
 @in_apis()
-async def test_waiting_calls_are_skipped_after_close_but_not_after_a_deletion(program, ending):
+async def test_only_the_close_of_a_blocking_listener_skips_its_waiting_calls(program, ending):
     topic = await program.create(DistributedTopic)
     begun = []
     callback, release = program.slow(begun.append)
@@ -134,7 +135,39 @@ async def test_waiting_calls_are_skipped_after_close_but_not_after_a_deletion(pr
     await program.call(listener.close if ending == "close" else topic.delete)
     release()
     await program.settle()
-    assert begun == ([1] if ending == "close" else [1, 2])
+    assert begun == ([1] if (ending, program.api) == ("close", BLOCKING) else [1, 2])
+
+
+@pytest.mark.parametrize("last", [1, 2])
+@in_apis(ASYNCIO)
+async def test_callback_that_closes_its_listener_is_not_called_again(program, last):
+    topic = await program.create(DistributedTopic)
+    begun = []
+    callback, release = program.slow(begun.append, lambda number: number == last and listener.close())
+    listener = await topic.on_message(callback)
+    for number in (1, 2, 3):
+        await topic.publish(number)
+    release()
+    await program.settle()
+    assert begun == [1, 2][:last]
+
+
+@pytest.mark.slow
+async def test_state_callback_that_closes_its_copycat_hears_of_that_close():
+    states = []
+
+    async def close_in_an_outage(state):
+        states.append(state.name)
+        if state is ClientState.SUSPENDED:
+            await cc.close()
+            has_closed.set()
+
+    has_closed = asyncio.Event()
+    async with copycat.open() as cc:
+        cc.on_state_change(close_in_an_outage)
+        cc._client._state_listeners.notify(ClientState.SUSPENDED)
+        await has_closed.wait()
+    assert states == ["SUSPENDED", "CLOSED"]
 
 
 @in_apis(ASYNCIO)
@@ -246,6 +279,28 @@ async def test_mirror_merges_the_changes_beyond_a_full_backlog(program, resource
         merged = [(each.key, each.old, each.new) for each in calls[2]]
         assert (len(calls), merged) == (4, [("a", 1, None), ("b", 2, 4), ("d", None, 5)])
     assert program.logged() == []
+
+
+@pytest.mark.parametrize("resource", [DistributedMap, DistributedSet])
+@in_apis(ASYNCIO)
+async def test_mirror_calls_on_change_although_the_merged_changes_cancel_each_other_out(program, resource, monkeypatch):
+    monkeypatch.setattr(listeners, "BACKLOG_BYTES_MAX", listeners.EVENT_BYTES_MIN)
+    handle = await program.create(resource)
+    add = handle.add if resource is DistributedSet else lambda key: handle.put(key, 1)
+    drawn = []
+
+    async def redraw(_changes):
+        await asyncio.sleep(2)
+        drawn.append(set(local))
+        await asyncio.sleep(2)
+
+    local, _ = await program.keep_open(handle.mirror(on_change=redraw))
+    await add("lasting")
+    await add("brief")
+    await asyncio.sleep(3)
+    await handle.remove("brief")
+    await asyncio.sleep(10)
+    assert drawn == [{"lasting", "brief"}, {"lasting"}]
 
 
 @in_apis()

@@ -140,6 +140,14 @@ async def test_cancelling_all_tasks_drops_the_waiting_calls_but_not_on_end_or_la
     assert (heard, len(owner)) == ([1, why, 3], 0)
 
 
+async def test_failure_of_on_gap_or_on_end_is_logged_as_that_of_a_callback(caplog: pytest.LogCaptureFixture) -> None:
+    group = OrderedListeners[int]("news")
+    listener = group.add(lambda _: None, lambda: 1 / 0)
+    group.tell_gap(listener)
+    group.tell_end(listener, lambda _: 1 / 0, ClosedError())
+    assert caplog.messages == ["a callback of listeners to news failed: ZeroDivisionError('division by zero')"] * 2
+
+
 async def test_gaps_that_follow_each_other_share_a_call_and_a_flood_of_them_is_bounded() -> None:
     heard: list[object] = []
     may_continue = asyncio.Event()

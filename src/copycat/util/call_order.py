@@ -16,6 +16,7 @@ import asyncio
 import logging
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
+from contextvars import ContextVar
 from functools import partial
 from typing import Final, Protocol
 
@@ -33,6 +34,9 @@ WAIT_WARNING_SECONDS: Final = 10.0
 
 SPARE_RUNNERS_MAX: Final = 1000
 """Bounds the calls of one key in one iteration of the event loop, so that a backlog does not delay other tasks."""
+
+current_caller: "Final[ContextVar[Caller | None]]" = ContextVar("copycat_current_caller", default=None)
+"""In the task of a call, the listener of that call."""
 
 
 class CallOrder:
@@ -60,9 +64,11 @@ class CallOrder:
         """Return unfinished calls that a new call must follow. It follows all others by way of these."""
         if self._dispatcher is not None and self._dispatcher.cancelling():
             self._stop_dispatching(self._dispatcher)
-        return [
+        earlier = [
             each for each in self._candidates(caller, key) if each.caller is caller or each.caller.kind != caller.kind
         ]
+        # A close has cancelled all calls, except the one that may be awaiting this very close.
+        return [] if earlier and self._tasks.is_shutting_down else earlier
 
     def _candidates(self, caller: "Caller", key: Hashable) -> "Iterator[Call]":
         if key is ALL_KEYS:
@@ -128,6 +134,7 @@ class CallOrder:
 
     async def _await_call(self, call: "Call", work: CoroutineOf[object]) -> None:
         try:
+            current_caller.set(call.caller)
             await await_guarded(work)
         finally:
             self._finish(call)  # now, so that a runner in the same iteration of the loop finds the next call
@@ -164,6 +171,7 @@ class CallOrder:
         if not self._waiting:
             self._cancel_warning()
         try:
+            current_caller.set(call.caller)
             enclosing_fences.set(call.caller.fences)
             if (work := call.begin()) is not None:
                 if task := asyncio.current_task():
