@@ -102,6 +102,21 @@ def test_record_is_handled_before_its_call_returns(caplog, monkeypatch):
         assert caplog.messages[-1] == f"step {number}"
 
 
+def test_critical_record_and_its_backlog_are_handled_before_the_process_can_end(handler, release, monkeypatch):
+    monkeypatch.setattr(module, "WAIT_SECONDS_MAX", 0.0)
+    monkeypatch.setattr(module, "CRITICAL_WAIT_SECONDS", 20.0)  # the host may be busy
+    written = []
+
+    def halt():
+        log.error("cause")
+        threading.Timer(0.05, release.set).start()
+        log.critical("halted")
+        written.extend(handler.messages)
+
+    on_serving_thread(halt)
+    assert written == ["cause", "halted"]
+
+
 def test_late_record_describes_the_moment_of_the_call(handler, release, monkeypatch):
     request = ContextVar("request")
     seen = []

@@ -38,6 +38,9 @@ WAIT_SECONDS_MAX: Final = 0.1
 WAIT_SHARE_MAX: Final = 0.05
 """The share of its time that a thread may spend in such waits, in the long run."""
 
+CRITICAL_WAIT_SECONDS: Final = 1.0
+"""The wait for a critical record, and thus for all earlier ones, because `os._exit` may follow it."""
+
 FLUSH_SECONDS: Final = 10.0
 """How long closing and the exit together wait for one backlog."""
 
@@ -117,7 +120,9 @@ class LogQueue:
         seconds, counted_at = self._this_thread.allowance
         seconds = min(WAIT_SECONDS_MAX, seconds + (began - counted_at) * WAIT_SHARE_MAX)
         self._put(entry := _Entry(record, is_echo=False))
-        if seconds > 0:
+        if record.levelno >= logging.CRITICAL:
+            entry.handled.wait(CRITICAL_WAIT_SECONDS)
+        elif seconds > 0:
             entry.handled.wait(seconds)
         ended = monotonic()
         # A pause of the whole process must not leave a debt that takes minutes to pay.

@@ -109,6 +109,7 @@ LOGGER_NAMES: Final = (
     "copycat.shared.keeping",
     "copycat.shared.local_reads",
     "copycat.shared.missing_classes",
+    "copycat.shared.work_marker",
     "copycat.supervision",
     "copycat.testing.local",
     "copycat.testing.simulator.cluster",
