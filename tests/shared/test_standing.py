@@ -3,6 +3,7 @@
 import asyncio
 import os
 from collections.abc import Collection, Coroutine
+from contextlib import AbstractContextManager, nullcontext
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ def test_lock_survives_a_slow_startup_of_the_next_serving_process(monkeypatch: p
 def test_paused_process_sees_its_lock_as_lost_before_it_resumes_work(holder_ends: bool) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
-            await machine.client(name)
+            await machine.client(name, session_timeout=TIMEOUT)
         held = await hold(machine, "b")
         waiting = lock(machine, "c")
         await asyncio.sleep(1)
@@ -100,7 +101,7 @@ def test_paused_process_sees_its_lock_as_lost_before_it_resumes_work(holder_ends
 def test_session_is_not_expired_until_its_client_can_detect_the_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(machine: SharedMachine) -> None:
         for name in "abc":
-            await machine.client(name)
+            await machine.client(name, session_timeout=TIMEOUT)
         held = await hold(machine, "b")
         waiting = lock(machine, "c")
         await asyncio.sleep(1)
@@ -228,6 +229,9 @@ class RecordingPublisher:
 
     def stop_publishing(self) -> None:
         self.told.append("resigns")
+
+    def find_working(self, sessions: Collection[int]) -> AbstractContextManager[Collection[int]]:
+        return nullcontext(())
 
     def publish_expiry(self, sessions: Collection[int]) -> bool:
         self.told.append("ends")

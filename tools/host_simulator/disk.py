@@ -164,6 +164,9 @@ class ProcessDisk:
     def lock_without_writing(self, path: str) -> "ProcessLock":
         return self._acquire_lock(self._disk.identity(self.resolve(path)), path)
 
+    def open_byte_locks(self, path: str) -> "ProcessByteLocks":
+        return ProcessByteLocks(self, self.resolve(path))
+
     def _acquire_lock(self, key: int | str, path: str) -> "ProcessLock":
         if key in self._locks:
             raise DirectoryInUseError(f"{os.path.dirname(path)} is in use by {self._locks[key].name}")
@@ -226,6 +229,29 @@ class ProcessLock:
     def close(self) -> None:
         if self._locks.get(self._key) is self._owner:
             del self._locks[self._key]
+
+
+class ProcessByteLocks:
+    """A simulated process's locks on the bytes of the file at the real path `path`."""
+
+    def __init__(self, process: ProcessDisk, path: str) -> None:
+        self._process = process
+        self._path = path
+        self._held: dict[int, ProcessLock] = {}
+
+    def try_lock(self, offset: int) -> bool:
+        try:
+            self._held[offset] = self._process._acquire_lock(f"{self._path}:{offset}", self._path)
+        except DirectoryInUseError:
+            return False
+        return True
+
+    def unlock(self, offset: int) -> None:
+        self._held.pop(offset).close()
+
+    def close(self) -> None:
+        if self._held:
+            raise InvariantError(f"{self._path} was closed with locked bytes")
 
 
 class ProcessDirectoryLock:

@@ -44,8 +44,8 @@ class CacheLock:
     """A lock that is shared by all processes, with the interface of redis-py's lock.
 
     A lock without a `timeout` is released when its process's session ends: when the process exits, or when the cluster
-    receives nothing from it for `session_timeout` (5 seconds), as in a long pause. The holder is not interrupted, but
-    `owned` returns False, and `release` raises LockLostError.
+    receives nothing from it for 5 seconds, as in a long pause. The holder is not interrupted, but `owned` returns
+    False, and `release` raises LockLostError. In a shared directory, a paused holder keeps the lock.
 
     If `acquire` raises for any reason, it does not leave the lock held. Calls raise CopycatError while the cluster is
     unreachable, and `acquire` also raises while the cluster's disk is full.
@@ -288,10 +288,14 @@ class _Acquisition:
         self._name = name
         self._timeout = timeout
         self._last_attempt: tuple[LockMap, Future[bool]] | None = None
+        self._is_abandoned = False
+        self._is_stale = False  # whether the last attempt has succeeded in a session that is about to expire
 
     def insert(self, locks: LockMap) -> bool:
         """Try to take the lock, and return whether that succeeded."""
-        return self._loop.wait(self._insert_lock_entry, locks)
+        while (is_inserted := self._loop.wait(self._insert_lock_entry, locks)) and self._is_stale:
+            self._loop.wait(_release, locks, self._name, self.token, self._is_token_unique)
+        return is_inserted
 
     def abandon(self) -> None:
         """Release the lock in the background if the last attempt has acquired it, or acquires it later."""
@@ -300,12 +304,24 @@ class _Acquisition:
     def _insert_lock_entry(self, locks: LockMap) -> Future[bool]:
         if self._timeout is None:
             inserted = locks.insert(self._name, self.token, mode=PersistenceMode.EPHEMERAL)
+            inserted.add_done_callback(partial(self._begin_work, locks))
         else:
             inserted = locks.insert(self._name, self.token, ttl=stored_ttl(self._timeout))
         self._last_attempt = locks, inserted
         return shielded(inserted)  # `_undo_last_attempt` needs the result after the caller has given up
 
+    def _begin_work(self, locks: LockMap, inserted: Future[bool]) -> None:
+        """In a shared directory, keep the session until the lock is released."""
+        holders = locks.session.holders
+        if holders.work_marker is None or self._is_abandoned or inserted.cancelled() or inserted.exception():
+            return
+        if inserted.result():
+            key = locks._target, self._name
+            self._is_stale = not holders.work_marker.begin(key)
+            holders.explicit_locks[key] = self.token
+
     def _undo_last_attempt(self) -> None:
+        self._is_abandoned = True
         if self._last_attempt is None:
             return
         locks, inserted = self._last_attempt
@@ -345,6 +361,11 @@ def _release(locks: LockMap, name: str, token: str, is_token_unique: bool) -> Fu
         else:
             repeat()
 
+    holders = locks.session.holders
+    key = locks._target, name
+    if holders.work_marker is not None and holders.explicit_locks.get(key) == token:
+        del holders.explicit_locks[key]
+        holders.work_marker.end(key)
     removal = locks.remove(name, token)
     removal.add_done_callback(repeat_after_failure)
     return removal

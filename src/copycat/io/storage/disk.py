@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
+from copycat.io.storage.byte_locks import ByteLockFile
 from copycat.io.storage.locks import (
     DATA_FILE_NAME_PATTERN,
     FIRST_METADATA_FILE,
@@ -348,6 +349,10 @@ class OsDisk:
             DirectoryInUseError: If another process holds the lock.
         """
         return lock_file(path, lambda: self._open(path, os.O_RDWR))
+
+    def open_byte_locks(self, path: str) -> ByteLockFile:
+        """Open a file in order to lock its bytes, creating it if necessary."""
+        return ByteLockFile(lambda: self._stat(path), lambda: self._open(path, os.O_RDWR | os.O_CREAT))
 
     def lock_directory(self, path: str, notes: Sequence[str] = (), inherited: Sequence[str] = ()) -> DirectoryLock:
         """Lock a directory as described in `Disk.lock_directory`.

@@ -100,4 +100,6 @@ class StoredSessions:
     def _is_absent(self, session: ServerSession) -> bool:
         driver = self._driver
         admission = driver.requests.admission if driver.is_running and not driver.raft.peers else None
-        return admission is not None and session.is_open and not admission.is_connected(session.id)
+        if admission is None or session.id in admission.working_sessions:  # a paused holder will not expire
+            return False
+        return session.is_open and not admission.is_connected(session.id)

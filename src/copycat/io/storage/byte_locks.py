@@ -1,0 +1,95 @@
+"""Locks on single bytes of a file, which no child process inherits, even if C code forks it.
+
+POSIX record locks belong to a process. The process cannot see its own locks, and loses all of them when it closes any
+descriptor of the file. All users in a process therefore share one descriptor, and a table of the bytes that they hold.
+
+Source: fcntl(2), "Advisory record locking".
+"""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from copycat.util import system
+from copycat.util.gate import close_descriptor, new_lock
+
+
+class ByteLockFile:
+    """One user's access to the byte locks of a file. Its locks exclude all other users, in any process.
+
+    Args:
+        stat_file: Returns the status of the file, without opening it.
+        open_file: Opens the file for writing, creating it if necessary, and returns its descriptor.
+
+    Raises:
+        OSError: If the file cannot be opened.
+    """
+
+    def __init__(self, stat_file: Callable[[], os.stat_result], open_file: Callable[[], int]) -> None:
+        self._process = _processes.setdefault(os.getpid(), _ProcessFiles())
+        with self._process.mutex:
+            file = None
+            with suppress(FileNotFoundError):
+                file = self._process.files.get(_identify(stat_file()))
+            if file is None:
+                file = _OpenFile(open_file())
+                self._process.files[file.identity] = file
+            file.user_count += 1
+        self._file = file
+
+    def try_lock(self, offset: int) -> bool:
+        """Lock a byte without waiting, and return False if another user holds it.
+
+        Raises:
+            OSError: If the file system cannot lock bytes.
+        """
+        file = self._file
+        if file.owners.setdefault(offset, self) is not self:
+            return False
+        is_locked = False
+        try:
+            is_locked = system.try_lock_byte(file.descriptor, offset)
+        finally:
+            if not is_locked:
+                del file.owners[offset]
+        return is_locked
+
+    def unlock(self, offset: int) -> None:
+        """Unlock a byte that this user holds."""
+        try:
+            system.unlock_byte(self._file.descriptor, offset)
+        finally:
+            del self._file.owners[offset]
+
+    def close(self) -> None:
+        """Stop using the file. Call this once, after unlocking all bytes."""
+        if _processes.get(os.getpid()) is not self._process:
+            return  # a forked child may have locks of its own on the file
+        with self._process.mutex:
+            self._file.user_count -= 1
+            if not self._file.user_count:
+                del self._process.files[self._file.identity]
+                close_descriptor(self._file.descriptor)
+
+
+class _OpenFile:
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        self.identity = _identify(os.fstat(descriptor))
+        self.owners: dict[int, ByteLockFile] = {}  # by offset
+        self.user_count = 0
+
+
+class _ProcessFiles:
+    def __init__(self) -> None:
+        self.mutex = new_lock()
+        self.files: dict[tuple[int, int], _OpenFile] = {}
+
+
+_processes: Final[dict[int, _ProcessFiles]] = {}
+"""The open files by process id, so that a forked child starts with no locks and a free mutex."""
+
+
+def _identify(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino
