@@ -55,6 +55,10 @@ def create_call(store: Any, name: str) -> Call:
             return partial(store.put, "written", VALUE)
         case "add":
             return partial(store.add)
+        case "lock and unlock":
+            return partial(store.lock_and_unlock)
+        case "empty block":
+            return partial(store.enter_and_leave_lock)
         case "first key":
             return partial(store.find_first_key)
         case "cache.get":

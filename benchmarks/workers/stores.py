@@ -102,6 +102,19 @@ class CopycatStore(Store):
     def find_first_key(self) -> str:
         return next(iter(self._values.keys(ordered=True)))
 
+    @cached_property
+    def _lock(self) -> Any:
+        from copycat import blocking
+
+        return self._copycat.create("lock", blocking.DistributedLock)
+
+    def lock_and_unlock(self) -> None:
+        self._lock.unlock(self._lock.lock())
+
+    def enter_and_leave_lock(self) -> None:
+        with self._lock:
+            pass
+
     def create_django_cache(self) -> Any:
         from copycat.django import Cache
 

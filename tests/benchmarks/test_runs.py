@@ -126,10 +126,14 @@ async def test_benchmark_produces_a_result_for_every_case(
     assert any(result.get(benchmark.chart.column.key) is not None for result in report["results"])
 
 
-async def test_writes_benchmark_compares_two_checkouts(tmp_path: Path) -> None:
-    report = await run(writes.BENCHMARK, tiny(tmp_path, other_checkout=ROOT, only="directory, put, 1"), lambda _: None)
+@pytest.mark.parametrize(
+    ("only", "row"),
+    [("put, 1", "put, 1,024 at once"), pytest.param("lock", "lock and unlock", marks=pytest.mark.nightly)],
+)
+async def test_writes_benchmark_compares_two_checkouts(only: str, row: str, tmp_path: Path) -> None:
+    report = await run(writes.BENCHMARK, tiny(tmp_path, other_checkout=ROOT, only=f"directory, {only}"), lambda _: None)
 
-    assert report["ratios"][0]["ratio"] == "shared directory, put, 1,024 at once, µs for each: this / other"
+    assert report["ratios"][0]["ratio"] == f"shared directory, {row}, µs for each: this / other"
     assert report["ratios"][0]["median"] > 0
 
 

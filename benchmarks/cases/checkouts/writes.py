@@ -1,4 +1,4 @@
-"""Compare the writes of this checkout with those of another: `python -m benchmarks writes --against DIR`."""
+"""Compare writes and locks with those of another checkout: `python -m benchmarks writes --against DIR`."""
 
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -34,11 +34,20 @@ WORKLOADS = {
     f"put, from {PROCESSES} processes": {"workload": "repeat", "name": "put", "processes": PROCESSES},
     f"put, {BATCH_SIZE:,} at once": {"workload": "batches"},
 }
+LOCK_WORKLOADS = {
+    "lock and unlock": {"workload": "repeat", "name": "lock and unlock"},
+    f"lock and unlock, from {PROCESSES} processes": {
+        "workload": "repeat",
+        "name": "lock and unlock",
+        "processes": PROCESSES,
+    },
+    "lock with an empty block": {"workload": "repeat", "name": "empty block"},
+}
 ROWS = {
     f"{place}, {name}": (place, arguments)
     for place in (SHARED_DIRECTORY, THREE_SERVERS)
     for name, arguments in WORKLOADS.items()
-}
+} | {f"{SHARED_DIRECTORY}, {name}": (SHARED_DIRECTORY, arguments) for name, arguments in LOCK_WORKLOADS.items()}
 
 
 class CheckoutCluster(LocalCluster):
@@ -95,7 +104,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
 
 BENCHMARK = Benchmark(
     name="writes",
-    description="Puts in a shared directory and through three servers, compared with another checkout (--against).",
+    description="Puts and locks in a shared directory, and puts on servers, next to another checkout (--against).",
     columns=CALL_COLUMNS,
     chart=ChartSpec(US_PER_CALL),
     prepare=prepare,
