@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +15,9 @@ from tests.callbacks.inventory import APIS, ASYNCIO, BLOCKING
 from tests.holders.holders import Kind, entered
 
 LATE = "late"
+THREADS_INHERIT_CONTEXT = getattr(sys.flags, "thread_inherit_context", False)  # the default without a GIL
+# There, asyncio itself passes whatever a pool's worker has inherited on to the worker's coroutines.
+POOL_APIS = (BLOCKING,) if THREADS_INHERIT_CONTEXT else APIS
 
 
 @dataclass(frozen=True)
@@ -141,9 +145,9 @@ PLACES = [
     Place("empty context", started_by(lambda cell: contextvars.Context().run(task, cell)), (ASYNCIO,)),
     Place("to_thread", started_by(to_thread), (ASYNCIO,), uses_thread=True),
     Place("to_thread that outlives the body", started_by(to_thread), (ASYNCIO,), uses_thread=True, outlives_body=True),
-    Place("run_in_executor", started_by(executor), (ASYNCIO,), uses_thread=True),
+    Place("run_in_executor", started_by(executor), tuple(set(POOL_APIS) - {BLOCKING}), uses_thread=True),
     Place("thread", started_by(thread), uses_thread=True),
-    Place("thread pool", started_by(pool), uses_thread=True),
+    Place("thread pool", started_by(pool), POOL_APIS, uses_thread=True),
     Place("thread with a copied context", started_by(thread_with_context), uses_thread=True),
     Place(
         "thread with a guard",

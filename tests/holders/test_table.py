@@ -13,7 +13,7 @@ from tests.callbacks.programs import assert_stated
 from tests.holders.cell import Case
 from tests.holders.holders import HOLDERS, Kind
 from tests.holders.losses import EXPIRY, LOSSES
-from tests.holders.places import PLACES
+from tests.holders.places import PLACES, THREADS_INHERIT_CONTEXT
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def at(*places):
 EXCEPTIONS = [
     Unfenced(
         "plain threads",
-        at("thread", "thread pool", "run_in_executor"),
+        at("thread pool", "run_in_executor", *([] if THREADS_INHERIT_CONTEXT else ["thread"])),
         "Writes from `threading.Thread`, `ThreadPoolExecutor` or `run_in_executor`",
     ),
     Unfenced("an empty context", at("empty context"), "Start it outside, or through `contextvars.Context().run(…)`"),
