@@ -17,6 +17,7 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import ThreadPoolExecutor
@@ -250,7 +251,7 @@ def work(location: str, *, has_fences: bool) -> None:
             try:
                 function(*arguments)
             except BaseException:
-                logging.critical("%s has failed", arguments, exc_info=True)
+                traceback.print_exc()
             os._exit(1)
 
         threading.Thread(target=run, daemon=True).start()
