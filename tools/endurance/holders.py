@@ -35,7 +35,7 @@ from copycat.testing.processes import LocalCluster
 
 PROCESSES = 5
 SESSION_TIMEOUT_SECONDS = 0.6
-PAUSE_SECONDS = (1.2, 1.8)
+PAUSE_SECONDS = (1.2, 3.2)  # the longer pauses also outlast the backoff of a periodic job's next worker
 FAULT_INTERVAL_SECONDS = (0.5, 1.4)  # so that pauses overlap, and 200 faults take little more than three minutes
 WORK_SECONDS = 0.25  # between the read and the write, which is where most faults should strike
 KILL_SHARE = 0.15
@@ -357,6 +357,8 @@ class Campaign:
             self._tally.crashes += 1
 
     async def _cause_fault(self) -> None:
+        while len(self._paused) > PROCESSES - 2:  # one worker must remain to succeed the victim
+            await asyncio.sleep(0.05)
         running = [each for each in self._workers if each not in self._paused]
         holders = [each for each in self._holders.values() if each in running]
         victim = self._random.choice(holders if holders and self._random.random() < AIMED_SHARE else running)
