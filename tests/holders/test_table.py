@@ -121,10 +121,8 @@ def test_each_cell_of_a_holder(api, holder):
 
 
 @pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda each: each.name)
-def test_each_exception_is_stated_and_has_a_cell(exception, request):
+def test_each_exception_is_stated_and_has_a_cell(exception):
     assert any(exception_for(case) is exception for case in SAMPLE)
-    if exception.name == "members of a group":
-        request.applymarker(pytest.mark.xfail(strict=True, reason="the manual does not state this exception yet"))
     assert_stated(exception.page, exception.sentence)
 
 
