@@ -1,7 +1,7 @@
 """Tests that a live holder in a shared directory keeps what it works on, and that no other process does."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -20,13 +20,12 @@ from copycat.coordination import (
 from copycat.errors import LostError
 from copycat.shared.files import LastWillPublisher
 from tests.shared.support import hold, lock, seconds_taken
-from tests.support.waiting import wait_until
 
 TIMEOUT = 5.0  # of a session
 PAUSE = 3 * TIMEOUT
 
 Work = Callable[[], Awaitable[None]]
-Holder = Callable[[Any, Work], Awaitable[None]]
+Holder = Callable[[Any, Work], Coroutine[Any, Any, None]]
 
 
 def _in_scope(kind: Any, make_scope: Callable[[Any], Any]) -> Holder:
@@ -196,7 +195,7 @@ def test_work_cannot_begin_during_or_after_the_announcement_of_an_expiry() -> No
             return machine.hosts["b"].call(lambda: client._work_marker.begin("work"))
 
         machine.pause("b")
-        await wait_until(lambda: not machine.hosts["b"].call(client._session.is_certain_by_time), interval=0.01)
+        await asyncio.sleep(machine.hosts["b"].call(lambda: client._session._engine.guaranteed_session_seconds) + 0.01)
         assert not machine.hosts["b"].call(lambda: client._session.is_lost)  # which the client trusts for a moment
         with publisher.find_working(sessions) as working:
             assert not working

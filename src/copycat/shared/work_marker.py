@@ -23,6 +23,9 @@ from copycat.shared.files import NO_LEASE_END_MS, ByteLocks, LastWillFile, LastW
 
 _log = logging.getLogger(__name__)
 
+LEASE_END_STEP_MS = 250
+"""The end of a lease is rounded up to a multiple of this, so that a series of short holds rarely writes a file."""
+
 
 class SessionWorkMarker:
     """Implements `WorkMarker` for a client of a shared directory.
@@ -53,7 +56,8 @@ class SessionWorkMarker:
             self._session_id = session_id
         end_ms = NO_LEASE_END_MS
         if lease_seconds is not None:
-            end_ms = min(end_ms, self._registry.wall_ms() + ceil(lease_seconds * 1000))
+            exact_ms = self._registry.wall_ms() + lease_seconds * 1000
+            end_ms = min(end_ms, ceil(exact_ms / LEASE_END_STEP_MS) * LEASE_END_STEP_MS)
         # The leader must never find the byte locked together with the lease of earlier work.
         if end_ms < self._will.lease_end_ms or (end_ms > self._will.lease_end_ms and not self._lease_ends_ms):
             self._will.set_lease_end(end_ms)
