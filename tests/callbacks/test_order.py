@@ -152,6 +152,46 @@ async def test_callback_that_closes_its_listener_is_not_called_again(program, la
     assert begun == [1, 2][:last]
 
 
+@in_apis(ASYNCIO)
+async def test_callback_that_closes_its_listener_skips_no_earlier_event_of_another_key(program):
+    async def store(change):
+        if change.key == "state":
+            await asyncio.sleep(0.5)
+            listener.close()
+        else:
+            await asyncio.sleep(1)
+            stored.append(change.new)
+
+    job, stored = await program.create(DistributedMap), []
+    await job.put("progress", 0)
+    await job.put("state", "running")
+    listener = await job.on_update(store)
+    for key, value in [("progress", 50), ("progress", 100), ("state", "done"), ("progress", 0)]:
+        await job.put(key, value)
+    await asyncio.sleep(5)
+    assert stored == [50, 100]
+
+
+@in_apis(ASYNCIO)
+async def test_task_of_a_finished_call_closes_the_listener_like_any_other_code(program):
+    async def close_later():
+        await asyncio.sleep(1.5)
+        listener.close()
+
+    async def store(number):
+        if number == 1:
+            program.in_background(close_later())
+        await asyncio.sleep(1)
+        stored.append(number)
+
+    topic, stored = await program.create(DistributedTopic), []
+    listener = await topic.on_message(store)
+    for number in (1, 2, 3):
+        await topic.publish(number)
+    await asyncio.sleep(5)
+    assert stored == [1, 2, 3]
+
+
 @pytest.mark.slow
 async def test_state_callback_that_closes_its_copycat_hears_of_that_close():
     states = []

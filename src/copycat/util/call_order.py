@@ -35,8 +35,8 @@ WAIT_WARNING_SECONDS: Final = 10.0
 SPARE_RUNNERS_MAX: Final = 1000
 """Bounds the calls of one key in one iteration of the event loop, so that a backlog does not delay other tasks."""
 
-current_caller: "Final[ContextVar[Caller | None]]" = ContextVar("copycat_current_caller", default=None)
-"""In the task of a call, the listener of that call."""
+current_call: "Final[ContextVar[Call | None]]" = ContextVar("copycat_current_call", default=None)
+"""The call that runs in this task, or that has started it."""
 
 
 class CallOrder:
@@ -118,6 +118,7 @@ class CallOrder:
         if call not in self.unfinished:
             return
         del self.unfinished[call]
+        call.is_finished = True
         call.caller.finished_bytes += call.size
         newest = self._newest_by_key.get(call.key, {})
         if newest.get(call.caller) is call:
@@ -134,7 +135,7 @@ class CallOrder:
 
     async def _await_call(self, call: "Call", work: CoroutineOf[object]) -> None:
         try:
-            current_caller.set(call.caller)
+            current_call.set(call)
             await await_guarded(work)
         finally:
             self._finish(call)  # now, so that a runner in the same iteration of the loop finds the next call
@@ -171,7 +172,7 @@ class CallOrder:
         if not self._waiting:
             self._cancel_warning()
         try:
-            current_caller.set(call.caller)
+            current_call.set(call)
             enclosing_fences.set(call.caller.fences)
             if (work := call.begin()) is not None:
                 if task := asyncio.current_task():
@@ -240,9 +241,10 @@ class Call:
         on_dropped: Called instead of `begin` if the tasks are cancelled while the call waits.
         earlier_count: The number of unfinished calls that this call waits for.
         later: The calls that wait for this call.
+        position: The caller's `accepted_bytes` before this call, which orders the calls of one caller.
     """
 
-    __slots__ = ("begin", "caller", "earlier_count", "key", "later", "on_dropped", "size")
+    __slots__ = ("begin", "caller", "earlier_count", "is_finished", "key", "later", "on_dropped", "position", "size")
 
     def __init__(
         self,
@@ -257,5 +259,7 @@ class Call:
         self.size = size
         self.begin = begin
         self.on_dropped = on_dropped
+        self.position = caller.accepted_bytes
+        self.is_finished = False
         self.earlier_count = 0
         self.later: list[Call] = []
