@@ -13,6 +13,7 @@ from copycat import CopycatClient, blocking
 from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLock, DistributedTopic
+from copycat.plugins import Location
 from copycat.resource import StateMachine, command, query
 from copycat.testing import Replicas, VirtualLoop, connect
 from copycat.testing.processes import free_ports
@@ -120,10 +121,14 @@ class Cell:
 
     def start_server(self):
         """Start a member in memory, and make the holder and its successor its clients."""
-        member = f"a=127.0.0.1:{free_ports(1)[0]}"
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        member = f"a={address}"
         self.program.ends.enter_context(server_thread(member))
         open_copycat = self.program.open
-        self.program.open = lambda _: open_copycat(partial(CopycatClient, member))
+        if self.holder.is_of_location:
+            self.program.open = lambda _: self.call(lambda: Location(f"copycat://{address}", setting="PLACE").copycat)
+        else:
+            self.program.open = lambda _: open_copycat(partial(CopycatClient, member))
         self.connect = lambda: CopycatClient(member).open()
 
     async def replace_holder(self):

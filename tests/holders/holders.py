@@ -41,6 +41,7 @@ class Holder:
         name: The public call.
         resource: The class of what is held.
         succeed: Returns the scope in which a successor excludes this holder, given the successor's asyncio handle.
+        is_of_location: Whether the holder's Copycat is that of a `Location`, which needs a real server.
     """
 
     name: str
@@ -52,9 +53,10 @@ class Holder:
     has_lease: bool = False
     has_guard: bool = True
     is_on_thread: bool = False
+    is_of_location: bool = False
 
     def __str__(self):
-        return self.name + "(thread=True)" * self.is_on_thread
+        return self.name + "(thread=True)" * self.is_on_thread + " of a Location" * self.is_of_location
 
 
 def run_to_end(coroutine):
@@ -193,4 +195,9 @@ HOLDERS = [
         None,
         has_guard=False,
     ),
+]
+HOLDERS += [
+    replace(each, apis=(BLOCKING,), is_of_location=True)
+    for each in HOLDERS
+    if each.resource is DistributedLock and BLOCKING in each.apis
 ]

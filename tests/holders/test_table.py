@@ -67,7 +67,7 @@ CASES = [
     for api in holder.apis
     for place in PLACES
     for loss in LOSSES
-    if api in place.apis and api in loss.apis
+    if api in place.apis and api in loss.apis and (loss.needs_server or not holder.is_of_location)
     if place.applies_to(holder) and loss.applies_to(holder) and place.name not in loss.silences
 ]
 
