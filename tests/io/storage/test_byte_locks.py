@@ -34,3 +34,15 @@ def test_lock_survives_when_another_user_of_its_process_closes_the_file(tmp_path
             second.unlock(8)
         assert subprocess.check_output([sys.executable, "-c", PROBE, path], text=True).strip() == "[7]"
         first.unlock(7)
+
+
+def test_garbage_collection_releases_only_the_locks_of_its_user(tmp_path: Path) -> None:
+    """Otherwise a Copycat that was dropped with its event loop would keep its locks until the process exits."""
+    path = str(tmp_path / "holders")
+    with closing(OsDisk().open_byte_locks(path)) as kept:
+        dropped = OsDisk().open_byte_locks(path)
+        assert kept.try_lock(7)
+        assert dropped.try_lock(8)
+        del dropped
+        assert subprocess.check_output([sys.executable, "-c", PROBE, path], text=True).strip() == "[7]"
+        kept.unlock(7)

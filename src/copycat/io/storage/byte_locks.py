@@ -18,6 +18,8 @@ from copycat.util.gate import close_descriptor, new_lock
 class ByteLockFile:
     """One user's access to the byte locks of a file. Its locks exclude all other users, in any process.
 
+    Garbage collection releases its locks, as it would close a file object.
+
     Args:
         stat_file: Returns the status of the file, without opening it.
         open_file: Opens the file for writing, creating it if necessary, and returns its descriptor.
@@ -27,6 +29,7 @@ class ByteLockFile:
     """
 
     def __init__(self, stat_file: Callable[[], os.stat_result], open_file: Callable[[], int]) -> None:
+        self._offsets: set[int] = set()
         self._process = _processes.setdefault(os.getpid(), _ProcessFiles())
         with self._process.mutex:
             file = None
@@ -45,18 +48,21 @@ class ByteLockFile:
             OSError: If the file system cannot lock bytes.
         """
         file = self._file
-        if file.owners.setdefault(offset, self) is not self:
+        if file.owners.setdefault(offset, id(self)) != id(self):
             return False
         is_locked = False
         try:
             is_locked = system.try_lock_byte(file.descriptor, offset)
         finally:
-            if not is_locked:
+            if is_locked:
+                self._offsets.add(offset)
+            else:
                 del file.owners[offset]
         return is_locked
 
     def unlock(self, offset: int) -> None:
         """Unlock a byte that this user holds."""
+        self._offsets.remove(offset)
         try:
             system.unlock_byte(self._file.descriptor, offset)
         finally:
@@ -72,12 +78,19 @@ class ByteLockFile:
                 del self._process.files[self._file.identity]
                 close_descriptor(self._file.descriptor)
 
+    def __del__(self) -> None:
+        # The descriptor stays open, because a collection may interrupt another user that is about to share it.
+        if self._offsets and _processes.get(os.getpid()) is self._process:
+            for offset in self._offsets.copy():
+                with suppress(OSError):
+                    self.unlock(offset)
+
 
 class _OpenFile:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
         self.identity = _identify(os.fstat(descriptor))
-        self.owners: dict[int, ByteLockFile] = {}  # by offset
+        self.owners: dict[int, int] = {}  # the `id` of each locked byte's user, by offset
         self.user_count = 0
 
 
