@@ -23,6 +23,7 @@ from copycat.errors import (
     ClosedError,
     CommandTimeoutError,
     ConfigurationError,
+    CopycatError,
     LockLostError,
     LockTimeoutError,
     Outcome,
@@ -38,6 +39,9 @@ LockMap = DistributedMap[str, str]
 
 RELEASE_RETRY_SECONDS: Final = 0.1
 """The delay before a failed background release of a lock is retried."""
+
+HOLDER_CHECK_SECONDS: Final = 5.0
+"""How often a holder in a shared directory checks whether another process has released its lock."""
 
 
 class CacheLock:
@@ -281,6 +285,8 @@ class CacheLock:
 class _Acquisition:
     """The state of one `CacheLock.acquire` call. If the caller is interrupted, `abandon` undoes the last attempt."""
 
+    _check_timer: asyncio.TimerHandle  # set by `_begin_work`
+
     def __init__(self, loop: Loop, name: str, token: str | None, timeout: float | None) -> None:
         self.token = token or uuid4().hex
         self._is_token_unique = token is None
@@ -318,7 +324,36 @@ class _Acquisition:
         if inserted.result():
             key = locks._target, self._name
             self._is_stale = not holders.work_marker.begin(key)
-            holders.explicit_locks[key] = self.token
+            holders.explicit_locks[key] = self
+            self._schedule_check(locks)
+
+    def _schedule_check(self, locks: LockMap) -> None:
+        self._check_timer = asyncio.get_running_loop().call_later(HOLDER_CHECK_SECONDS, self._check_holder, locks)
+
+    def _check_holder(self, locks: LockMap) -> None:
+        """End the work if the lock is gone. Another process may have released it, and no event reports that."""
+
+        def on_answer(holder: Future[str | None]) -> None:
+            if holder.cancelled() or holder.exception() or holder.result() == self.token:
+                self._schedule_check(locks)
+            else:
+                self.end_work(locks)
+
+        if self._is_working(locks):
+            with suppress(CopycatError):  # the client has closed
+                locks.get(self._name).add_done_callback(on_answer)
+
+    def _is_working(self, locks: LockMap) -> bool:
+        return locks.session.holders.explicit_locks.get((locks._target, self._name)) is self
+
+    def end_work(self, locks: LockMap) -> None:
+        """Undo `_begin_work`, unless a later acquisition has taken its place."""
+        holders = locks.session.holders
+        if holders.work_marker is not None and self._is_working(locks):
+            key = locks._target, self._name
+            del holders.explicit_locks[key]
+            holders.work_marker.end(key)
+            self._check_timer.cancel()
 
     def _undo_last_attempt(self) -> None:
         self._is_abandoned = True
@@ -361,11 +396,9 @@ def _release(locks: LockMap, name: str, token: str, is_token_unique: bool) -> Fu
         else:
             repeat()
 
-    holders = locks.session.holders
-    key = locks._target, name
-    if holders.work_marker is not None and holders.explicit_locks.get(key) == token:
-        del holders.explicit_locks[key]
-        holders.work_marker.end(key)
+    working = locks.session.holders.explicit_locks.get((locks._target, name))
+    if isinstance(working, _Acquisition) and working.token == token:
+        working.end_work(locks)
     removal = locks.remove(name, token)
     removal.add_done_callback(repeat_after_failure)
     return removal
