@@ -118,6 +118,26 @@ def test_paused_holder_keeps_its_lock_through_a_takeover_until_it_is_killed() ->
     simulate_machine(scenario)
 
 
+def test_status_shows_for_how_long_a_paused_holder_has_been_silent() -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        await _open(machine)
+        await hold(machine, "b")
+        server: Any = machine.clients["a"].server
+        sessions = [machine.clients["b"]._session.session_id]
+
+        def silent_seconds() -> Any:
+            return machine.hosts["a"].call(lambda: server._requests.session_activity(sessions))[0][2] / 1000
+
+        machine.pause("b")
+        await asyncio.sleep(PAUSE)
+        assert PAUSE - 1 < silent_seconds() < PAUSE + TIMEOUT
+        machine.resume("b")
+        await asyncio.sleep(1)
+        assert silent_seconds() < 2
+
+    simulate_machine(scenario)
+
+
 def test_paused_holder_notices_its_loss_if_the_leader_ignores_its_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LastWillPublisher, "find_working", lambda *_: nullcontext(()))  # as in release 0.18
 
