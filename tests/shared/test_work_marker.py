@@ -138,6 +138,21 @@ def test_status_shows_for_how_long_a_paused_holder_has_been_silent() -> None:
     simulate_machine(scenario)
 
 
+def test_stall_warning_advises_no_session_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    """An explicit timeout would let this process's holders expire."""
+
+    async def scenario(machine: SharedMachine) -> None:
+        await _open(machine)
+        machine.pause("b")
+        await asyncio.sleep(PAUSE)
+        machine.resume("b")
+        await asyncio.sleep(1)
+
+    simulate_machine(scenario)
+    assert "the event loop was blocked" in caplog.text
+    assert "raise session_timeout" not in caplog.text
+
+
 def test_paused_holder_notices_its_loss_if_the_leader_ignores_its_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LastWillPublisher, "find_working", lambda *_: nullcontext(()))  # as in release 0.18
 
