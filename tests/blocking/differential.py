@@ -217,7 +217,7 @@ ARGUMENTS: dict[str, Callable[[Draw], Any]] = {
     **dict.fromkeys(("ttl", "delay", "keep_id", "lease"), Draw.hours),
     **dict.fromkeys(("reverse", "ordered", "block"), lambda draw: draw.pick(False, True)),
     **dict.fromkeys(("number", "limit", "attempts", "at_most", "permits"), lambda draw: draw.pick(1, 2, 5, 5, 0)),
-    **dict.fromkeys(("token", "on_change"), lambda draw: None),
+    **dict.fromkeys(("token", "on_change", "on_gap"), lambda draw: None),
     "DistributedSet.value": Draw.key,
     "blocking": lambda draw: True,
     "condition": lambda draw: draw.pick(bool, lambda value: True),

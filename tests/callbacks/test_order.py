@@ -10,7 +10,9 @@ import copycat
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLeaderElection, DistributedTopic
+from copycat.errors import ClosedError
 from copycat.raft import ClientState
+from copycat.testing import simulate
 from copycat.util import listeners
 from copycat.util.fences import enclosing_fences
 from tests.callbacks.functions import ROWS
@@ -397,3 +399,29 @@ async def test_memoized_function_returns_its_result_although_unless_returns_a_co
 
     assert [await double(2), await double(2)] == [4, 4]
     assert len(program.logged("unless= must return True or False, not a coroutine")) == 1
+
+
+def test_waiting_calls_of_a_closed_mirror_read_its_last_contents_but_cannot_wait():
+    saved, errors = [], []
+
+    async def scenario(cluster):
+        prices = await (await cluster.client()).create("prices", DistributedMap[str, int])
+
+        async def save(_changes):
+            contents = dict(local)
+            await asyncio.sleep(5)
+            saved.append(contents)
+            errors.extend(await asyncio.gather(local.wait_for(lambda _: False), return_exceptions=True))
+
+        async with prices.mirror(on_change=save) as local:
+            for price in range(3):
+                await prices.put("tea", price)
+                await asyncio.sleep(0.5)
+        await asyncio.sleep(20)
+        with pytest.raises(ClosedError):
+            dict(local)
+
+    simulate(scenario, members=1)
+
+    assert saved == [{"tea": 0}, {"tea": 2}, {"tea": 2}]
+    assert [type(each) for each in errors] == [ClosedError] * 3
