@@ -25,6 +25,7 @@ from copycat.raft.protocol.entries import (
     iterate_items,
 )
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, NEWEST_LEVEL, OUTDATED_RELEASE_TEXT, SERVING_LEVEL_MIN, Level
+from copycat.raft.protocol.rights import Caller
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
     HEADER_KEEP_ALIVE,
@@ -393,6 +394,21 @@ def test_keep_alive_with_wrong_length_raises_protocol_error() -> None:
     for frame in (keep_alive(5)[:-1], HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, 3), b"\x13"):
         with pytest.raises(ProtocolError):
             harness.admission.keep_alive(harness.wire, frame)
+
+
+@pytest.mark.parametrize("entries_max", [1, 2, 3, 5])
+def test_split_proposals_count_each_registration_with_its_owner(entries_max: int) -> None:
+    harness = Harness()
+    harness.admission.add_admin_command(b"")  # from now on, the log has the owner of each session
+    for number in range(4):
+        wire = Wire()
+        wire.caller = Caller("user/ann")
+        harness.admission.register(wire, registration(bytes([number]) * 16))
+
+    proposals = harness.admission.take_proposals(entries_max)
+
+    assert [each.count for each in proposals] == [len(list(iterate_items(each.body))) for each in proposals]
+    assert sum(each.count for each in proposals) == 9
 
 
 def test_repeated_registration_binds_session_to_latest_connection() -> None:
