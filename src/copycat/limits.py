@@ -16,10 +16,10 @@ from typing import Any, ClassVar, Final
 
 import limits
 
+from copycat import ConsistencyLevel
 from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, OverloadedError
 from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, check_framework, stored_key, stored_ttl
-from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.util.combining import Combiner
 
 try:

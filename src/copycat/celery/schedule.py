@@ -25,6 +25,7 @@ from copycat.errors import (
     PermissionDeniedError,
 )
 from copycat.plugins import FrameworkLocation, key_text, stored_key
+from copycat.util.fences import let_pause_end
 from copycat.util.interruptions import is_interruption
 
 if TYPE_CHECKING:
@@ -108,9 +109,7 @@ class Scheduler(beat.Scheduler):
 
     def _try_acquire_lock(self) -> bool:
         """Try to become the active beat, and load the last-sent times. Return False if another beat holds the lock."""
-        lock = self._location.handle(LOCK_PATH + self._path_suffix, DistributedLock)
-        lock._awaited._original_handle._keeps_session = False  # another beat should replace a paused one
-        scope = lock.hold(timeout=0)
+        scope = let_pause_end(self._location.handle(LOCK_PATH + self._path_suffix, DistributedLock)).hold(timeout=0)
         try:
             self._lock_grant = scope.__enter__()
         except NoAnswerError:

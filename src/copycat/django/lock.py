@@ -322,7 +322,7 @@ class _Acquisition:
         if holders.work_marker is None or self._is_abandoned or inserted.cancelled() or inserted.exception():
             return
         if inserted.result():
-            key = locks._target, self._name
+            key = locks.path, self._name
             self._is_stale = not holders.work_marker.begin(key)
             holders.explicit_locks[key] = self
             self._schedule_check(locks)
@@ -344,13 +344,13 @@ class _Acquisition:
                 locks.get(self._name).add_done_callback(on_answer)
 
     def _is_working(self, locks: LockMap) -> bool:
-        return locks.session.holders.explicit_locks.get((locks._target, self._name)) is self
+        return locks.session.holders.explicit_locks.get((locks.path, self._name)) is self
 
     def end_work(self, locks: LockMap) -> None:
         """Undo `_begin_work`, unless a later acquisition has taken its place."""
         holders = locks.session.holders
         if holders.work_marker is not None and self._is_working(locks):
-            key = locks._target, self._name
+            key = locks.path, self._name
             del holders.explicit_locks[key]
             holders.work_marker.end(key)
             self._check_timer.cancel()
@@ -396,7 +396,7 @@ def _release(locks: LockMap, name: str, token: str, is_token_unique: bool) -> Fu
         else:
             repeat()
 
-    working = locks.session.holders.explicit_locks.get((locks._target, name))
+    working = locks.session.holders.explicit_locks.get((locks.path, name))
     if isinstance(working, _Acquisition) and working.token == token:
         working.end_work(locks)
     removal = locks.remove(name, token)

@@ -146,6 +146,13 @@ def exempt_from_fences(handle: H) -> H:
     return handle
 
 
+def let_pause_end(lock: H) -> H:
+    """Let a paused process lose the grants of one of Copycat's own locks in a shared directory, and return the lock."""
+    handle: Any = vars(lock).get("_awaited", lock)
+    handle._original_handle._keeps_session = False
+    return lock
+
+
 def context_for_loop() -> Context | None:
     """Return the context in which the event loop runs a call of this thread. None means a copy of the current one."""
     # The event loop cannot tell which fences a pool's worker has only inherited.
