@@ -177,7 +177,7 @@ def test_guarded_ephemeral_write_excludes_its_key_from_restoring_after_a_started
         hosts = cc.create("hosts", DistributedMap[str, str])
         are_guarded = []
         monkeypatch.setattr(
-            cc._bridge._client.returning, "expect", lambda *_, is_guarded: are_guarded.append(is_guarded)
+            cc._bridge._client.returning, "expect", lambda *_, is_guarded, **__: are_guarded.append(is_guarded)
         )
         with cc.create("lock", DistributedLock) as held, event_loop_paused(cc):
             started = [

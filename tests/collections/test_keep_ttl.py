@@ -265,7 +265,7 @@ async def test_malformed_commands_change_nothing(cc: Copycat) -> None:
 
 @pytest.mark.slow
 def test_blocking_api_keeps_lifetimes() -> None:
-    with blocking.open(":memory:") as cc:
+    with blocking.open() as cc:
         entries = cc.create("map", blocking.DistributedMap[str, int])
         assert entries.update("k", lambda number: (number or 0) + 1, mode=EPHEMERAL, keep_ttl=True) == 1
         assert entries.update("k", lambda number: (number or 0) + 1, keep_ttl=True) == 2

@@ -173,7 +173,8 @@ def test_leader_logs_a_record_with_a_time_as_it_has_built_it(kind, tags):
 
 
 @pytest.mark.slow
-def test_full_batch_refuses_only_the_conversions_that_do_not_fit():
+def test_full_batch_refuses_only_the_conversions_that_do_not_fit(monkeypatch):
+    monkeypatch.setattr("copycat.raft.client.batch_limit.USER_COMMANDS_PER_BATCH_MAX", 1024)  # as in a client of 0.18
     cls = store(Note)
 
     async def scenario(cluster):

@@ -75,6 +75,7 @@ def test_short_lived_shared_directory_client_imports_no_server_modules() -> None
         assert loaded(program, "shared.copycat", *SERVERS) == {"shared.copycat"}
         assert loaded(program, "io.storage") == {
             *("io.storage", "io.storage.storage", "io.storage.disk", "io.storage.locks", "io.storage.metadata"),
+            "io.storage.byte_locks",
         }
 
 
