@@ -355,6 +355,7 @@ class Campaign:
         if worker in self._workers:
             self._workers.remove(worker)
             self._tally.crashes += 1
+            print(f"a worker has ended with status {worker.returncode}", file=sys.stderr)
 
     async def _cause_fault(self) -> None:
         while len(self._paused) > PROCESSES - 2:  # one worker must remain to succeed the victim
