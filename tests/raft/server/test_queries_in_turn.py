@@ -174,3 +174,37 @@ def test_slow_stale_reads_cost_no_client_its_lock() -> None:
         assert max(map(cluster.term, cluster.nodes)) == term
 
     simulate(scenario, seed=1, resources=[Echo])
+
+
+def test_queries_behind_a_frame_that_is_too_slow_run_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    later_runs = []
+    block = Host.block
+    monkeypatch.setattr(
+        Host, "block", lambda host, seconds: (later_runs.append(seconds == 0.011), block(host, seconds))
+    )
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        echo, other = [await (await cluster.client()).create("echo", Echo) for _ in range(2)]
+        numbers = await (await cluster.client()).create("numbers", DistributedMap[str, int])
+        for _ in range(8):  # this lets the client put all slow queries into one frame
+            await echo.echo(0)
+
+        async def keep_writing() -> None:
+            while True:
+                await numbers.add("count")
+
+        writer = asyncio.create_task(keep_writing())
+        calls = []
+        for _ in range(6):  # the other frames must wait for their turn behind these
+            calls.append(other.echo(0, 0.2))
+            await asyncio.sleep(0.005)
+        calls += [echo.echo(0, 0.01) for _ in range(40)]
+        for _ in range(20):
+            await asyncio.sleep(0.002)
+            calls.append(echo.echo(0, 0.011))
+        await asyncio.gather(*calls)
+        writer.cancel()
+
+    simulate(scenario, resources=[Echo])
+
+    assert sum(later_runs) == 20
