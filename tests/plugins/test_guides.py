@@ -69,30 +69,32 @@ def test_cached_pages_do_not_evict_the_keys_of_add(place):
     assert [cache.add("payment", 1) for cache in (pages, once)] == [True, False]
 
 
+def hold_after(opening):
+    return f"from copycat.blocking import *\nwith {opening}.create('invoices', DistributedLock): {HOLD}"
+
+
 def make_holder(name):
-    """Return a guide's program that holds a lock named "invoices" until it is killed, and its protective setting."""
+    """Return a guide's program that holds a lock named "invoices" until it is killed."""
     settings = blocks(DJANGO)[0]
     if name == "lock":
         program = blocks(DOCS / "resources/lock.md")[0]
-        return replace(program, 'print("no other process writes invoices")', HOLD), ", session_timeout=30"
+        return replace(program, 'print("no other process writes invoices")', HOLD)
     if name == "coming from":
         opening = re.search(r"`cc` is `copycat\.(.*?)`", (DOCS / "reference/coming-from.md").read_text("utf-8"))[1]
-        program = f"from copycat.blocking import *\nwith {opening}.create('invoices', DistributedLock): {HOLD}"
-        return program, ", session_timeout=30"
+        return hold_after(opening)
     if name == "view":
         view = re.sub("return .*", HOLD, find_block(DJANGO, "def invoices"))
-        return f"{settings}{SET_UP_DJANGO}{view}invoices(None)", " timeout=60,"
-    setting = find_block(DJANGO, "session_timeout")
+        return f"{settings}{SET_UP_DJANGO}{view}invoices(None)"
     command = replace(find_block(DJANGO, "LockedCommand"), "...", HOLD)
     call = "Command.lock = 'invoices'; django.core.management.call_command(Command())"
-    return settings + setting + SET_UP_DJANGO + command + call, setting
+    return settings + SET_UP_DJANGO + command + call
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", ["lock", "coming from", "view", "command"])
 def test_lock_outlasts_a_pause_of_its_holder(tmp_path, monkeypatch, name):
     monkeypatch.setenv("COPYCAT_KEEPER", "0")
-    printed, setting = make_holder(name)
+    limited = hold_after('open("data/", shared=True, session_timeout=7)')  # longer than the default
 
     @contextmanager
     def pause_holder(folder, program):
@@ -106,7 +108,7 @@ def test_lock_outlasts_a_pause_of_its_holder(tmp_path, monkeypatch, name):
                 assert holder.stdout.readline()
                 os.kill(holder.pid, signal.SIGSTOP)
                 (path,) = cc.paths()
-                if name == "view":
+                if name == "view" and program != limited:
                     yield cc.get(path, blocking.DistributedMap).size
                 else:
                     yield cc.get(path, blocking.DistributedLock).is_locked
@@ -114,10 +116,10 @@ def test_lock_outlasts_a_pause_of_its_holder(tmp_path, monkeypatch, name):
                 holder.kill()
 
     with (
-        pause_holder(tmp_path / "with", printed) as is_held,
-        pause_holder(tmp_path / "without", replace(printed, setting)) as is_held_without_setting,
+        pause_holder(tmp_path / "printed", make_holder(name)) as is_held,
+        pause_holder(tmp_path / "limited", limited) as is_held_with_limit,
     ):
-        block_until(lambda: not is_held_without_setting())
+        block_until(lambda: not is_held_with_limit())
         assert is_held()
 
 
