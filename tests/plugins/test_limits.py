@@ -148,6 +148,7 @@ def test_threads_of_several_storages_get_exactly_the_limit_of_a_moving_window(ur
 def test_storage_can_be_pickled_for_another_process(url: str) -> None:
     storage = limits.storage.storage_from_string(url)
     assert storage.acquire_entry("pickled", 1, 100) is True
+    vars(storage).pop("lock", None)  # old versions of `limits` give every storage a lock, which cannot be pickled
 
     assert pickle.loads(pickle.dumps(storage)).acquire_entry("pickled", 1, 100) is False
 
