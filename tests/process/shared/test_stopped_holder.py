@@ -12,7 +12,6 @@ import pytest
 
 from copycat import blocking
 from copycat.errors import LostError
-from copycat.util import system
 
 TIMEOUT = 0.5  # replaces the default, because an explicit session timeout lets a holder expire
 
@@ -32,7 +31,7 @@ with blocking.open(sys.argv[1] + "/data", shared=True) as cc, cc.create("lock", 
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not system.HAS_PROCESS_GROUPS, reason="needs SIGSTOP")
+@pytest.mark.posix
 def test_file_loses_no_update_while_its_holder_is_stopped(tmp_path: Path) -> None:
     file = tmp_path / "count"
     file.write_text("0")
