@@ -331,7 +331,7 @@ class _Acquisition:
         self._check_timer = asyncio.get_running_loop().call_later(HOLDER_CHECK_SECONDS, self._check_holder, locks)
 
     def _check_holder(self, locks: LockMap) -> None:
-        """End the work if the lock is gone. Another process may have released it, and no event reports that."""
+        """Stop protecting the session if another process has released the lock, which no event reports."""
 
         def on_answer(holder: Future[str | None]) -> None:
             if holder.cancelled() or holder.exception() or holder.result() == self.token:
@@ -347,7 +347,7 @@ class _Acquisition:
         return locks.session.holders.explicit_locks.get((locks.path, self._name)) is self
 
     def end_work(self, locks: LockMap) -> None:
-        """Undo `_begin_work`, unless a later acquisition has taken its place."""
+        """Stop protecting the session from expiry for this lock, unless the lock has been acquired again since."""
         holders = locks.session.holders
         if holders.work_marker is not None and self._is_working(locks):
             key = locks.path, self._name

@@ -30,7 +30,7 @@ class CheckSupport:
         self._is_confirmed = False
 
     def ask(self, term: Term) -> None:
-        """Ask without waiting, unless the check is known to exist. The answer precedes that of any later command."""
+        """Send the command once as a probe, unless it is known to exist. Its result precedes all later results."""
         if not self._is_confirmed:
             asked: Future[None] = term._owner.command(CHECK_NO_LATER_TERM, term.epoch, what="the check of the term")
             mark_to_fail_if_blocking_others(asked)

@@ -61,7 +61,7 @@ class CallOrder:
         self._warning_timer: asyncio.TimerHandle | None = None  # kept after its warning, until no call waits
 
     def find_earlier(self, caller: "Caller", key: Hashable) -> "list[Call]":
-        """Return unfinished calls that a new call must follow. It follows all others by way of these."""
+        """Return the unfinished calls that a new call must wait for directly. These wait for any older calls."""
         if self._dispatcher is not None and self._dispatcher.cancelling():
             self._stop_dispatching(self._dispatcher)
         earlier = [

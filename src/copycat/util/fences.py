@@ -147,7 +147,7 @@ def exempt_from_fences(handle: H) -> H:
 
 
 def let_pause_end(lock: H) -> H:
-    """Let a paused process lose the grants of one of Copycat's own locks in a shared directory, and return the lock."""
+    """Mark an internal lock so that it does not keep a paused holder's session alive, and return the lock."""
     handle: Any = vars(lock).get("_awaited", lock)
     handle._original_handle._keeps_session = False
     return lock

@@ -36,13 +36,13 @@ WAIT_SECONDS_MAX: Final = 0.1
 """The longest wait of a logging thread. It suffices to write a traceback, and is far below an election timeout."""
 
 WAIT_SHARE_MAX: Final = 0.05
-"""The share of its time that a thread may spend in such waits, in the long run."""
+"""The share of its time that a logging thread may spend waiting for handlers, in the long run."""
 
 CRITICAL_WAIT_SECONDS: Final = 1.0
 """The wait for a critical record, and thus for all earlier ones, because `os._exit` may follow it."""
 
 FLUSH_SECONDS: Final = 10.0
-"""How long closing and the exit together wait for one backlog."""
+"""How long `close` and the interpreter's exit together wait for queued log records."""
 
 _UNCHANGING: Final = (str, int, float, bytes, type(None), BaseException, Enum, PurePath)
 
@@ -63,7 +63,7 @@ class _Entry:
 
 
 _cause: Final[ContextVar[Gate | None]] = ContextVar("copycat_handled_record", default=None)
-"""In a handler and in its calls, the gate of its entry. The entry itself would keep a traceback alive."""
+"""While a log handler runs, the gate of its record. Holding the record itself would keep a traceback alive."""
 
 
 class LogQueue:

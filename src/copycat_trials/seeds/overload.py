@@ -26,7 +26,7 @@ COSTLY_COMMAND_ID = 1
 COSTLY_QUERY_ID = 2
 
 LATENCY = (0.005, 0.01)
-"""The latency of all links during a burst.
+"""The least and the greatest delay of a message during a burst, in seconds.
 
 Whether a backlog sustains itself depends on the calls per round trip, so a longer round trip needs fewer calls.
 """

@@ -11,7 +11,7 @@ from copycat.raft.client.in_flight import ENTRY_BYTES_MAX, count_operations_that
 from copycat.raft.protocol.wire import join_msgpack_array
 
 USER_COMMANDS_PER_BATCH_MAX = 64
-"""So many commands of 10 ms take less than a second, and fast commands still share the fixed cost of a batch."""
+"""The limit per batch. At 10 ms each they take under a second, and fast commands still share a batch's fixed cost."""
 
 TARGET_SLOTS = 1 << 14
 """Targets are remembered modulo this number, which bounds the memory. A collision only makes some batches smaller."""
