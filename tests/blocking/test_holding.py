@@ -24,7 +24,7 @@ from copycat.blocking import (
     DistributedSemaphore,
     hold_all,
 )
-from copycat.blocking.bridge import Pending
+from copycat.blocking.pending import Pending
 from copycat.coordination import HeldItem, Retry, Term
 from copycat.errors import (
     ConfigurationError,

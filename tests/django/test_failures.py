@@ -16,7 +16,8 @@ import pytest
 
 from copycat.blocking import DistributedCache as BlockingCache
 from copycat.blocking import DistributedLock
-from copycat.blocking.bridge import Bridge, Pending
+from copycat.blocking.bridge import Bridge
+from copycat.blocking.pending import Pending
 from copycat.collections import DistributedCache, DistributedMap, MapMirror
 from copycat.collections.cache import PUT
 from copycat.errors import (

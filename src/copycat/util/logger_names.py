@@ -13,6 +13,7 @@ LOGGER_NAMES: Final = (
     "copycat.blocking.callbacks",
     "copycat.blocking.copycat",
     "copycat.blocking.function_threads",
+    "copycat.blocking.pending",
     "copycat.celery.broker",
     "copycat.celery.chords",
     "copycat.celery.consumer",
