@@ -18,7 +18,7 @@ from copycat.coordination import (
     DistributedSemaphore,
     hold_all,
 )
-from copycat.errors import ConfigurationError, LockTimeoutError, QueryTimeoutError
+from copycat.errors import CommandTimeoutError, ConfigurationError, LockTimeoutError, Outcome, QueryTimeoutError
 from copycat.resource import Resource
 from tests.support.replicas import Replicas, connect
 from tests.support.waiting import turns
@@ -177,3 +177,18 @@ async def test_queue_and_election_run_ignore_handle_timeout() -> None:
         for each in going_on:
             each.cancel()
         await turns()
+
+
+async def test_only_with_timeout_limits_the_wait_for_a_command_that_continues() -> None:
+    cc = await connect(Replicas(DistributedCounter))
+    counter = await cc.create("visits", DistributedCounter, timeout=1)
+    command: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+    patient = counter._limit_wait(command, "add")
+    counter._limit_wait(command, "add").cancel()
+
+    with pytest.raises(CommandTimeoutError, match="add on 'visits' got no answer within 2 s") as raised:
+        await counter.with_timeout(2)._limit_wait(command, "add")
+    command.set_result(7)
+
+    assert raised.value.outcome is Outcome.UNKNOWN
+    assert (await raised.value.operation, await patient) == (7, 7)
