@@ -1,0 +1,82 @@
+"""Gives each receiver of an event its own object, so that one receiver's edit does not reach another.
+
+A copy is made by decoding the event again, which is faster than `deepcopy` and works for every type that can be sent.
+It is made only when its receiver is called, so the backlogs of many slow receivers share the encoded event.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sized
+from dataclasses import fields
+from enum import Enum
+from types import FunctionType
+from typing import Any, Final, Generic, TypeVar
+
+T = TypeVar("T")
+
+_SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float, type(None)})
+_IMMUTABLE_TYPE_NAMES: Final = frozenset(  # by name, so that no program has to import these modules
+    {
+        ("datetime", "date"),
+        ("datetime", "datetime"),
+        ("datetime", "time"),
+        ("datetime", "timedelta"),
+        ("decimal", "Decimal"),
+        ("uuid", "UUID"),
+    }
+)
+
+
+class Copies(Generic[T]):
+    """An event that `OrderedListeners` delivers as a new object to each listener.
+
+    It stands for the arguments of a listener's call: unpacking it yields a new object. Any thread may do that.
+    """
+
+    def __init__(self, first: T, decode: Callable[[], T]) -> None:
+        self._unused = [first]
+        self._decode = decode
+
+    def take(self) -> T:
+        """Return an object that no other receiver gets."""
+        try:
+            return self._unused.pop() if self._unused else self._decode()
+        except IndexError:  # another thread has just taken the first object
+            return self._decode()
+
+    def __iter__(self) -> Iterator[T]:
+        return iter((self.take(),))
+
+    def arguments_for(self, callback: object) -> Iterable[object]:
+        """Return the arguments with which to call a listener's callback."""
+        return (self,) if type(callback) is FunctionType and hasattr(callback, "_takes_copies") else self
+
+
+def takes_copies(callback: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Mark a function that only buffers events, so that it gets a `Copies` itself, and takes its object later."""
+    vars(callback)["_takes_copies"] = True
+    return callback
+
+
+def for_each(receivers: Sized, value: T, decode: Callable[..., T], *arguments: object) -> Any:
+    """Return `value` if the receivers can share it, or else `Copies` that repeat `decode(*arguments)`."""
+    if len(receivers) <= 1 or is_immutable(value):
+        return value
+    return Copies(value, lambda: decode(*arguments))
+
+
+def is_immutable(value: Any) -> bool:
+    """Return whether neither `value` nor any of its parts can be changed. In doubt, the result is False."""
+    cls = type(value)
+    if cls in _SCALAR_TYPES:
+        return True
+    if isinstance(value, tuple | frozenset):
+        return not hasattr(value, "__dict__") and all(map(is_immutable, value))
+    if hasattr(cls, "__struct_config__"):
+        if not cls.__struct_config__.frozen or cls.__struct_config__.dict:
+            return False
+        return all(is_immutable(getattr(value, name)) for name in cls.__struct_fields__)
+    if (options := vars(cls).get("__dataclass_params__")) is not None:
+        if not options.frozen or cls.__mro__[1:-1] not in ((), (Generic,)):  # a base class may have mutable state
+            return False
+        parts = [getattr(value, each.name, None) for each in fields(value)]
+        return all(map(is_immutable, [*parts, *getattr(value, "__dict__", {}).values()]))
+    return isinstance(value, Enum) or (cls.__module__, cls.__qualname__) in _IMMUTABLE_TYPE_NAMES

@@ -1,0 +1,157 @@
+"""Receivers of one event never share an object that one of them can change."""
+
+import asyncio
+import datetime
+import enum
+import queue
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from copycat import blocking
+from copycat.atomic import DistributedAtomicValue
+from copycat.collections import DistributedMap
+from copycat.coordination import DistributedTopic
+from copycat.util.copies import is_immutable
+from tests.support.replicas import Replicas, connect
+from tests.support.virtual_time import virtual
+
+BASKET = {"items": ["tea"]}
+
+
+class Spoiler:
+    """Records what each receiver gets, and then changes it."""
+
+    def __init__(self) -> None:
+        self.seen: list[list[str]] = []
+
+    def __call__(self, basket: Any) -> bool:
+        self.seen.append(basket["items"].copy())
+        basket["items"].append("spoiled")
+        return True
+
+
+async def create(kind: Any) -> Any:
+    return await (await connect(Replicas(kind.__origin__))).create("shared", kind)
+
+
+@pytest.mark.parametrize("key", [None, "shop"])
+@virtual
+async def test_each_subscriber_of_a_topic_gets_its_own_message(key: str | None) -> None:
+    topic, spoil = await create(DistributedTopic[dict]), Spoiler()
+
+    async def spoil_later(basket: Any) -> None:
+        await asyncio.sleep(0.1)
+        spoil(basket)
+
+    loops = [topic.messages(key=key) for _ in range(2)]
+    for callback in (spoil, spoil_later, spoil):
+        await topic.on_message(callback, key=key)
+    for _ in range(2):
+        await topic.publish(BASKET, key=key)
+    for loop in loops * 2:
+        spoil(await anext(loop))
+    await asyncio.sleep(1)
+    assert spoil.seen == [["tea"]] * 10
+
+
+@virtual
+async def test_subscribers_share_text() -> None:
+    topic, received = await create(DistributedTopic[str]), []
+    for _ in range(2):
+        await topic.on_message(received.append)
+    await topic.publish("a message of some length")
+    await asyncio.sleep(1)
+    assert received[0] is received[1]
+
+
+@virtual
+async def test_waiting_messages_are_decoded_only_when_they_are_read() -> None:
+    topic, decoded = await create(DistributedTopic[dict]), []
+    decode = topic._decode
+    topic._decode = lambda data: decoded.append(data) or decode(data)
+    loops = [topic.messages() for _ in range(10)]
+    await topic.publish(BASKET)
+    await asyncio.sleep(1)
+    assert len(decoded) == 1
+    assert [await anext(loop) for loop in loops] == [BASKET] * 10
+    assert len(decoded) == 10
+
+
+@virtual
+async def test_each_listener_of_a_map_gets_its_own_values() -> None:
+    baskets, spoil = await create(DistributedMap[str, dict]), Spoiler()
+    for listen in (baskets.on_add, baskets.on_update, baskets.on_remove) * 2:
+        await listen(lambda change: [spoil(each) for each in (change.old, change.new) if each])
+    await baskets.put("ann", BASKET)
+    await baskets.put("ann", BASKET)
+    await baskets.remove("ann")
+    await asyncio.sleep(1)
+    assert spoil.seen == [["tea"]] * 8
+
+
+@virtual
+async def test_listeners_waiters_and_mirror_of_a_value_get_their_own_values() -> None:
+    basket, spoil = await create(DistributedAtomicValue[dict]), Spoiler()
+    await basket.on_change(lambda change: spoil(change.new))
+    waiting = asyncio.gather(*(basket.wait_for(bool) for _ in range(2)))
+    async with basket.mirror(on_change=spoil) as local:
+        await asyncio.sleep(1)
+        await basket.set(BASKET)
+        for found in await waiting:
+            spoil(found)
+        await asyncio.sleep(1)
+        assert local.value == BASKET
+    assert spoil.seen == [["tea"]] * 4
+
+
+def test_each_blocking_subscriber_gets_its_own_message() -> None:
+    spoil, calls = Spoiler(), queue.SimpleQueue()
+    with blocking.open() as cc:
+        topic = cc.create("shared", blocking.DistributedTopic[dict])
+        loops = [topic.messages() for _ in range(2)]
+        for _ in range(2):
+            topic.on_message(lambda basket: calls.put(spoil(basket)))
+        topic.publish(BASKET)
+        for loop in loops:
+            calls.get(timeout=60)
+            spoil(next(loop))
+    assert spoil.seen == [["tea"]] * 4
+
+
+@dataclass(frozen=True)
+class FrozenRecord:
+    part: Any
+
+
+@dataclass
+class Record:
+    part: Any
+
+
+class FrozenStruct(msgspec.Struct, frozen=True):
+    part: Any
+
+
+class Struct(msgspec.Struct):
+    part: Any
+
+
+class Row(NamedTuple):
+    part: Any
+
+
+class Colour(enum.Enum):
+    RED = 1
+
+
+@pytest.mark.parametrize("wrap", [lambda part: part, lambda part: (1, part), Row, FrozenRecord, FrozenStruct])
+def test_only_values_without_a_mutable_part_are_shared(wrap: Any) -> None:
+    for part in ("a", b"a", 1, 1.5, None, frozenset("a"), Colour.RED, Decimal(1), UUID(int=1), datetime.date.min):
+        assert is_immutable(wrap(part))
+    for part in ([], {}, set(), bytearray(), Record(1), Struct(1), object()):
+        assert not is_immutable(wrap(part))
