@@ -3,14 +3,99 @@
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import pytest
 
 from copycat.errors import ClosedError
-from copycat.util.tasks import HEAD_START_SECONDS, TaskOwner, shielded, staggered_race
+from copycat.util.tasks import CLEANUP_SECONDS, HEAD_START_SECONDS, TaskOwner, shielded, staggered_race
 from tests.support.virtual_time import now, virtual
+
+
+async def clean_up(seconds: float, cleaned: list[float], *, is_in_subtask: bool = False) -> None:
+    if is_in_subtask:
+        await asyncio.gather(clean_up(seconds, cleaned))
+        return
+    try:
+        await asyncio.sleep(100)
+    finally:
+        await asyncio.sleep(seconds)
+        cleaned.append(now())
+
+
+@pytest.mark.parametrize("is_in_subtask", [False, True])
+@pytest.mark.parametrize("order", [(0, 0), (0, 1), (1, 0), (1, 1)])
+@virtual
+async def test_second_close_waits_for_a_cleanup(order: tuple[int, int], is_in_subtask: bool) -> None:
+    outer, cleaned = TaskOwner("outer"), list[float]()
+    inner = TaskOwner("inner", within=outer)
+    inner.start(clean_up(1, cleaned, is_in_subtask=is_in_subtask))
+    first, second = ([inner.close, partial(outer.close, 2)][each] for each in order)
+    await asyncio.sleep(1)
+
+    closing = asyncio.create_task(first())
+    await asyncio.sleep(0.5)
+    await second()
+
+    assert cleaned == [now()]
+    await closing
+
+
+@virtual
+async def test_slow_cleanup_outlasts_the_close_of_a_nested_owner(caplog: pytest.LogCaptureFixture) -> None:
+    outer, cleaned = TaskOwner("outer"), list[float]()
+    inner = TaskOwner("inner", within=outer)
+    task = inner.start(clean_up(10, cleaned), name="slow")
+    await asyncio.sleep(1)
+    began = now()
+
+    await inner.close()
+    await outer.close(1)
+
+    assert now() - began == pytest.approx(CLEANUP_SECONDS)
+    assert "cancelled, but going on after 3 s: inner-slow" in caplog.text
+    await asyncio.wait([task])
+    assert cleaned == [pytest.approx(began + 10)]
+
+
+@virtual
+async def test_dropped_cancellation_is_repeated_by_the_next_close() -> None:
+    async def drop_one() -> None:
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(100)
+        await asyncio.sleep(100)
+
+    owner = TaskOwner("owner")
+    task = owner.start(drop_one())
+    await asyncio.sleep(1)
+    owner.cancel_all()
+    await asyncio.sleep(1)
+
+    await owner.close(1)
+
+    assert task.cancelled()
+
+
+@virtual
+async def test_cancelled_tasks_that_close_their_owner_do_not_wait_for_each_other() -> None:
+    async def close_at_the_end() -> None:
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(0)
+            await inner.close()
+
+    inner = TaskOwner("inner", within=TaskOwner("outer"))
+    for _ in range(2):
+        inner.start(close_at_the_end())
+    await asyncio.sleep(1)
+    began = now()
+
+    await inner.close()
+
+    assert (now(), len(inner)) == (began, 0)
 
 
 async def test_shielded_future_mirrors_the_outcome_of_the_inner_future() -> None:
