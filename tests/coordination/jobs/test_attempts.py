@@ -323,7 +323,7 @@ async def test_cancelling_the_task_of_a_periodic_run_ends_that_task(workers):
     await add_worker(workers.cluster, "w", job, every=2)
     await workers.sleep_until(5)
 
-    assert [task.cancelled() for task in tasks] == [True]
+    assert [task.cancelled() for task in tasks] == [True, True]  # a new task makes the next run
 
 
 @simulated
