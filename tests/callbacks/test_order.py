@@ -126,7 +126,7 @@ async def test_wait_of_ten_seconds_is_logged_once(program):
 
 @pytest.mark.parametrize("ending", ["close", "delete"])
 @in_apis()
-async def test_only_the_close_of_a_blocking_listener_skips_its_waiting_calls(program, ending):
+async def test_close_skips_the_waiting_calls_but_a_deletion_does_not(program, ending):
     topic = await program.create(DistributedTopic)
     begun = []
     callback, release = program.slow(begun.append)
@@ -137,7 +137,7 @@ async def test_only_the_close_of_a_blocking_listener_skips_its_waiting_calls(pro
     await program.call(listener.close if ending == "close" else topic.delete)
     release()
     await program.settle()
-    assert begun == ([1] if (ending, program.api) == ("close", BLOCKING) else [1, 2])
+    assert begun == ([1] if ending == "close" else [1, 2])
 
 
 @pytest.mark.parametrize("last", [1, 2])
@@ -155,43 +155,25 @@ async def test_callback_that_closes_its_listener_is_not_called_again(program, la
 
 
 @in_apis(ASYNCIO)
-async def test_callback_that_closes_its_listener_skips_no_earlier_event_of_another_key(program):
+async def test_end_of_a_listeners_block_skips_no_earlier_event_of_another_key(program):
     async def store(change):
         if change.key == "state":
             await asyncio.sleep(0.5)
-            listener.close()
+            is_done.set()
         else:
             await asyncio.sleep(1)
             stored.append(change.new)
 
-    job, stored = await program.create(DistributedMap), []
+    job, stored, is_done = await program.create(DistributedMap), [], asyncio.Event()
     await job.put("progress", 0)
     await job.put("state", "running")
-    listener = await job.on_update(store)
-    for key, value in [("progress", 50), ("progress", 100), ("state", "done"), ("progress", 0)]:
-        await job.put(key, value)
+    with await job.on_update(store):
+        for key, value in [("progress", 50), ("progress", 100), ("state", "done")]:
+            await job.put(key, value)
+        await is_done.wait()
+    await job.put("progress", 0)
     await asyncio.sleep(5)
     assert stored == [50, 100]
-
-
-@in_apis(ASYNCIO)
-async def test_task_of_a_finished_call_closes_the_listener_like_any_other_code(program):
-    async def close_later():
-        await asyncio.sleep(1.5)
-        listener.close()
-
-    async def store(number):
-        if number == 1:
-            program.in_background(close_later())
-        await asyncio.sleep(1)
-        stored.append(number)
-
-    topic, stored = await program.create(DistributedTopic), []
-    listener = await topic.on_message(store)
-    for number in (1, 2, 3):
-        await topic.publish(number)
-    await asyncio.sleep(5)
-    assert stored == [1, 2, 3]
 
 
 @pytest.mark.slow
@@ -401,16 +383,15 @@ async def test_memoized_function_returns_its_result_although_unless_returns_a_co
     assert len(program.logged("unless= must return True or False, not a coroutine")) == 1
 
 
-def test_waiting_calls_of_a_closed_mirror_read_its_last_contents_but_cannot_wait():
+def test_call_that_outlasts_its_mirror_reads_the_last_contents_but_cannot_wait():
     saved, errors = [], []
 
     async def scenario(cluster):
         prices = await (await cluster.client()).create("prices", DistributedMap[str, int])
 
         async def save(_changes):
-            contents = dict(local)
             await asyncio.sleep(5)
-            saved.append(contents)
+            saved.append(dict(local))
             errors.extend(await asyncio.gather(local.wait_for(lambda _: False), return_exceptions=True))
 
         async with prices.mirror(on_change=save) as local:
@@ -423,5 +404,5 @@ def test_waiting_calls_of_a_closed_mirror_read_its_last_contents_but_cannot_wait
 
     simulate(scenario, members=1)
 
-    assert saved == [{"tea": 0}, {"tea": 2}, {"tea": 2}]
-    assert [type(each) for each in errors] == [ClosedError] * 3
+    assert saved == [{"tea": 2}]
+    assert [type(each) for each in errors] == [ClosedError]

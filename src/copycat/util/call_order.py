@@ -136,7 +136,9 @@ class CallOrder:
     async def _await_call(self, call: "Call", work: CoroutineOf[object]) -> None:
         try:
             current_call.set(call)
-            await await_guarded(work)
+            # The body of an `async def` begins only here. An earlier call may have closed the listener meanwhile.
+            if not (call.caller.is_async and call.caller.is_stopped):
+                await await_guarded(work)
         finally:
             self._finish(call)  # now, so that a runner in the same iteration of the loop finds the next call
 
@@ -223,6 +225,11 @@ class Caller(Protocol):
     fences: tuple[Fence, ...]
     accepted_bytes: int
     finished_bytes: int
+    is_async: bool
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether no further call may begin."""
 
 
 def _name_of(work: CoroutineOf[object]) -> str:
@@ -241,10 +248,9 @@ class Call:
         on_dropped: Called instead of `begin` if the tasks are cancelled while the call waits.
         earlier_count: The number of unfinished calls that this call waits for.
         later: The calls that wait for this call.
-        position: The caller's `accepted_bytes` before this call, which orders the calls of one caller.
     """
 
-    __slots__ = ("begin", "caller", "earlier_count", "is_finished", "key", "later", "on_dropped", "position", "size")
+    __slots__ = ("begin", "caller", "earlier_count", "is_finished", "key", "later", "on_dropped", "size")
 
     def __init__(
         self,
@@ -259,7 +265,6 @@ class Call:
         self.size = size
         self.begin = begin
         self.on_dropped = on_dropped
-        self.position = caller.accepted_bytes
         self.is_finished = False
         self.earlier_count = 0
         self.later: list[Call] = []
