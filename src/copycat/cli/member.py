@@ -61,7 +61,8 @@ async def request_membership_change(options: Namespace, seconds: float) -> Chang
     transport = TcpTransport(tls=options.tls)
     try:
         request = ChangeRequest(MEMBERSHIP_CHANGES_BY_NAME[options.action], options.member)
-        return await change_members(transport, addresses, request, seconds)
+        is_reversible = request.change in (Change.PROMOTE, Change.DEMOTE)
+        return await change_members(transport, addresses, request, seconds, may_resend=not is_reversible)
     finally:
         await transport.close()
 

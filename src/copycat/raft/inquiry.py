@@ -1,14 +1,19 @@
 """Requests to servers that need no session: status queries, membership changes and admin commands.
 
-Each request uses its own connection. A change is retried, at one server after another, until its outcome is certain. A
-change that was already made counts as a success, so retrying is safe.
+Each request uses its own connection, and has no id by which the leader could recognize a second copy. A request is
+retried at one server after another only if a second copy does no harm: if it only reads, or can never be undone.
+
+Any other request, such as a grant, is sent once, because its copy could undo a revocation that came in between. During
+an election, servers drop requests in silence, which looks like a lost answer. Such a request is therefore preceded by a
+query, which can be retried until a leader answers it.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Protocol, TypeVar
+from math import inf
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 
@@ -21,6 +26,7 @@ from copycat.errors import (
     HandshakeError,
     IndeterminateError,
     NoLeaderError,
+    Outcome,
     PermissionDeniedError,
     ProtocolError,
     QueryUnansweredError,
@@ -38,6 +44,8 @@ from copycat.raft.protocol.members import (
     encode_hello,
     require_supported_release,
 )
+from copycat.raft.protocol.operations import ConsistencyLevel
+from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import (
     AccessOutcome,
     AccessRequest,
@@ -46,12 +54,28 @@ from copycat.raft.protocol.status import (
     StatusView,
     decode_access_outcome,
 )
-from copycat.raft.protocol.wire import HEADER_ACCESS, HEADER_CHANGE_MEMBERS, HEADER_STATUS, Tag, encode_msgpack
+from copycat.raft.protocol.wire import (
+    HEADER_ACCESS,
+    HEADER_CHANGE_MEMBERS,
+    HEADER_QUERY,
+    HEADER_STATUS,
+    Tag,
+    encode_msgpack,
+    encode_operations,
+)
 from copycat.util.address import Address
 from copycat.util.typedefs import JsonObject
 
 REQUEST_ID = 1
 CLIENT_HELLO = encode_hello(Hello(role="client"))
+
+_LEADER_PROBE: Final = HEADER_QUERY.pack(
+    Tag.QUERY, REQUEST_ID, 0, 0, 0, ConsistencyLevel.LINEARIZABLE, 1
+) + encode_operations([[-5, 0, 0]])
+"""A query that only a confirmed leader answers. No operation reaches its target, so it needs no right."""
+
+_READING_COMMANDS: Final = frozenset({AdminCommand.SHOW, AdminCommand.LOG, AdminCommand.QUOTAS})
+_IRREVERSIBLE_COMMANDS: Final = frozenset({AdminCommand.END_SESSION, AdminCommand.REVOKE_CERTIFICATE})
 
 
 @asynccontextmanager
@@ -101,34 +125,57 @@ async def request_status(
 
 
 async def request_membership_change(
-    transport: Transport, address: Address, change: ChangeRequest, timeout: float
+    transport: Transport, address: Address, change: ChangeRequest, timeout: float, only_copy_until: float | None = None
 ) -> ChangeOutcome:
     """Send a membership change to the server at `address`, which forwards it to the leader.
 
     This raises the same errors as `request_status`. After any error other than `DialError` and `HandshakeError`, the
     change may or may not have been made.
+
+    Args:
+        only_copy_until: See `_send_request`.
     """
     request = HEADER_CHANGE_MEMBERS.pack(Tag.CHANGE_MEMBERS, REQUEST_ID) + encode_msgpack(change)
-    return decode_change_outcome(await _send_request(transport, address, request, Tag.MEMBERS_CHANGED, timeout))
+    return decode_change_outcome(
+        await _send_request(transport, address, request, Tag.MEMBERS_CHANGED, timeout, only_copy_until)
+    )
 
 
 async def request_admin_command(
-    transport: Transport, address: Address, command: AccessRequest, timeout: float
+    transport: Transport, address: Address, command: AccessRequest, timeout: float, only_copy_until: float | None = None
 ) -> AccessOutcome:
     """Send an admin command to the server at `address`, which forwards it to the leader.
 
-    This raises the same errors as `request_change`.
+    This raises the same errors as `request_membership_change`.
     """
     request = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST_ID) + encode_msgpack(command)
-    return decode_access_outcome(await _send_request(transport, address, request, Tag.ACCESS_ANSWER, timeout))
+    return decode_access_outcome(
+        await _send_request(transport, address, request, Tag.ACCESS_ANSWER, timeout, only_copy_until)
+    )
 
 
-async def _send_request(transport: Transport, address: Address, request: bytes, tag: Tag, timeout: float) -> bytes:
-    """Send `request` over a new connection, and return the body of the first response frame with `tag`."""
-    answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+async def _send_request(
+    transport: Transport,
+    address: Address,
+    request: bytes,
+    tag: Tag,
+    timeout: float,
+    only_copy_until: float | None = None,
+) -> bytes:
+    """Send `request` over a new connection, and return the body of the first response frame with `tag`.
+
+    Args:
+        only_copy_until: If given, the request will not be resent. It is then sent only if a leader answers a query
+            within `timeout`, and its response is awaited until this time on the event loop's clock.
+    """
+    loop = asyncio.get_running_loop()
+    answer: asyncio.Future[bytes] = loop.create_future()
+    is_probing = only_copy_until is not None
 
     def on_frames(_connection: Connection, frames: list[bytes]) -> None:
-        found = next((frame for frame in frames if frame[:1] == bytes([tag])), None)
+        # A leader that is too busy for queries may still take the request.
+        tags = (Tag.ANSWER, Tag.QUERY_REFUSED) if is_probing else (tag,)
+        found = next((frame for frame in frames if frame and frame[0] in tags), None)
         if found is not None and not answer.done():
             answer.set_result(found[HEADER_STATUS.size :])
 
@@ -140,17 +187,30 @@ async def _send_request(transport: Transport, address: Address, request: bytes, 
 
     connection: Connection | None = None
     try:
-        async with asyncio.timeout(timeout):
+        async with asyncio.timeout(timeout) as limit:
             connection = await transport.connect(address, CLIENT_HELLO, on_frames, timeout=timeout)
             require_supported_release(decode_hello(connection.peer_hello), "the server")
             connection.on_close.append(on_close)
             if connection.is_closed:
                 on_close(connection, None)
+            if only_copy_until is not None:
+                connection.send(_LEADER_PROBE)
+                try:
+                    await answer
+                except (CopycatError, OSError) as error:
+                    raise DialError(address, connection_error_reason(error, address)) from error
+                if connection.is_closed:
+                    raise DialError(address, "closed the connection")
+                is_probing = False
+                answer = loop.create_future()
+                timeout = only_copy_until - loop.time()
+                limit.reschedule(only_copy_until)
             connection.send(request)
             return await answer
     except TimeoutError:
-        if connection is None:
-            raise DialError(address, f"no answer within {format_seconds(timeout)} s") from None
+        if connection is None or is_probing:
+            leader = "" if connection is None else " from a leader"
+            raise DialError(address, f"no answer{leader} within {format_seconds(timeout)} s") from None
         raise QueryUnansweredError(f"{address}: no answer within {format_seconds(timeout)} s") from None
     finally:
         if connection is not None:
@@ -160,7 +220,7 @@ async def _send_request(transport: Transport, address: Address, request: bytes, 
 RESPONSE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS_MAX = 1.0, 8.0
 """The initial and the maximum time to wait for one server's response.
 
-A response may be lost in a leader change, and retrying is safe. The timeout doubles whenever no server has responded,
+A response may be lost in a leader change. The timeout doubles whenever no server has responded,
 because a response takes several round trips, which is slow on long-distance links.
 """
 
@@ -173,12 +233,16 @@ async def change_members(
     change: ChangeRequest,
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
+    *,
+    may_resend: bool = True,
 ) -> ChangeOutcome:
     """Request a membership change, and retry at each of `addresses` until the outcome is certain.
 
     Args:
         timeout: The total number of seconds to keep trying. None means no limit.
         on_delay: Called before each new round of attempts, with the reason why the change is not done yet.
+        may_resend: Whether to send the change again after a lost answer. A second promotion or demotion could undo an
+            operator's opposite change.
 
     Returns:
         The outcome, which includes the resulting configuration.
@@ -194,18 +258,19 @@ async def change_members(
     """
     what = f"{change.change} {change.member}" if change.member else str(change.change)
     return await _retry_until_final_outcome(
-        lambda address, seconds: request_membership_change(transport, address, change, seconds),
+        lambda address, seconds, until: request_membership_change(transport, address, change, seconds, until),
         addresses,
         what,
         timeout,
         on_delay,
+        may_resend=may_resend,
     )
 
 
 async def administer(
     transport: Transport, addresses: Sequence[Address], asked: AccessRequest, timeout: float | None
 ) -> AccessOutcome:
-    """Run an admin command, and retry at each of `addresses` until the outcome is certain.
+    """Run an admin command at one of `addresses`. After a lost answer, resend it only if that can do no harm.
 
     This raises the same errors as `change_members`.
 
@@ -213,10 +278,12 @@ async def administer(
         timeout: The total number of seconds to keep trying. None means no limit.
     """
     return await _retry_until_final_outcome(
-        lambda address, seconds: request_admin_command(transport, address, asked, seconds),
+        lambda address, seconds, until: request_admin_command(transport, address, asked, seconds, until),
         addresses,
         str(asked.act),
         timeout,
+        may_resend=asked.act in _READING_COMMANDS or asked.act in _IRREVERSIBLE_COMMANDS,
+        only_reads=asked.act in _READING_COMMANDS,
     )
 
 
@@ -234,11 +301,14 @@ R = TypeVar("R", bound=RequestOutcome)
 
 
 async def _retry_until_final_outcome(
-    send: Callable[[Address, float], Awaitable[R]],
+    send: Callable[[Address, float, float | None], Awaitable[R]],
     addresses: Sequence[Address],
     what: str,
     timeout: float | None,
     on_delay: Callable[[str], None] = lambda _why: None,
+    *,
+    may_resend: bool,
+    only_reads: bool = False,
 ) -> R:
     """Send a request to each of `addresses` in turn, until it succeeds, fails permanently or times out.
 
@@ -246,8 +316,10 @@ async def _retry_until_final_outcome(
     may be replaced.
 
     Args:
-        send: Sends the request to one address, with a timeout in seconds.
+        send: Sends the request to one address, with a timeout in seconds and the `only_copy_until` of `_send_request`.
         what: The name of the request, for error messages.
+        may_resend: Whether to retry after the request may have been applied.
+        only_reads: Whether the request changes nothing, so that a refusal is certain even after a lost answer.
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout is None else loop.time() + timeout
@@ -261,8 +333,9 @@ async def _retry_until_final_outcome(
             left = attempt_timeout if deadline is None else min(attempt_timeout, deadline - loop.time())
             if left <= (RETRY_DELAY_SECONDS if refusal else 0):
                 break  # a retry without time for a response would only make a known outcome uncertain
+            until = min(loop.time() + left + RESPONSE_TIMEOUT_SECONDS_MAX, inf if deadline is None else deadline)
             try:
-                outcome = await send(address, left)
+                outcome = await send(address, left, None if may_resend else until)
             except (DialError, HandshakeError) as error:
                 reason = connection_error_reason(error, address)
                 if left < attempt_timeout and reason.startswith("no answer"):
@@ -274,13 +347,15 @@ async def _retry_until_final_outcome(
             except (CopycatError, OSError) as error:
                 may_be_done = True  # the request was sent
                 silent[str(address)] = connection_error_reason(error, address)
-                continue
+                if may_resend:
+                    continue
+                raise IndeterminateError(
+                    f"{what}: the outcome is unknown; it was sent, but not confirmed: {address}: "
+                    f"{silent[str(address)]}. Check whether it has taken effect before you repeat it"
+                ) from error
             if not outcome.error:
                 return outcome
-            if outcome.error.startswith(NOT_ALLOWED_MESSAGE_PREFIX):
-                raise PermissionDeniedError(outcome.error)
-            if outcome.is_final:
-                raise ConfigurationError(outcome.error)
+            _raise_if_final(outcome, may_be_done=may_be_done and not only_reads)
             refusal = {str(address): outcome.error}
             silent = {}
             break
@@ -297,6 +372,17 @@ async def _retry_until_final_outcome(
     if may_be_done:
         raise IndeterminateError(f"{what}: the outcome is unknown; it was not confirmed within {within} s: {why}")
     raise NoLeaderError(f"{what}: not done within {within} s: {why}")
+
+
+def _raise_if_final(refusal: RequestOutcome, *, may_be_done: bool) -> None:
+    """Raise the error for a refusal, unless a retry may succeed. An earlier copy of the request may be its cause."""
+    is_denied = refusal.error.startswith(NOT_ALLOWED_MESSAGE_PREFIX)
+    if is_denied or refusal.is_final:
+        kind = PermissionDeniedError if is_denied else ConfigurationError
+        if may_be_done:
+            message = f"{refusal.error}. An earlier attempt got no answer, and may have taken effect"
+            raise kind(message, outcome=Outcome.UNKNOWN)
+        raise kind(refusal.error)
 
 
 StatusByMember = dict[str, StatusDocument]

@@ -1,0 +1,125 @@
+"""An admin command whose answer is lost says so, and is not sent again if a second copy could do harm."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from copycat.access import Mode, Right
+from copycat.errors import ConfigurationError, IndeterminateError, NoLeaderError, Outcome
+from copycat.raft.inquiry import administer, change_members
+from copycat.raft.protocol.members import Change, ChangeRequest
+from copycat.raft.protocol.rights import AdminCommand
+from copycat.raft.protocol.status import AccessRequest
+from copycat.raft.protocol.wire import Tag
+from copycat.testing import SimulatedCluster, simulate
+from tests.support.users import ADMIN, ClusterOfUsers
+from tests.support.virtual_time import virtual
+
+
+class LosingTransport:
+    """Loses the first answer to an admin command or a membership change, and then calls `on_loss`."""
+
+    def __init__(self, client: Any, on_loss: Callable[[], object] = lambda: None) -> None:
+        self._transport = client._session.transport
+        self._on_loss = on_loss
+        self.answer_count = 0
+
+    async def connect(self, address: Any, hello: bytes, on_frames: Any, **options: Any) -> Any:
+        def filter_frames(connection: Any, frames: list[bytes]) -> None:
+            if any(frame[0] in (Tag.ACCESS_ANSWER, Tag.MEMBERS_CHANGED) for frame in frames):
+                self.answer_count += 1
+                if self.answer_count == 1:
+                    self._on_loss()
+                    return
+            on_frames(connection, frames)
+
+        return await self._transport.connect(address, hello, filter_frames, **options)
+
+
+def addresses(cluster: SimulatedCluster) -> list[Any]:
+    return [member.endpoint for member in cluster.members]
+
+
+def test_grant_whose_answer_is_lost_does_not_undo_a_later_revocation() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc, revoking = await cluster.client(), []
+        transport = LosingTransport(cc, lambda: revoking.append(asyncio.create_task(cc.access.revoke("ann", "a"))))
+        grant = AccessRequest(AdminCommand.GRANT, ["ann", "a", int(Right.READ)])
+        with pytest.raises(IndeterminateError, match="grant: the outcome is unknown"):
+            await administer(transport, addresses(cluster), grant, None)
+        await revoking[0]
+        assert (await cc.access.show()).users == {}
+
+    simulate(scenario, 1, seed=1)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        AccessRequest(AdminCommand.SHOW),
+        AccessRequest(AdminCommand.END_SESSION, [12345]),
+        AccessRequest(AdminCommand.REVOKE_CERTIFICATE, ["ann", "ab"]),
+    ],
+    ids=lambda request: request.act,
+)
+def test_command_whose_second_copy_is_harmless_survives_a_lost_answer(request_: AccessRequest) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        transport = LosingTransport(await cluster.client())
+        await administer(transport, addresses(cluster), request_, 10)
+        assert transport.answer_count == 2
+
+    simulate(scenario, 1, seed=1)
+
+
+@pytest.mark.parametrize("may_resend", [False, True])
+def test_membership_change_has_an_unknown_outcome_after_a_lost_answer(may_resend: bool) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        transport = LosingTransport(await cluster.client())
+        change = ChangeRequest(Change.PROMOTE, "stranger")
+        with pytest.raises(ConfigurationError if may_resend else IndeterminateError) as raised:
+            await change_members(transport, addresses(cluster), change, 10, may_resend=may_resend)
+        assert raised.value.outcome is Outcome.UNKNOWN
+        assert transport.answer_count == 1 + may_resend
+
+    simulate(scenario, 1, seed=1)
+
+
+@pytest.mark.parametrize("delay", [0, 0.3, 1])
+def test_command_that_begins_during_an_election_succeeds(delay: float) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc = await cluster.client(timeout=30)
+        leader = cluster.leader()
+        cluster.crash(leader, power=True)
+        await asyncio.sleep(delay)
+        await cc.access.grant("ann", "a", Right.READ)
+        assert (await cc.access.show()).users == {"ann": {"a": Right.READ}}
+        cluster.start(leader)
+
+    simulate(scenario, seed=1)
+
+
+def test_command_is_not_sent_while_there_is_no_leader() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc = await cluster.client(timeout=2, session_timeout=60)
+        followers = [name for name in cluster.nodes if name != cluster.leader()]
+        cluster.crash(*followers)
+        with pytest.raises(NoLeaderError, match="no answer from a leader"):
+            await cc.access.grant("ann", "a", Right.READ)
+        cluster.start(*followers)
+        await asyncio.sleep(10)
+        assert (await cc.access.show()).users == {}
+
+    simulate(scenario, seed=1)
+
+
+@virtual
+async def test_search_for_the_leader_needs_no_right_and_is_not_recorded_as_a_refusal() -> None:
+    async with ClusterOfUsers() as cluster:
+        admin = await cluster.user(ADMIN)
+        await admin.access.grant("ann", "", Right.ADMINISTER)
+        await admin.access.set_mode(Mode.ON)
+        for member in cluster.members:
+            await (await cluster.user("ann", to=member)).access.grant("bob", member, Right.READ)
+        assert (await admin.access.log()).refusals == []
