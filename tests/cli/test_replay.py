@@ -11,6 +11,7 @@ import pytest
 
 import copycat
 from copycat.cli.main import main
+from copycat.raft.offline.replay_results import contrast_results
 
 # On a slow host, an early snapshot would cover the commands that these tests replay.
 pytestmark = pytest.mark.usefixtures("no_early_snapshots")
@@ -101,6 +102,25 @@ def test_replay_reports_the_first_difference_between_two_releases(
 
     assert main(["replay", "../data", "--resources", f"{MODULE}:Bank", "--old", "../first"]) == status
     assert said in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_replay_shows_where_long_results_differ(tmp_path: Path, first: Path, use: Any, capsys: Any) -> None:
+    for name, fee in (("cheap", 1), ("dear", 2)):
+        record = f'dict(head="h" * 500, fee={fee}, tail="t" * 500)'
+        use(release(tmp_path / name, ("-> int", "-> dict"), ("return self.accounts[name]", f"return {record}")))
+
+    assert main(["replay", "../data", "--resources", f"{MODULE}:Bank", "--old", "../cheap"]) == 1
+    new, old = capsys.readouterr().out.split("; before, it ")
+    assert "'fee': 2" in new
+    assert "'fee': 1" in old
+    assert len(new + old) < 600
+
+
+def test_long_result_that_only_grows_shows_its_addition() -> None:
+    old = f"returns {'x' * 300}"
+    assert contrast_results(f"{old}y", old) == f"returns ...{'x' * 60}y; before, it returns ...{'x' * 60}"
+    assert contrast_results(old, old).endswith("looks the same, but is encoded differently")
 
 
 @pytest.mark.slow
