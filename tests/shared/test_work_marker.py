@@ -204,6 +204,65 @@ def test_lease_of_a_released_lock_does_not_limit_other_work() -> None:
     simulate_machine(scenario)
 
 
+@pytest.mark.parametrize("is_short_lease_first", [False, True])
+@pytest.mark.parametrize("lease", [None, 2 * PAUSE])
+def test_ended_lease_does_not_expose_other_locks(lease: float | None, is_short_lease_first: bool) -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        await _open(machine)
+
+        async def work(path: str, seconds: float | None) -> None:
+            with suppress(LostError):
+                async with (await machine.clients["b"].create(path, DistributedLock)).hold(lease=seconds):
+                    await asyncio.sleep(3600)
+
+        for path, seconds in [("brief", 2), ("lock", lease)][:: 1 if is_short_lease_first else -1]:
+            machine.run_on("b", work(path, seconds))
+            await asyncio.sleep(0.5)
+        machine.pause("b")
+        waiting = lock(machine, "c")
+        await asyncio.sleep(PAUSE)
+        assert not waiting.done()
+        await asyncio.sleep(PAUSE + TIMEOUT)
+        assert waiting.done() == (lease is not None)
+        machine.resume("b")
+
+    simulate_machine(scenario)
+
+
+def test_lease_counts_again_once_the_other_work_has_ended() -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        await _open(machine)
+
+        async def work() -> None:
+            with suppress(LostError):
+                async with (await machine.clients["b"].create("lock", DistributedLock)).hold(lease=2):
+                    await HOLDERS["block"](machine.clients["b"], lambda: asyncio.sleep(0))
+                    await asyncio.sleep(3600)
+
+        machine.run_on("b", work())
+        await asyncio.sleep(1)
+        machine.pause("b")
+        assert await seconds_taken(machine, lock(machine, "c")) < TIMEOUT + 2
+        machine.resume("b")
+
+    simulate_machine(scenario)
+
+
+def test_work_cannot_join_an_ended_lease_of_a_silent_session() -> None:
+    """The leader may have read that lease already, and does not hold the byte."""
+
+    async def scenario(machine: SharedMachine) -> None:
+        await _open(machine)
+        client: Any = machine.clients["b"]
+        assert machine.hosts["b"].call(lambda: client._work_marker.begin("first", 1))
+        machine.pause("b")
+        await asyncio.sleep(TIMEOUT)
+        assert not machine.hosts["b"].call(lambda: client._work_marker.begin("second"))
+        machine.resume("b")
+
+    simulate_machine(scenario)
+
+
 @pytest.mark.parametrize("kind", [kind for kind in HOLDERS if kind != "job"])
 def test_paused_process_expires_after_its_work_has_ended(kind: str) -> None:
     async def scenario(machine: SharedMachine) -> None:

@@ -239,7 +239,7 @@ class ProcessByteLocks:
         self._path = path
         self._held: dict[int, ProcessLock] = {}
 
-    def try_lock(self, offset: int) -> bool:
+    def try_lock(self, offset: int, is_inheritable: bool = False) -> bool:
         try:
             self._held[offset] = self._process._acquire_lock(f"{self._path}:{offset}", self._path)
         except DirectoryInUseError:

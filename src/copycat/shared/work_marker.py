@@ -2,7 +2,11 @@
 
 A timeout cannot tell a dead process from a paused or busy one, but on one host the kernel can. While a process works,
 it locks the byte of the file `holders` whose offset is its session's id. The leader expires no session whose byte is
-locked, unless a lease in the client's last-will file has ended.
+locked, unless all its work has leases, and the last has ended. The client's last-will file gives that time.
+
+A plain byte lock is lost when the program closes any descriptor of the file, as a backup does. Where possible, the
+client therefore takes the kind of lock that a forked child inherits instead, and hides its last-will file from
+children. The leader ignores the byte of a session whose last-will file is unlocked.
 
 The byte also orders the start of work and the announcement of an expiry. The leader holds the byte while it removes the
 last-will file. The client takes the byte first, and then checks that its session is alive. So either the leader finds
@@ -37,7 +41,8 @@ class SessionWorkMarker:
         self._client = client
         self._registry = registry
         self._will = will
-        self._lease_ends_ms: dict[Hashable, int] = {}  # of all work in progress
+        self._work: dict[Hashable, None] = {}  # in progress
+        self._lease_ends_ms: dict[Hashable, int] = {}  # of the work that has a lease
         # These lists have at most one item. `pop` lets only one of several threads release it.
         self._files: list[ByteLocks] = []
         self._locked_bytes: list[tuple[ByteLocks, int]] = []
@@ -51,6 +56,7 @@ class SessionWorkMarker:
         if not session_id or self._is_closed:
             return False
         if session_id != self._session_id:  # the remaining work belongs to a session that has ended
+            self._work.clear()
             self._lease_ends_ms.clear()
             self._unlock()
             self._session_id = session_id
@@ -59,20 +65,31 @@ class SessionWorkMarker:
             exact_ms = self._registry.wall_ms() + lease_seconds * 1000
             end_ms = min(end_ms, ceil(exact_ms / LEASE_END_STEP_MS) * LEASE_END_STEP_MS)
         # The leader must never find the byte locked together with the lease of earlier work.
-        if end_ms < self._will.lease_end_ms or (end_ms > self._will.lease_end_ms and not self._lease_ends_ms):
+        earlier_ms = self._will.lease_end_ms
+        if end_ms > earlier_ms or (end_ms < earlier_ms and not self._work):
             self._will.set_lease_end(end_ms)
         if not (self._locked_bytes or self._lock()):
             return False
-        self._lease_ends_ms[work] = end_ms
+        # After the last lease, the leader may expire a silent session without holding its byte.
+        if self._work and earlier_ms < end_ms and self._may_have_expired_after(earlier_ms):
+            self._will.set_lease_end(earlier_ms)
+            return False
+        self._work[work] = None
+        if lease_seconds is not None:
+            self._lease_ends_ms[work] = end_ms
         return True
+
+    def _may_have_expired_after(self, lease_end_ms: int) -> bool:
+        return lease_end_ms <= self._registry.wall_ms() and not self._client.is_certain_by_time()
 
     def _lock(self) -> bool:
         """Lock the session's byte, and return False if the leader may have decided to expire the session."""
         try:
             if not self._files:
                 self._files.append(self._registry.open_holders_file())
+                self._will.hide_from_children()
             file = self._files[0]
-            if not file.try_lock(self._session_id):
+            if not file.try_lock(self._session_id, self._will.ends_with_process):
                 return False
             self._locked_bytes.append((file, self._session_id))
             # `is_lost` is no substitute, because it trusts a recent look at the last-will file.
@@ -88,19 +105,22 @@ class SessionWorkMarker:
 
     def end(self, work: Hashable) -> None:
         """See `WorkMarker.end`."""
-        end_ms = self._lease_ends_ms.pop(work, None)
-        if not self._lease_ends_ms:
+        self._work.pop(work, None)
+        end_ms = self._lease_ends_ms.pop(work, NO_LEASE_END_MS)
+        if not self._work:
             self._unlock()
-        elif end_ms == self._will.lease_end_ms != NO_LEASE_END_MS:
-            self._will.set_lease_end(min(self._lease_ends_ms.copy().values(), default=NO_LEASE_END_MS))
+        elif end_ms == self._will.lease_end_ms and len(self._work) == len(self._lease_ends_ms):
+            last_ms = max(self._lease_ends_ms.copy().values(), default=end_ms)
+            if last_ms != end_ms:
+                self._will.set_lease_end(last_ms)
 
     def close(self) -> None:
         """Unlock the byte and close the file, as soon as the blocks that outlast the closed client have exited."""
         self._is_closed = True
-        for work in self._lease_ends_ms.copy():
+        for work in self._work.copy():
             if work not in self._client.holders:  # nothing can release it any more
                 self.end(work)
-        if not self._lease_ends_ms:
+        if not self._work:
             self._unlock()
 
     def _unlock(self) -> None:

@@ -24,6 +24,8 @@ copycat.shared.copycat.SESSION_TIMEOUT_SECONDS = {TIMEOUT}
 file = pathlib.Path(sys.argv[1], "count")
 with blocking.open(sys.argv[1] + "/data", shared=True) as cc, cc.create("lock", blocking.DistributedLock):
     count = int(file.read_text())
+    if sys.platform == "linux":
+        pathlib.Path(sys.argv[1], "data", "holders").read_bytes()  # as a backup does
     print(flush=True)
     sys.stdin.read()
     file.write_text(str(count + 1))
@@ -50,6 +52,32 @@ def test_file_loses_no_update_while_its_holder_is_stopped(tmp_path: Path) -> Non
         with lock:
             file.write_text(str(int(file.read_text()) + 1))
     assert file.read_text() == "2"
+
+
+FORKING_HOLDER = f"""
+import ctypes, os, sys
+import copycat.shared.copycat
+from copycat import blocking
+
+copycat.shared.copycat.SESSION_TIMEOUT_SECONDS = {TIMEOUT}
+with blocking.open(sys.argv[1], shared=True) as cc, cc.create("lock", blocking.DistributedLock):
+    libc = ctypes.PyDLL(None)
+    if libc.fork() == 0:
+        libc.getchar()
+        libc._exit(0)
+    os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.posix
+def test_child_that_c_code_has_forked_does_not_keep_the_lock_of_a_dead_holder(tmp_path: Path) -> None:
+    with (
+        blocking.open(tmp_path, shared=True) as cc,
+        subprocess.Popen([sys.executable, "-c", FORKING_HOLDER, str(tmp_path)], stdin=subprocess.PIPE) as holder,
+    ):
+        assert holder.wait() == 0
+        assert cc.create("lock", blocking.DistributedLock).try_lock(timeout=60)
 
 
 @pytest.mark.slow

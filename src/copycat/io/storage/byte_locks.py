@@ -1,9 +1,12 @@
-"""Locks on single bytes of a file, which no child process inherits, even if C code forks it.
+"""Locks on single bytes of a file. By default, no child process inherits them, even if C code forks it.
 
 POSIX record locks belong to a process. The process cannot see its own locks, and loses all of them when it closes any
 descriptor of the file. All users in a process therefore share one descriptor, and a table of the bytes that they hold.
 
-Source: fcntl(2), "Advisory record locking".
+Other code can still open and close the file. On Linux, an *inheritable* lock survives that, because it belongs to the
+open file description. But after its process is killed, it lasts as long as any child that C code has forked.
+
+Source: fcntl(2), "Advisory record locking" and "Open file description locks".
 """
 
 import os
@@ -13,6 +16,7 @@ from typing import Final
 
 from copycat.util import system
 from copycat.util.gate import close_descriptor, new_lock
+from copycat.util.open_files import open_protected_from_forks, unprotect_descriptor
 
 
 class ByteLockFile:
@@ -29,19 +33,19 @@ class ByteLockFile:
     """
 
     def __init__(self, stat_file: Callable[[], os.stat_result], open_file: Callable[[], int]) -> None:
-        self._offsets: set[int] = set()
+        self._offsets: dict[int, bool] = {}  # whether each lock is inheritable
         self._process = _processes.setdefault(os.getpid(), _ProcessFiles())
         with self._process.mutex:
             file = None
             with suppress(FileNotFoundError):
                 file = self._process.files.get(_identify(stat_file()))
             if file is None:
-                file = _OpenFile(open_file())
+                file = _OpenFile(open_protected_from_forks(open_file))
                 self._process.files[file.identity] = file
             file.user_count += 1
         self._file = file
 
-    def try_lock(self, offset: int) -> bool:
+    def try_lock(self, offset: int, is_inheritable: bool = False) -> bool:
         """Lock a byte without waiting, and return False if another user holds it.
 
         Raises:
@@ -52,19 +56,19 @@ class ByteLockFile:
             return False
         is_locked = False
         try:
-            is_locked = system.try_lock_byte(file.descriptor, offset)
+            is_locked = system.try_lock_byte(file.descriptor, offset, is_inheritable)
         finally:
             if is_locked:
-                self._offsets.add(offset)
+                self._offsets[offset] = is_inheritable
             else:
                 del file.owners[offset]
         return is_locked
 
     def unlock(self, offset: int) -> None:
         """Unlock a byte that this user holds."""
-        self._offsets.remove(offset)
+        is_inheritable = self._offsets.pop(offset)
         try:
-            system.unlock_byte(self._file.descriptor, offset)
+            system.unlock_byte(self._file.descriptor, offset, is_inheritable)
         finally:
             del self._file.owners[offset]
 
@@ -76,6 +80,7 @@ class ByteLockFile:
             self._file.user_count -= 1
             if not self._file.user_count:
                 del self._process.files[self._file.identity]
+                unprotect_descriptor(self._file.descriptor)
                 close_descriptor(self._file.descriptor)
 
     def __del__(self) -> None:
