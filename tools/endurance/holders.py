@@ -10,6 +10,7 @@ the run proves nothing because no late write was refused. With --no-fences, incr
 
 import argparse
 import asyncio
+import faulthandler
 import logging
 import os
 import random
@@ -241,6 +242,7 @@ def repeat_blocking(cc: blocking.Copycat, style: str) -> None:
 def work(location: str, *, has_fences: bool) -> None:
     """Run all styles until stdin closes. An unexpected error ends the process, which fails the run."""
     logging.basicConfig(level=logging.CRITICAL)
+    faulthandler.enable()  # a crash in C code would otherwise leave no message
     # With an explicit session_timeout, a paused holder loses its session in a shared directory too.
     options: dict[str, Any] = {"session_timeout": SESSION_TIMEOUT_SECONDS, "shared": "://" not in location}
     if not has_fences:
@@ -249,7 +251,7 @@ def work(location: str, *, has_fences: bool) -> None:
     def start(function: Callable[..., object], *arguments: object) -> None:
         def run() -> None:
             try:
-                function(*arguments)
+                print(f"{function.__name__}{arguments} has returned {function(*arguments)!r}", file=sys.stderr)
             except BaseException:
                 traceback.print_exc()
             os._exit(1)
