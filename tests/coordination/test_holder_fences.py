@@ -10,7 +10,8 @@ import pytest
 from copycat import PersistenceMode
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedLocks, DistributedTopic
-from copycat.errors import LeadershipLostError, LockLostError, LostError
+from copycat.errors import ClosedError, LeadershipLostError, LockLostError, LostError
+from copycat.group import DistributedGroup
 from copycat.raft.client.returning import PRUNING_WRITES_MIN
 from copycat.testing import Replicas, VirtualLoop, connect, local_client
 from copycat.util.fences import enclosing_fences
@@ -54,6 +55,37 @@ def run(scenario, **options):
         runner.run(main())
 
 
+# -- members of a group ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_member_whose_session_is_in_doubt_writes_unless_a_namesake_has_joined(is_replaced, monkeypatch):
+    async def scenario(program):
+        group = await program.cc.create("group", DistributedGroup)
+        rivals = await program.rival.create("group", DistributedGroup)
+        async with group.join("ann"):
+            client = local_client(program.cc)
+            client.lose()
+            monkeypatch.setattr(client, "deliver", lambda: None)  # as in a stall, no event arrives
+            if is_replaced:
+                await rivals.join("ann").__aenter__()
+            assert await program.may_write() == (not is_replaced)
+            monkeypatch.undo()
+        assert await program.may_write()
+
+    run(scenario)
+
+
+def test_ephemeral_entry_of_a_member_returns_with_it():
+    async def scenario(program):
+        async with (await program.cc.create("group", DistributedGroup)).join("ann"):
+            await program.stock.put("ann", 1, mode=PersistenceMode.EPHEMERAL)
+            await program.expire()
+            assert await program.stock.get("ann") == 1
+
+    run(scenario)
+
+
 # -- explicit locks ----------------------------------------------------------------------------------------------------
 
 
@@ -70,8 +102,63 @@ def test_caller_and_its_tasks_are_fenced_until_the_unlock(method, strict_locks):
             await program.lock.unlock()
         assert await program.may_write()
         assert enclosing_fences.get() == ()
+        assert await program.may_write(of_task) == (not strict_locks)
 
     run(scenario, strict_locks=strict_locks)
+
+
+@pytest.mark.parametrize("ending", ["unlock", "close", "lock"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_tasks_of_a_caller_stay_fenced_only_after_a_loss(ending, is_lost):
+    async def scenario(program):
+        await program.lock.lock()
+        of_task = copy_context()
+        assert await program.lock.try_lock() is None  # the caller now has another fence than its task
+        if is_lost:
+            await program.expire()
+        elif ending == "lock":
+            await program.lock.unlock()
+        with suppress(LockLostError):
+            await getattr(program.lock, ending)()
+        assert await program.may_write()
+        assert await program.may_write(copy_context())
+        assert await program.may_write(of_task) == (not is_lost)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+def test_task_of_a_lost_caller_may_write_once_it_holds_the_lock_itself(in_block):
+    async def scenario(program):
+        async def write_under_lock():
+            await (program.lock.__aenter__() if in_block else program.lock.lock())
+            assert await program.may_write()
+            await (program.lock.__aexit__(None, None, None) if in_block else program.lock.unlock())
+
+        await program.lock.lock()
+        of_task, of_other_task = copy_context(), copy_context()
+        await program.expire()
+        with pytest.raises(LockLostError):
+            await program.lock.unlock()
+        await create_task(write_under_lock(), context=of_task)
+        assert not await program.may_write(of_other_task)
+
+    run(scenario)
+
+
+def test_caller_whose_handle_other_code_closes_is_fenced_until_it_unlocks():
+    async def scenario(program):
+        outside = copy_context()
+        await program.lock.lock()
+        of_task = copy_context()
+        await create_task(program.lock.close(), context=outside)
+        assert not await program.may_write()
+        with pytest.raises(ClosedError):
+            await program.lock.unlock()
+        assert await program.may_write()
+        assert not await program.may_write(of_task)
+
+    run(scenario)
 
 
 @pytest.mark.parametrize("how", ["same handle", "other handle", "block", "close"])

@@ -20,7 +20,7 @@ from copycat.testing.processes import free_ports
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
 from tests.callbacks.programs import WAIT_SECONDS_MAX, AsyncProgram, BlockingProgram, run_ready_callbacks
 from tests.holders.holders import PATH, Holder, Kind, run_to_end
-from tests.holders.losses import DELETION, LEASE, LEASE_SECONDS, Loss
+from tests.holders.losses import DELETION, LEASE, LEASE_SECONDS, TIMEOUT, Loss
 from tests.holders.places import LATE, Place
 
 
@@ -91,7 +91,7 @@ class Cell:
         self.program.replicas = Replicas(*BUILTIN_RESOURCES, Ledger)
         self.call = self.program.call
         self.connect = partial(connect, self.program.replicas)
-        self.lease = {"lease": LEASE_SECONDS} if case.loss is LEASE else {}
+        self.lease = {"lease": LEASE_SECONDS} if case.loss in (LEASE, TIMEOUT) else {}
         self.guard = self.unlock = self.started = self.was_applied = None
         self.has_begun = self.is_waiting = self.successor_entered = self.is_replaced = self.is_over = False
         self.has_left = False
@@ -123,10 +123,11 @@ class Cell:
         """Start a member in memory, and make the holder and its successor its clients."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
         member = f"a={address}"
+        self.url = f"copycat://{address}"
         self.program.ends.enter_context(server_thread(member))
         open_copycat = self.program.open
         if self.holder.is_of_location:
-            self.program.open = lambda _: self.call(lambda: Location(f"copycat://{address}", setting="PLACE").copycat)
+            self.program.open = lambda _: self.call(lambda: Location(self.url, setting="PLACE").copycat)
         else:
             self.program.open = lambda _: open_copycat(partial(CopycatClient, member))
         self.connect = lambda: CopycatClient(member).open()

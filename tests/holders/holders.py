@@ -4,8 +4,10 @@ from collections.abc import Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum
+from importlib.util import find_spec
 
 from copycat import blocking, coordination
+from copycat.collections import DistributedMap
 from copycat.coordination import (
     DistributedGroup,
     DistributedLeaderElection,
@@ -31,6 +33,7 @@ class Kind(Enum):
     RUN = "a periodic run"
     JOB = "a job of a queue"
     MEMBER = "a member of a group"
+    DJANGO = "the holder of Django's cache.lock"
 
 
 @dataclass(frozen=True)
@@ -133,6 +136,22 @@ def with_item(hold):
     return put_and_hold
 
 
+def django_lock(cell):
+    from copycat.django import Cache
+
+    return Cache(cell.url, {"OPTIONS": {"PATH": PATH}}).lock(KEY, timeout=cell.lease.get("lease"))
+
+
+async def by_django_calls(cell):
+    lock = django_lock(cell)
+    assert lock.acquire()
+    try:
+        await cell.body(None)
+    finally:
+        with suppress(CopycatError):
+            lock.release()
+
+
 def block(resource, method, succeed, *arguments, kind=Kind.BLOCK, **options):
     hold = in_block(lambda cell: getattr(cell.handle, method)(*arguments, **options, **cell.lease))
     return Holder(f"{resource.__name__}.{method}", kind, resource, hold, succeed, has_lease=True)
@@ -201,3 +220,8 @@ HOLDERS += [
     for each in HOLDERS
     if each.resource is DistributedLock and BLOCKING in each.apis
 ]
+if find_spec("django"):
+    HOLDERS += [
+        Holder(name, Kind.DJANGO, DistributedMap, hold, None, (BLOCKING,), has_guard=False, is_of_location=True)
+        for name, hold in [("CacheLock.__enter__", in_block(django_lock)), ("CacheLock.acquire", by_django_calls)]
+    ]

@@ -3,7 +3,11 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+import pytest
+
+from copycat.collections import DistributedMap
 from copycat.coordination import DistributedGroup
+from copycat.util.clock import monotonic
 from tests.callbacks.inventory import APIS, ASYNCIO, BLOCKING
 from tests.coordination.fences import replace_session
 from tests.holders.holders import MEMBER_NAME, PATH, Kind
@@ -79,6 +83,17 @@ async def join_with_same_name(cell):
     await cell.program.on_loop(join)
 
 
+async def remove_django_lock(cell):
+    """Do what the servers do at the lock's timeout. The holder's session lives on, and gets no event."""
+
+    async def remove():
+        await (await cell.successor.get(f"{PATH}/locks", DistributedMap)).clear()
+
+    await cell.program.on_loop(remove)
+    patch = cell.program.ends.enter_context(pytest.MonkeyPatch.context())
+    patch.setattr("copycat.django.lock.monotonic", lambda: monotonic() + LEASE_SECONDS)
+
+
 def of(*kinds):
     return lambda holder: holder.kind in kinds
 
@@ -90,6 +105,8 @@ DELETION = Loss(
     lambda cell: cell.program.on_loop(cell.successor.delete, PATH),
     lambda holder: holder.succeed is not None,
 )
+NAMESAKE = Loss("namesake", join_with_same_name, of(Kind.MEMBER))
+TIMEOUT = Loss("timeout", remove_django_lock, of(Kind.DJANGO), needs_server=True)
 LOSSES = [
     EXPIRY,
     LEASE,
@@ -100,7 +117,8 @@ LOSSES = [
     Loss("unlock", lambda cell: cell.call(cell.unlock), of(Kind.CALLER)),
     Loss("closed handle", closing(lambda cell: cell.handle), of(Kind.BLOCK, Kind.CALLER, Kind.LEADER, Kind.CANDIDATE)),
     Loss("closed listener", close_listener, of(Kind.CANDIDATE), silences=("on_lost",)),
-    Loss("namesake", join_with_same_name, of(Kind.MEMBER)),
+    NAMESAKE,
+    TIMEOUT,
     # Closing waits for jobs on threads. A blocking Copycat would also stop the event loop that the successor shares.
     Loss(
         "closed Copycat",

@@ -150,6 +150,12 @@ PLACES = [
     Place("thread pool", started_by(pool), POOL_APIS, uses_thread=True),
     Place("thread with a copied context", started_by(thread_with_context), uses_thread=True),
     Place(
+        "copied context that outlives the body",
+        started_by(thread_with_context),
+        uses_thread=True,
+        outlives_body=True,
+    ),
+    Place(
         "thread with a guard",
         started_by(lambda cell: thread(cell, put_with_guard)),
         uses_thread=True,

@@ -13,7 +13,7 @@ from copycat.coordination import DistributedLock, HeldLock, HeldScope, PeriodicR
 from copycat.coordination.claims import Grant, LockRequester
 from copycat.util.function_checks import signature_of
 from tests.callbacks.inventory import ASYNCIO, BLOCKING, objects_named_by, public_calls, public_objects
-from tests.holders.holders import HOLDERS
+from tests.holders.holders import HOLDERS, Kind
 
 pytestmark = pytest.mark.slow
 
@@ -85,7 +85,7 @@ def excused():
 
 
 def rows():
-    return {(api, each.name) for each in HOLDERS for api in each.apis}
+    return {(api, each.name) for each in HOLDERS for api in each.apis if each.kind is not Kind.DJANGO}
 
 
 def missing_rows():

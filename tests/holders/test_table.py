@@ -12,7 +12,7 @@ from copycat.testing import LocalClient
 from tests.callbacks.programs import assert_stated
 from tests.holders.cell import Case
 from tests.holders.holders import HOLDERS, Kind
-from tests.holders.losses import EXPIRY, LOSSES
+from tests.holders.losses import EXPIRY, LOSSES, NAMESAKE
 from tests.holders.places import PLACES, THREADS_INHERIT_CONTEXT
 
 pytestmark = pytest.mark.slow
@@ -47,18 +47,17 @@ EXCEPTIONS = [
     Unfenced("jobs", lambda case: case.holder.kind is Kind.JOB, "by the jobs of a queue"),
     Unfenced(
         "listeners under a lock",
-        lambda case: case.place.name == "listener" and case.holder.kind in (Kind.BLOCK, Kind.CALLER),
+        lambda case: case.place.name == "listener" and case.holder.kind not in (Kind.LEADER, Kind.CANDIDATE, Kind.RUN),
         "by listeners that no leader has registered",
     ),
     Unfenced(
-        "explicit locks after their unlock",
-        lambda case: (
-            case.holder.kind is Kind.CALLER
-            and (case.loss.name in ("unlock", "closed handle") or case.place.outlives_body)
-        ),
-        "After a loss, until anybody unlocks or closes the handle",
+        "explicit locks that other code unlocks", lambda case: case.loss.name == "unlock", "until anybody unlocks"
     ),
-    Unfenced("members of a group", lambda case: case.holder.kind is Kind.MEMBER, "by the body of a group's `join`"),
+    Unfenced(
+        "members that nobody has replaced",
+        lambda case: case.holder.kind is Kind.MEMBER and case.loss is not NAMESAKE,
+        "Once another process has joined under its name",
+    ),
 ]
 
 CASES = [
@@ -131,7 +130,7 @@ def fenced_cells():
     cells = {
         (case.api, case.holder.kind, case.place.name): case
         for case in CASES
-        if case.loss is EXPIRY and not exception_for(case) and case.place.name != "thread with a guard"
+        if case.loss in (EXPIRY, NAMESAKE) and not exception_for(case) and case.place.name != "thread with a guard"
     }
     return list(cells.values())
 

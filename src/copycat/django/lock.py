@@ -15,7 +15,7 @@ from math import inf
 from types import SimpleNamespace
 from typing import Any, Final, Self, TypeVar
 from uuid import uuid4
-from weakref import finalize
+from weakref import finalize, ref
 
 from copycat import PersistenceMode
 from copycat.collections import DistributedMap
@@ -29,8 +29,9 @@ from copycat.errors import (
     Outcome,
     UsageError,
 )
-from copycat.plugins import TROUBLE, Location, Loop, limit_takeover_wait, stored_key, stored_ttl
+from copycat.plugins import TROUBLE, EntryFence, Location, Loop, limit_takeover_wait, stored_key, stored_ttl
 from copycat.util.clock import monotonic
+from copycat.util.fences import enclosing_fences
 from copycat.util.tasks import is_closing_generator, shielded
 
 T = TypeVar("T")
@@ -50,6 +51,9 @@ class CacheLock:
     A lock without a `timeout` is released when its process's session ends: when the process exits, or when the cluster
     receives nothing from it for 5 seconds, as in a long pause. The holder is not interrupted, but `owned` returns
     False, and `release` raises LockLostError. In a shared directory, a paused holder keeps the lock.
+
+    Once a lock is lost, its holder's writes to the resources of the same Copycat raise LockLostError, as under a
+    `DistributedLock`. The cache itself still accepts them.
 
     If `acquire` raises for any reason, it does not leave the lock held. Calls raise CopycatError while the cluster is
     unreachable, and `acquire` also raises while the cluster's disk is full.
@@ -81,7 +85,7 @@ class CacheLock:
         self.sleep = _validate_seconds("sleep", sleep)
         self.blocking = blocking
         self.blocking_timeout = _validate_seconds("blocking_timeout", blocking_timeout)
-        # While the lock is held, this also has `until` and `unique_token`, and in a `with` statement `abandon`.
+        # While the lock is held, this also has `until`, `unique_token`, `fence`, and in a `with` block `abandon`.
         self.local: Any = threading.local() if thread_local else SimpleNamespace()
         self.local.token = None
         # The garbage collector closes an abandoned generator on any thread, where `local` has no token.
@@ -160,13 +164,16 @@ class CacheLock:
         try:
             while True:
                 began = monotonic()
-                if acquisition.insert(self._locks_until(deadline)):
+                if acquisition.insert(locks := self._locks_until(deadline)):
                     break
                 if not (is_blocking and self._wait_until_free(pause, deadline)):
                     return False
             self.local.token = acquisition.token
             self.local.unique_token = acquisition.token if token is None else None
             self.local.until = began + (self.timeout or inf)
+            self.local.fence = fence = acquisition.fence = _LockFence(locks, self, acquisition.token, self.local.until)
+            if token is None:  # a chosen token is meant for another process, which may release at any time
+                fence.enter()
             if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
                 self.local.abandon = finalize(self, acquisition.abandon)
                 self.local.abandon.atexit = False
@@ -196,6 +203,11 @@ class CacheLock:
             acquisition.abandon()
             self._oldest_unreleased = None
             return
+        fence = getattr(self.local, "fence", None)
+        # Without `thread_local`, the caller's own fence may be older than the stored one.
+        for each in (*enclosing_fences.get(), fence):
+            if isinstance(each, _LockFence) and each.lock() is self:
+                each.leave()
         token = self._require_token()
         self._oldest_unreleased = None
         abandon = getattr(self.local, "abandon", None)
@@ -209,6 +221,8 @@ class CacheLock:
         try:
             if not released.get():
                 raise self._lock_lost_error()
+            if fence is not None:
+                fence.end()  # the lock may have outlasted this process's estimate
         except UsageError:  # this thread cannot wait, and the release continues
             if not is_closing_generator():
                 raise
@@ -225,6 +239,8 @@ class CacheLock:
         Raises:
             LockLostError: If the lock is not held with this token.
         """
+        if _stored_token(token) == getattr(self.local, "token", None) and hasattr(self.local, "fence"):
+            self.local.fence.leave()
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token), False)
         if not released.get():
             raise self._lock_lost_error()
@@ -264,6 +280,8 @@ class CacheLock:
         if not self._location.loop.call(self._locks.replace, self.name, token, token, ttl=seconds):
             raise self._lock_lost_error()
         self.local.until = now + seconds
+        if hasattr(self.local, "fence"):
+            self.local.fence.until = now + seconds
         return True
 
     def reacquire(self) -> bool:
@@ -282,10 +300,42 @@ class CacheLock:
         )
 
 
+class _LockFence(EntryFence):
+    """The fence of one hold of a `CacheLock`.
+
+    A program may leave a lock to its timeout or to another process, and the thread then goes on to serve other
+    requests. The fence therefore also ends when the program drops the lock object without a release.
+
+    Attributes:
+        until: The monotonic time before which the lock cannot expire.
+    """
+
+    def __init__(self, locks: LockMap, lock: CacheLock, token: str, until: float) -> None:
+        super().__init__(locks, lock.name, token)
+        self.lock = ref(lock)
+        self.until = until
+        self._session_id = self.client.session_id
+
+    @property
+    def has_ended(self) -> bool:
+        return self._has_ended or (self.lock() is None and not self.has_outlived_block)
+
+    def _may_be_lost(self) -> bool:
+        if self.until == inf:
+            return self.is_lost or self.client.session_id != self._session_id or self.client.is_lost
+        return self.is_lost or monotonic() >= self.until
+
+    def _error(self, what: str, keys: str) -> CopycatError:
+        return LockLostError(
+            f"{what}: not applied, because the lock {keys} is no longer held", outcome=Outcome.NOT_APPLIED
+        )
+
+
 class _Acquisition:
     """The state of one `CacheLock.acquire` call. If the caller is interrupted, `abandon` undoes the last attempt."""
 
     _check_timer: asyncio.TimerHandle  # set by `_begin_work`
+    fence: _LockFence | None = None  # set once the lock is acquired
 
     def __init__(self, loop: Loop, name: str, token: str | None, timeout: float | None) -> None:
         self.token = token or uuid4().hex
@@ -306,8 +356,11 @@ class _Acquisition:
     def abandon(self) -> None:
         """Release the lock in the background if the last attempt has acquired it, or acquires it later."""
         self._loop.tell(self._undo_last_attempt)
+        if self.fence is not None:
+            self.fence.end()  # a finalizer may run in any context
 
     def _insert_lock_entry(self, locks: LockMap) -> Future[bool]:
+        EntryFence.ask_for_support(locks)
         if self._timeout is None:
             inserted = locks.insert(self._name, self.token, mode=PersistenceMode.EPHEMERAL)
             inserted.add_done_callback(partial(self._begin_work, locks))

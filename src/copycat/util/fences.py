@@ -11,12 +11,14 @@ whenever it assigns a write to a session.
 
 import sys
 import threading
-from asyncio import AbstractEventLoop, Future
-from collections.abc import Callable, Generator, Iterable
+from asyncio import AbstractEventLoop, Future, current_task
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
+
+from copycat.util.clock import running_loop
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -54,13 +56,11 @@ class Fence(Protocol):
 
 
 class WriteFence(Protocol):
-    """The dependence of a write on one grant. It is thread-safe.
+    """The dependence of a write on one grant. It is thread-safe."""
 
-    Attributes:
-        checks_on_servers: Whether the write must be sent through `submit_with_check`.
-    """
-
-    checks_on_servers: bool
+    @property
+    def checks_on_servers(self) -> bool:
+        """Whether the write must be sent through `add_check`."""
 
     @property
     def is_released(self) -> bool:
@@ -72,8 +72,12 @@ class WriteFence(Protocol):
     def refuse(self, what: str) -> Exception:
         """Report that the write `what` is refused, and return the error for its caller."""
 
-    def submit_with_check(self, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Any:
-        """Submit a command together with a check that the servers evaluate."""
+    def add_check(self, submit: Callable[..., Any], target: int, checking: Sequence[object]) -> Callable[..., Any]:
+        """Return a function like `submit` that adds a check for the servers to a command for the resource `target`.
+
+        Args:
+            checking: All the fences that add a check to this command.
+        """
 
 
 enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", default=())
@@ -82,12 +86,14 @@ enclosing_fences: ContextVar[tuple[Fence, ...]] = ContextVar("copycat_fences", d
 def submit_fenced(client: Any, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Future[Any]:
     """Submit a command, and attach the caller's fences to it. Raise LostError if a lock is already lost."""
     fences = write_fences(client)
+    checking: tuple[WriteFence, ...] = ()
     for fence in fences:
         if fence.is_lock_gone():
             raise fence.refuse(what)
         if fence.checks_on_servers:
-            command = submit, *command
-            submit = fence.submit_with_check
+            checking = fence, *checking  # a periodic run's fence is the outermost, and must add its check last
+    for fence in checking:
+        submit = fence.add_check(submit, command[0], checking)
     call = submit(*command, what=what, **options)
     call._fences = fences
     return call  # type: ignore[no-any-return]  # or, in direct mode, a `PreparedCall` that resources only pass on
@@ -153,6 +159,11 @@ def let_pause_end(lock: H) -> H:
     return lock
 
 
+def caller_id() -> int:
+    """Return an id of the current task, or of the current thread if it runs no event loop."""
+    return threading.get_ident() if running_loop() is None else id(current_task())
+
+
 def context_for_loop() -> Context | None:
     """Return the context in which the event loop runs a call of this thread. None means a copy of the current one."""
     # The event loop cannot tell which fences a pool's worker has only inherited.
@@ -167,7 +178,7 @@ def drop_fences(is_dropped: Callable[[Fence], bool]) -> None:
 def drop_ended_fences() -> None:
     """Remove the fences that have ended from the current context."""
     if enclosing_fences.get():
-        drop_fences(lambda fence: fence.has_ended)
+        enclosing_fences.set(tuple([each for each in current_fences() if not each.has_ended]))
 
 
 def drop_lost_fences_from_sockets(loop: AbstractEventLoop) -> None:

@@ -265,6 +265,7 @@ NEEDS = {
     "RELEASE_IF_HELD": Right.LOCK,  # like the check of a token
     "IS_HOLDER": Right.LOCK,
     "CHECK_NO_LATER_TERM": Right.LOCK,
+    "CHECK_VALUES": Right.READ,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "WRITE_KEEPING": Right.READ | Right.WRITE,
     "DONE": Right.LOCK,

@@ -1,0 +1,87 @@
+"""Tests which writes a lost `cache.lock` refuses. `tests/holders` covers the places from which a holder writes."""
+
+from contextlib import suppress
+from contextvars import copy_context
+from queue import SimpleQueue
+
+import pytest
+
+pytest.importorskip("django")
+from copycat import blocking
+from copycat.django import Cache
+from copycat.errors import LockLostError
+from copycat.plugins import Location
+from copycat.util.fences import enclosing_fences
+
+
+@pytest.fixture
+def cache(tmp_path):
+    cache = Cache(tmp_path, {})
+    with cache._location.copycat:
+        yield cache
+
+
+@pytest.fixture
+def stock(cache, tmp_path):
+    return Location(tmp_path, setting="STOCK").handle("stock", blocking.DistributedMap[str, int])
+
+
+def wait_for_timeout(lock):
+    while lock.locked():
+        lock._location.loop.call(lock._locks.remove, "other")  # a command advances the time of the map
+
+
+@pytest.mark.parametrize(("outer_seconds", "inner_seconds"), [(0.02, None), (None, 0.02)])
+def test_timed_out_lock_fences_other_resources_but_not_the_cache(cache, stock, outer_seconds, inner_seconds):
+    outer, inner = cache.lock("outer", timeout=outer_seconds), cache.lock("inner", timeout=inner_seconds)
+    with suppress(LockLostError), outer, inner:
+        of_task = copy_context()
+        wait_for_timeout(outer if outer_seconds else inner)
+        with suppress(LockLostError):
+            stock.put("a", 1)
+        cache.set("a", 1)
+    assert (cache.get("a"), stock.put("a", 2)) == (1, None)
+    with pytest.raises(LockLostError):
+        of_task.run(stock.put, "a", 3)
+    assert enclosing_fences.get() == ()
+
+
+def test_holder_writes_after_an_extension_and_its_tasks_after_the_release(cache, stock):
+    with cache.lock("outer"), cache.lock("a", timeout=60) as lock:
+        lock.extend(60)
+        stock.put("a", 1)
+        lock._location.copycat.transaction(lambda each: each.use(stock).put("a", 2))
+        of_task = copy_context()
+    assert of_task.run(stock.put, "a", 3) == 2
+
+
+def test_lock_that_is_left_to_its_timeout_or_handed_over_fences_nothing(cache, stock):
+    assert cache.lock("once", timeout=0.01).acquire()
+    wait_for_timeout(cache.lock("once"))
+    handed = cache.lock("a")
+    assert handed.acquire(token="ticket")
+    cache.lock("a").do_release("ticket")
+    assert stock.put("a", 1) is None
+
+
+def test_lock_fences_nothing_until_the_cluster_has_the_check(cache, stock, monkeypatch):
+    monkeypatch.setattr("copycat.collections.entry_fence.CHECK_VALUES", 21)
+    with cache.lock("a"):
+        assert stock.put("a", 1) is None
+
+
+def test_checks_of_a_lock_and_of_a_lost_periodic_run_combine(cache, stock):
+    copycat = cache._location.copycat
+    results = SimpleQueue()
+
+    def job(run):
+        try:
+            cache._location.loop.wait(run.term._mark_lost, "a test")
+            with cache.lock("a"):
+                stock.put("a", 1)
+                copycat.transaction(lambda each: each.use(stock).put("a", 2))
+        finally:
+            results.put(stock.get("a"))
+
+    copycat.start_periodic("job", job, every=86400, first_run_now=True)
+    assert results.get(timeout=60) == 2
