@@ -38,6 +38,7 @@ LOGGER_NAMES: Final = (
     "copycat.coordination.loss_watch",
     "copycat.coordination.queue",
     "copycat.coordination.scope",
+    "copycat.coordination.semaphore",
     "copycat.coordination.topic",
     "copycat.django.live_copy",
     "copycat.django.sessions",
