@@ -1,9 +1,11 @@
 """Management of a cluster's users, rights and quotas, available as `cc.access`."""
 
+from asyncio import get_running_loop
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from types import EllipsisType
 from typing import Any, Protocol
 
 from copycat.errors import AuthenticationError, ConfigurationError, PermissionDeniedError
@@ -152,11 +154,15 @@ class Access:
         out, so the user's locks are released only after its programs have noticed the loss. New sessions then replace
         the old ones.
         """
+        timeout = self._timeout
         if rights is None:
+            began = get_running_loop().time()
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
+            if timeout is not None:
+                timeout = max(0.0, timeout - (get_running_loop().time() - began))
             # If the user has none, the cluster reports that.
             rights = granted.get(path.rstrip("/"), _ALL_RESOURCE_RIGHTS)
-        await self._administer(AdminCommand.REVOKE, user, path, int(rights))
+        await self._administer(AdminCommand.REVOKE, user, path, int(rights), timeout=timeout)
 
     async def open_etcd(self) -> None:
         """Admit all etcd clients again after the last right at the path "etcd" was revoked.
@@ -292,13 +298,15 @@ class Access:
         ]
         return AccessLog(acts, refusals)
 
-    async def _administer(self, act: AdminCommand, *arguments: str | int) -> Any:
+    async def _administer(
+        self, act: AdminCommand, *arguments: str | int, timeout: float | EllipsisType | None = ...
+    ) -> Any:
         for each in arguments:
             if isinstance(each, str) and (size := len(each.encode(errors="replace"))) > _ARGUMENT_BYTES_MAX:
                 raise ConfigurationError(
                     f"{each[:50]!r}... has {size:,} bytes: the limit is 200 bytes for a user name, and 512 for a path"
                 )
-        return await self._client.administer(act, *arguments, timeout=self._timeout)
+        return await self._client.administer(act, *arguments, timeout=self._timeout if timeout is ... else timeout)
 
 
 def _to_datetime(milliseconds: int) -> datetime:

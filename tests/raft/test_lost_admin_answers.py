@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from copycat.access import Mode, Right
+from copycat.access import Access, Mode, Right
 from copycat.errors import ConfigurationError, IndeterminateError, NoLeaderError, Outcome
 from copycat.raft.inquiry import administer, change_members
 from copycat.raft.protocol.members import Change, ChangeRequest
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessRequest
 from copycat.raft.protocol.wire import Tag
-from copycat.testing import SimulatedCluster, simulate
+from copycat.testing import LinkRule, SimulatedCluster, simulate
 from tests.support.users import ADMIN, ClusterOfUsers
 from tests.support.virtual_time import virtual
 
@@ -112,6 +112,21 @@ def test_command_is_not_sent_while_there_is_no_leader() -> None:
         assert (await cc.access.show()).users == {}
 
     simulate(scenario, seed=1)
+
+
+def test_both_steps_of_a_revocation_share_its_timeout() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc = await cluster.client()
+        await cc.access.grant("ann", "a", Right.READ)
+        began = cluster.now
+        await cc.access.show()
+        timeout = 1.5 * (cluster.now - began)
+        began = cluster.now
+        with pytest.raises(NoLeaderError):
+            await Access(cc._session, timeout).revoke("ann", "a")
+        assert cluster.now - began < timeout + 0.01
+
+    simulate(scenario, 1, seed=1, rule=LinkRule(latency=(0.1, 0.1)))
 
 
 @virtual
