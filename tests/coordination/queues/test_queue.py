@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry, queue
+from copycat.coordination import DeadItem, DistributedQueue, HeldItem, Retry, queue_delivery
 from copycat.coordination.claims import ACQUIRE_ATTEMPTS_MAX
-from copycat.coordination.queue_machine import LIST_DEAD, PUT
+from copycat.coordination.queue_machine import LIST_DEAD, RESTORE
 from copycat.coordination.wait_queue import RELEASE
 from copycat.errors import (
     ClosedError,
@@ -495,12 +495,12 @@ async def test_cancelled_get_retries_requeueing_until_it_succeeds(
     mail: list[DistributedQueue[Any]], monkeypatch: pytest.MonkeyPatch, failure: type[CopycatError]
 ) -> None:
     """Requeueing can fail if the session ends between the two commands, or if the cluster is low on memory."""
-    monkeypatch.setattr(queue, "REFUSAL_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(queue_delivery, "REFUSAL_RETRY_SECONDS", 0.01)
     session, refused = client(mail[0]), 0
 
     def command(target: int, instance: int, operation_id: int, *arguments: Any, **options: Any) -> asyncio.Future[Any]:
         nonlocal refused
-        if operation_id != PUT or refused == 2:
+        if operation_id != RESTORE or refused == 2:
             return LocalClient.command(session, target, instance, operation_id, *arguments, **options)
         refused += 1
         future = asyncio.get_running_loop().create_future()
