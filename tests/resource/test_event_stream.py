@@ -1,5 +1,6 @@
 """Events with a type: a state machine publishes them, and programs that watch miss none."""
 
+import asyncio
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, assert_type
 
@@ -104,11 +105,46 @@ async def test_watch_raises_closed_error_when_handle_closes() -> None:
 async def test_watch_raises_gap_error_if_history_was_truncated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 2)
     flags = await (await connect(Replicas(Flags))).create("flags", Flags)
+    async with flags.turned.watch() as first:
+        for name in "abc":
+            await flags.turn(name=name)
+
+    with pytest.raises(WatchGapError, match=r"Flags\.turned of 'flags'"):
+        await anext(flags.turned.watch(after=first.version))
+
+
+async def test_watch_from_zero_starts_at_the_oldest_kept_event_of_a_busy_stream(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 2)
+    flags = await (await connect(Replicas(Flags))).create("flags", Flags)
     for name in "abc":
         await flags.turn(name=name)
 
-    with pytest.raises(WatchGapError, match=r"Flags\.turned of 'flags'"):
-        await anext(flags.turned.watch(after=0))
+    async with flags.turned.watch(after=0) as watch:
+        await flags.turn(name="d")  # which discards "b"
+        async with asyncio.timeout(1):
+            assert [(await anext(watch))[0].name for _ in range(3)] == ["b", "c", "d"]
+
+
+@pytest.mark.parametrize("earlier", ["", "a", "abc"])
+async def test_version_that_a_watch_from_zero_saved_before_its_first_event_reveals_a_gap(
+    monkeypatch: pytest.MonkeyPatch, earlier: str
+) -> None:
+    monkeypatch.setattr(history, "HISTORY_CHANGES_MAX", 2)
+    flags = await (await connect(Replicas(Flags))).create("flags", Flags)
+    for name in earlier:
+        await flags.turn(name=name)
+    async with flags.turned.watch(after=0) as watch:
+        saved = watch.version
+    if not earlier:
+        await flags.turn(name="a")
+    assert await anext(flags.turned.watch(after=saved)) == [Flag("b" if earlier == "abc" else "a", True)]
+
+    for name in "xy":
+        await flags.turn(name=name)
+    with pytest.raises(WatchGapError):
+        await anext(flags.turned.watch(after=saved))
 
 
 def test_events_and_watchers_survive_replay_and_snapshot() -> None:

@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -234,9 +235,8 @@ class EtcdStore(Resource, machine=EtcdMachine):
         Raises:
             EtcdError: If some of the changes were compacted.
         """
-        parts = iter_change_pages(
-            ChangeFetcher(f"watch on {self.path!r}", self._revision_subscription.add, self._query_changes), after
-        )
+        listen = partial(self._subscribe_in_time, self._revision_subscription)
+        parts = iter_change_pages(ChangeFetcher(f"watch on {self.path!r}", listen, self._query_changes), after)
         try:
             async for upto, changes in parts:
                 yield upto, list(map(_to_key_event, changes))

@@ -138,6 +138,9 @@ def decode_number(value: bytes) -> int:
 LATEST_INDEX: Final = -1
 """A special log index. Given this index, a query for changes returns the latest log index instead of changes."""
 
+OLDEST_INDEX: Final = -2
+"""A special log index. Given this index, a query for events returns `ChangeHistory.oldest_page`."""
+
 HISTORY_CHANGES_MAX: Final = 10_000
 HISTORY_BYTES_MAX: Final = 8 << 20
 """The maximum total size of the changes that a ChangeHistory retains by default.
@@ -259,6 +262,15 @@ class ChangeHistory:
                 page += change
                 size += _change_size(key, old, new)
         return page
+
+    def oldest_page(self, now: int) -> ChangePage:
+        """Return a log index that precedes the oldest retained change, followed by the fields of the page after it.
+
+        One query returns both, because each new change may discard the oldest change. The index is never zero, which
+        would mean "the oldest change" again to a watch that resumes from it, and thus hide a gap.
+        """
+        after = self.start or (self._changes[0][0] - 1 if self._changes else now)
+        return [after, *(self.page(now, b"", after) or ())]
 
     def snapshot(self) -> Iterator[Section]:
         """Return the history as two snapshot sections.

@@ -47,8 +47,9 @@ class Lifetime:
                 self._waits[scope] = None
                 result = await step(*arguments, **options)
         except TimeoutError:
-            if not scope.expired():
-                raise
+            if scope.expired():
+                self.check()
+            raise
         finally:
             self._waits.pop(scope, None)
         self.check()
