@@ -23,10 +23,12 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
 from copycat.coordination.claims import Grant, LossCause
+from copycat.util.closing import calling_tasks, closes_of_jobs
 from copycat.util.fences import enclosing_fences
 from copycat.util.tasks import (
     FunctionError,
     HolderTracker,
+    OwnedTask,
     TaskOwner,
     check_not_cancelled,
     clear_cancellation,
@@ -34,7 +36,6 @@ from copycat.util.tasks import (
     ignore_repeated_cancellation,
     is_cancelled,
     shielded,
-    worker_of_thread,
 )
 from copycat.util.typedefs import CoroutineOf
 from copycat.util.waiting import Duration, milliseconds
@@ -65,6 +66,8 @@ class Drain:
         self._owner = TaskOwner(name)
         self._jobs: dict[Task[Any], Grant | None] = {}  # by worker; None while the worker waits for a job
         self._after_job: dict[Task[Any], Callable[[], None]] = {}  # by worker
+        self._closes_of_jobs: list[OwnedTask] = []
+        self._closing_workers: set[Task[Any]] = set()  # their jobs have closed a handle, and wait for the other jobs
         self._deadline_timer: TimerHandle | None = None
         self._caller = _current_worker()
         self.loop = get_running_loop()
@@ -90,7 +93,7 @@ class Drain:
         tasks = [self._owner.start(self._run_worker(worker)) for worker in workers]
         holders.drains[self] = None
         try:
-            return await shielded(gather(*tasks))
+            results = await shielded(gather(*tasks))
         except CancelledError:
             if self.seconds:
                 self.start()
@@ -107,9 +110,13 @@ class Drain:
                     await self._owner.close()
             finally:
                 del holders.drains[self]
+        if self._closes_of_jobs:  # the program may end as soon as this call returns
+            await wait(self._closes_of_jobs)
+        return results
 
     async def _run_worker(self, worker: Callable[[], CoroutineOf[T]]) -> T | None:
         current_drain.set(self)
+        closes_of_jobs.set(self._closes_of_jobs)
         enclosing_fences.set(())  # otherwise a lost lock around the worker would fail every job
         self._jobs[_current_worker()] = None
         try:
@@ -228,7 +235,12 @@ class Drain:
 
     async def finish(self) -> None:
         """Wait until the jobs of a started drain have finished, or the deadline has passed."""
-        while self._deadline_timer is not None and not self.is_expired and (others := self._other_workers()):
+        own = [task for task in calling_tasks() if task in self._jobs]
+        self._closing_workers.update(own)
+        while self._deadline_timer is not None and not self.is_expired:
+            others = [task for task in self._jobs if not (own and task in self._closing_workers)]
+            if not others:
+                return
             await wait([*others, self._expired], return_when=FIRST_COMPLETED)
 
     def late_workers(self) -> list[Task[Any]]:
@@ -236,7 +248,7 @@ class Drain:
         if not self.uses_threads:
             return []
         # A worker that only awaits the release of its item ends by itself. Cancelling it would make `run` raise.
-        return [task for task in self._other_workers() if (job := self._jobs[task]) and job._holder is not None]
+        return [task for task, job in self._jobs.items() if job and job._holder is not None]
 
     def expire(self) -> None:
         """End a started drain, and interrupt the jobs that are still running."""
@@ -254,10 +266,6 @@ class Drain:
         self._expired.set_result(None)
         for task in self._jobs:
             task.cancel()
-
-    def _other_workers(self) -> list[Task[Any]]:
-        own = (current_task(), worker_of_thread.get())  # a job that closes its own Copycat must not wait for itself
-        return [task for task in self._jobs if task not in own]
 
 
 class _AllDone(Future[None]):

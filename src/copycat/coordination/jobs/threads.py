@@ -133,6 +133,7 @@ async def call_in_thread(
     Args:
         keeps_late_result: Whether the function's outcome replaces the CancelledError.
     """
+    grant._has_job_thread = True
     context = copy_context()
     context.run(worker_of_thread.set, asyncio.current_task())
     errors: list[BaseException] = []
