@@ -70,7 +70,7 @@ class Closing:
             self.stop_taking_jobs()
             self._close_in_background(close)
             return True
-        first = self._first_closer and self._first_closer()
+        first = None if self._first_closer is None else self._first_closer()
         if first is None or first.done():
             self._first_closer = ref(task)
         elif first is not task and task in self._callbacks._tasks:
