@@ -135,8 +135,8 @@ class Access:
     - PermissionDeniedError, if the caller lacks the right.
     - ConfigurationError, for invalid arguments, or while some member does not support permissions.
     - NoLeaderError, if the command was not executed in time. The message says why.
-    - IndeterminateError, if the outcome is unknown, because the answer was lost. Copycat does not resend the command,
-      which could undo another administrator's change. Check with `show` or `quotas` before you repeat it.
+    - IndeterminateError, if the outcome is unknown, because the answer was lost. Copycat does not resend a command
+      that may have been applied, which could undo a later change. Check with `show` or `quotas` before you repeat it.
     """
 
     def __init__(self, client: AdminClient, timeout: float | None) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -19,9 +20,16 @@ from tests.support.virtual_time import virtual
 
 
 class LosingTransport:
-    """Loses the first answer to an admin command or a membership change, and then calls `on_loss`."""
+    """Loses the first answer to an admin command or a membership change, and then calls `on_loss`.
 
-    def __init__(self, client: Any, on_loss: Callable[[], object] = lambda: None) -> None:
+    With `stays_silent`, that connection delivers nothing more.
+    """
+
+    def __init__(
+        self, client: Any, on_loss: Callable[[], object] = lambda: None, *, stays_silent: bool = False
+    ) -> None:
+        self._stays_silent = stays_silent
+        self._silent = None
         self._transport = client._session.transport
         self._on_loss = on_loss
         self.answer_count = 0
@@ -31,9 +39,11 @@ class LosingTransport:
             if any(frame[0] in (Tag.ACCESS_ANSWER, Tag.MEMBERS_CHANGED) for frame in frames):
                 self.answer_count += 1
                 if self.answer_count == 1:
+                    self._silent = connection if self._stays_silent else None
                     self._on_loss()
                     return
-            on_frames(connection, frames)
+            if connection is not self._silent:
+                on_frames(connection, frames)
 
         return await self._transport.connect(address, hello, filter_frames, **options)
 
@@ -42,12 +52,17 @@ def addresses(cluster: SimulatedCluster) -> list[Any]:
     return [member.endpoint for member in cluster.members]
 
 
-def test_grant_whose_answer_is_lost_does_not_undo_a_later_revocation() -> None:
+@pytest.mark.parametrize("stays_silent", [False, True])
+def test_grant_whose_answer_is_lost_does_not_undo_a_later_revocation(stays_silent: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cc, revoking = await cluster.client(), []
-        transport = LosingTransport(cc, lambda: revoking.append(asyncio.create_task(cc.access.revoke("ann", "a"))))
+        transport = LosingTransport(
+            cc, lambda: revoking.append(asyncio.create_task(cc.access.revoke("ann", "a"))), stays_silent=stays_silent
+        )
         grant = AccessRequest(AdminCommand.GRANT, ["ann", "a", int(Right.READ)])
-        with pytest.raises(IndeterminateError, match="grant: the outcome is unknown"):
+        with (
+            pytest.raises(IndeterminateError, match="grant: the outcome is unknown") if stays_silent else nullcontext()
+        ):
             await administer(transport, addresses(cluster), grant, None)
         await revoking[0]
         assert (await cc.access.show()).users == {}
@@ -98,6 +113,33 @@ def test_command_that_begins_during_an_election_succeeds(delay: float) -> None:
         cluster.start(leader)
 
     simulate(scenario, seed=1)
+
+
+@pytest.mark.parametrize("is_crash", [False, True])
+def test_command_in_flight_at_a_leader_change_is_applied_once(is_crash: bool) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc = await cluster.client(timeout=30, session_timeout=60)
+
+        async def change_leader(delay: float) -> None:
+            await asyncio.sleep(delay)
+            leader = cluster.leader()
+            if is_crash:
+                cluster.crash(leader)
+                await asyncio.sleep(3)
+                cluster.start(leader)
+            else:
+                await cc._session.transfer_leadership(next(each for each in cluster.nodes if each != leader), 10)
+            await asyncio.sleep(2)
+
+        for step in range(12):
+            await cc.access.grant("ann", "a", Right.READ)
+            changing = asyncio.create_task(change_leader(step * 0.001))
+            await asyncio.sleep(0 if is_crash else 0.008)
+            await cc.access.revoke("ann", "a", Right.READ)  # a second copy would raise
+            assert (await cc.access.show()).users == {}
+            await changing
+
+    simulate(scenario, seed=1, rule=LinkRule(latency=(0.001, 0.001)))
 
 
 def test_command_is_not_sent_while_there_is_no_leader() -> None:

@@ -5,7 +5,8 @@ retried at one server after another only if a second copy does no harm: if it on
 
 Any other request, such as a grant, is sent once, because its copy could undo a revocation that came in between. During
 an election, servers drop requests in silence, which looks like a lost answer. Such a request is therefore preceded by a
-query, which can be retried until a leader answers it.
+query, which can be retried until a leader answers it. If the leader changes just then, the audit log shows whether an
+admin command was applied, provided that it can no longer be on its way.
 """
 
 import asyncio
@@ -56,6 +57,7 @@ from copycat.raft.protocol.status import (
 )
 from copycat.raft.protocol.wire import (
     HEADER_ACCESS,
+    HEADER_ANSWER,
     HEADER_CHANGE_MEMBERS,
     HEADER_QUERY,
     HEADER_STATUS,
@@ -76,6 +78,18 @@ _LEADER_PROBE: Final = HEADER_QUERY.pack(
 
 _READING_COMMANDS: Final = frozenset({AdminCommand.SHOW, AdminCommand.LOG, AdminCommand.QUOTAS})
 _IRREVERSIBLE_COMMANDS: Final = frozenset({AdminCommand.END_SESSION, AdminCommand.REVOKE_CERTIFICATE})
+
+
+class _LostRequestError(IndeterminateError):
+    """A request is no longer on its way, but got no answer.
+
+    Attributes:
+        after_index: If the request was applied, it has a higher log index.
+    """
+
+    def __init__(self, message: str, after_index: int) -> None:
+        super().__init__(message)
+        self.after_index = after_index
 
 
 @asynccontextmanager
@@ -171,13 +185,22 @@ async def _send_request(
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[bytes] = loop.create_future()
     is_probing = only_copy_until is not None
+    probed_index: int | None = None
 
     def on_frames(_connection: Connection, frames: list[bytes]) -> None:
-        # A leader that is too busy for queries may still take the request.
-        tags = (Tag.ANSWER, Tag.QUERY_REFUSED) if is_probing else (tag,)
-        found = next((frame for frame in frames if frame and frame[0] in tags), None)
-        if found is not None and not answer.done():
-            answer.set_result(found[HEADER_STATUS.size :])
+        nonlocal probed_index
+        for frame in filter(None, frames):
+            if answer.done():
+                return
+            # A leader that is too busy for queries may still take the request.
+            if is_probing and frame[0] in (Tag.ANSWER, Tag.QUERY_REFUSED):
+                if frame[0] == Tag.ANSWER and len(frame) >= HEADER_ANSWER.size:
+                    probed_index = HEADER_ANSWER.unpack_from(frame)[2]
+                answer.set_result(b"")
+            elif frame[0] == tag:
+                answer.set_result(frame[HEADER_STATUS.size :])
+            elif frame[0] == Tag.ANSWER and probed_index is not None:
+                answer.set_exception(ConnectError(f"{address}: no answer, although a later query got one"))
 
     def on_close(_connection: Connection, error: Exception | None) -> None:
         if not answer.done():
@@ -206,6 +229,8 @@ async def _send_request(
                 timeout = only_copy_until - loop.time()
                 limit.reschedule(only_copy_until)
             connection.send(request)
+            if probed_index is not None and tag == Tag.ACCESS_ANSWER:
+                return await _await_only_answer(connection, answer, probed_index)
             return await answer
     except TimeoutError:
         if connection is None or is_probing:
@@ -213,8 +238,23 @@ async def _send_request(
             raise DialError(address, f"no answer{leader} within {format_seconds(timeout)} s") from None
         raise QueryUnansweredError(f"{address}: no answer within {format_seconds(timeout)} s") from None
     finally:
+        answer.cancel()
         if connection is not None:
             connection.close()
+
+
+async def _await_only_answer(connection: Connection, answer: asyncio.Future[bytes], after_index: int) -> bytes:
+    """Wait for the answer to a request that is not resent, and send further probes after it.
+
+    A server handles the frames of a connection in order. Once it has answered such a probe, or has closed the
+    connection, the request has therefore reached a leader, or never will. A silent server may still pass it on.
+    """
+    while not (await asyncio.wait([answer], timeout=RESPONSE_TIMEOUT_SECONDS))[0]:
+        connection.send(_LEADER_PROBE)
+    try:
+        return answer.result()
+    except (CopycatError, OSError) as error:
+        raise _LostRequestError(str(error), after_index) from error
 
 
 RESPONSE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS_MAX = 1.0, 8.0
@@ -277,8 +317,26 @@ async def administer(
     Args:
         timeout: The total number of seconds to keep trying. None means no limit.
     """
+    time = asyncio.get_running_loop().time
+    began = time()
+
+    async def send(address: Address, seconds: float, only_copy_until: float | None) -> AccessOutcome:
+        try:
+            return await request_admin_command(transport, address, asked, seconds, only_copy_until)
+        except _LostRequestError as lost:
+            left = None if timeout is None else began + timeout - time()
+            try:
+                log = await administer(transport, addresses, AccessRequest(AdminCommand.LOG), left)
+            except CopycatError as error:
+                raise lost from error
+            for index, _, _, _, act, arguments in log.found["acts"]:
+                if index > lost.after_index and (act, list(arguments)) == (asked.act, asked.arguments):
+                    return AccessOutcome(index)
+            # The audit log omits only refusals, and repetitions that change nothing. So a retry is safe.
+            return AccessOutcome(error="the command was lost before it was applied")
+
     return await _retry_until_final_outcome(
-        lambda address, seconds, until: request_admin_command(transport, address, asked, seconds, until),
+        send,
         addresses,
         str(asked.act),
         timeout,
