@@ -66,6 +66,9 @@ class GroupCommit:
         """Update the prediction after a turn that has served `writers`."""
         writers = self.writers
         previous = self._previous_writers
+        if self._lone_turns >= LONE_TURNS and writers == previous and self._score <= 0 and self._timer is None:
+            writers.clear()  # a lone writer changes no prediction
+            return
         is_wait_useless = False
         if self._timer is not None:
             self._timer.cancel()
