@@ -36,8 +36,8 @@ TRAFFIC = (
     Canary(
         name="Queries have no budget",
         module="copycat.raft.server.requests.reads",
-        before="self.seconds_left -= monotonic() - began",
-        after="",
+        before="seconds = monotonic() - began",
+        after="seconds = 0.0",
         danger="a burst of slow queries starts elections that never end, and costs quiet clients their locks",
         judges=("49",),
         simulation="burst of queries",
