@@ -18,6 +18,8 @@ V = TypeVar("V")
 class QueueBase(Resource):
     """The base class of the blocking queue."""
 
+    _awaited: DistributedQueue[Any]
+
     def _wait_for_item(self, get: Callable[..., Awaitable[V]], block: bool, /, *, timeout: Timeout) -> V:
         if getattr(get, "__func__", None) is not DistributedQueue.get:  # a subclass has its own `get`
             return self._wait(get, block, timeout=timeout)
