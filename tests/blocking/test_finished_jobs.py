@@ -98,7 +98,7 @@ with blocking.open(sys.argv[1]) as cc:
 @pytest.mark.long
 @pytest.mark.posix
 def test_job_of_the_manual_sees_the_stop_and_uses_up_no_attempt(tmp_path):
-    (worker,) = [each for each in blocks(ROOT / "docs" / "resources" / "queue.md") if "signal.signal(" in each]
+    (worker,) = [each for each in blocks(ROOT / "docs" / "topics" / "stopping.md") if "signal.signal(" in each]
     worker = worker.replace("shutdown_timeout=20", "shutdown_timeout=0.01")
 
     run([sys.executable, "-c", AROUND_THE_PAGE, str(tmp_path), worker], timeout=50, check=True)

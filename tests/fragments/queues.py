@@ -1,4 +1,4 @@
-"""The rows of the page about queues."""
+"""The rows of the page about queues, and of the workers on the page about stopping."""
 
 from collections import Counter
 from smtplib import SMTPServerDisconnected
@@ -127,7 +127,12 @@ ROWS = [
     ),
     Simulated("queue#items-that-fail/2", "each item that was set aside waits again, once", revived_items),
     Tested(
-        "queue#shutting-down/1",
+        "stopping#on-sigterm/1",
+        "after SIGTERM the worker exits, and its job finishes or uses up no attempt",
+        ("tests/stops/test_page.py::test_asyncio_worker_of_the_manual_stops_on_sigterm",),
+    ),
+    Tested(
+        "stopping#on-sigterm/2",
         "after SIGTERM the worker exits, and an interrupted item is done again",
         (
             "tests/blocking/test_finished_jobs.py::test_job_of_the_manual_sees_the_stop_and_uses_up_no_attempt",

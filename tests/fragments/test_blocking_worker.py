@@ -1,4 +1,4 @@
-"""Runs the blocking worker of the page about queues as two processes beside three real servers."""
+"""Runs the blocking worker of the page about stopping as two processes beside three real servers."""
 
 import asyncio
 import signal
@@ -31,7 +31,7 @@ def render(scene):
 
 cc = blocking.open(sys.argv[1], session_timeout=2)
 """
-PROGRAM = READERS_CODE + FRAGMENTS["queue#shutting-down/1"].text
+PROGRAM = READERS_CODE + FRAGMENTS["stopping#on-sigterm/2"].text
 
 
 async def test_each_video_is_rendered_whole(tmp_path):

@@ -46,6 +46,7 @@ ELSEWHERE: Final = {
     "docs/how-to/use-copycat-in-a-web-application.md": "tests/fragments",
     "docs/reference/web-servers.md": "tests/fragments",
     "docs/how-to/run-a-periodic-job.md": "tests/plugins/test_periodic_page.py",
+    "docs/topics/stopping.md": "tests/fragments",
     "docs/tutorial.md": "names hosts and servers",
     "docs/topics/logging.md": "changes how this process logs",
 }

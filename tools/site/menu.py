@@ -29,6 +29,7 @@ MENU: Final[Entries] = [
             *_pages("how-to", "write-a-plug-in", "recipes", "handle-errors"),
             "topics/sessions.md",
             "topics/callbacks.md",
+            "topics/stopping.md",
             "topics/time.md",
             "topics/process.md",
             *_pages("how-to", "use-transactions", "choose-a-consistency-level", "store-your-own-types"),
