@@ -86,6 +86,22 @@ def test_jobs_that_close_together_use_no_attempt_and_run_returns_after_the_close
     assert [each.attempts for each in other.get("jobs", blocking.DistributedQueue).waiting()] == [0, 0, 0]
 
 
+@pytest.mark.posix
+def test_job_that_calls_the_signal_handler_of_its_program_is_repeated(pair):
+    def stop(*_):
+        cc.close()
+
+    cc, other = pair
+    jobs = cc.create("it", blocking.DistributedQueue)
+    jobs.put(1)
+    previous = signal.signal(signal.SIGUSR1, stop)
+    try:
+        jobs.run(lambda _: stop(), shutdown_timeout=60)
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert_passed_on(other, "take")
+
+
 @pytest.mark.parametrize("kind", ["queue", "periodic"])
 def test_run_returns_although_its_job_outlasts_the_grace_of_a_close(cc, monkeypatch, kind):
     def work(_):

@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
 from copycat.coordination.claims import Grant, LossCause
-from copycat.util.closing import calling_tasks, closes_of_jobs
+from copycat.raft.client.closing import calling_tasks, closes_of_jobs
 from copycat.util.fences import enclosing_fences
 from copycat.util.tasks import (
     FunctionError,
