@@ -40,12 +40,14 @@ class Fence(Protocol):
     Attributes:
         client: The client whose session holds the lock. The fence does not apply to the writes of other clients.
         covers_listeners: Whether the fence also applies to the listeners that the code registers.
-        has_outlived_block: Whether the holder has exited after a loss, so that only the code that it started is left.
     """
 
     client: Any
     covers_listeners: bool
-    has_outlived_block: bool
+
+    @property
+    def has_outlived_block(self) -> bool:
+        """Whether the holder has exited after a loss, so that only the code that it started is left."""
 
     @property
     def has_ended(self) -> bool:
