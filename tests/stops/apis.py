@@ -54,7 +54,7 @@ class AsyncCell(Cell):
         self._tasks.append(self.place.start(self, function()))
         return self._tasks[-1]
 
-    def spawn_rival(self, function):
+    def spawn_observer(self, function):
         self._tasks.append(self.place.start_observing(function()))
 
     async def is_held(self):
@@ -168,7 +168,7 @@ class BlockingCell(Cell):
     def spawn(self, function):
         threading.Thread(target=lambda: run_to_end(function()), daemon=True).start()
 
-    spawn_rival = spawn
+    spawn_observer = spawn
 
     def begin_stop(self):
         if self.case.stop in SIGNALS or self.case.by is By.HANDLER:

@@ -13,11 +13,12 @@ from tests.stops.rules import Breach, stated_endings
 BURST_SIZE = 12
 SETTLE_SECONDS = 0.2
 LONG_OUTAGE_SECONDS = 15
+TAKEOVER_SECONDS_MAX = 0.8  # a stop waits a second for the cluster, so a longer takeover is an outage
 EVENT_KINDS = Kind.LISTENER, Kind.MIRROR, Kind.WATCH, Kind.MESSAGES
 
 
 class Cell(Program):
-    """One case. A subclass also supplies `now`, `spawn`, `spawn_rival`, `for_each`, `feed_all` and `begin_stop`.
+    """One case. A subclass also supplies `now`, `spawn`, `spawn_observer`, `for_each`, `feed_all` and `begin_stop`.
 
     Its place supplies `cut`, `heal`, and the `hang_seconds` after which the cell gives up a wait.
     """
@@ -25,6 +26,7 @@ class Cell(Program):
     def __init__(self, case, name, place):
         super().__init__(case, name, place)
         self.fed_count = 0
+        self._is_outage = case.state.is_outage or case.state is State.TAKEOVER  # until the takeover proves quick
         self.dismiss_rival = self.new_event()
 
     async def until(self, condition, seconds=None):
@@ -52,7 +54,7 @@ class Cell(Program):
     async def prepare(self):
         """Do what has to precede the program's start."""
         if self.row.resource.hold and not self.case.state.has_job:
-            self.spawn_rival(self._compete)
+            self.spawn_observer(self._compete)
             await self.until(self.is_held)
         if self.row.kind is Kind.LISTING or self.row is rows.QUEUE_JOIN:
             await self.feed(BURST_SIZE)
@@ -75,6 +77,8 @@ class Cell(Program):
             return
         if state is State.TAKEOVER or (state.is_outage and state is not State.CUT_STARTING):
             self.place.cut(self)
+        if state is State.TAKEOVER:
+            self.spawn_observer(self._time_takeover)
         if state.is_outage:
             await self.sleep(LONG_OUTAGE_SECONDS if state is State.CUT_LONG else SETTLE_SECONDS)
         if not self.flows_freely:
@@ -85,6 +89,12 @@ class Cell(Program):
         if not self.running_stops:
             await self._check_no_more_begins()
             await self.check_handed_back()
+
+    async def _time_takeover(self):
+        began = self.now()
+        with suppress(CopycatError):
+            await self.is_held()
+            self._is_outage = self.now() - began > TAKEOVER_SECONDS_MAX
 
     async def _wait_for_start(self):
         await self.until(lambda: self.has_started)
@@ -160,7 +170,7 @@ class Cell(Program):
     @property
     def can_inspect(self):
         """Whether the stop could reach the cluster, and the resource still exists."""
-        return not self.case.state.is_outage and self.case.stop is not Stop.DELETE
+        return not self._is_outage and self.case.stop is not Stop.DELETE
 
     async def _check_no_more_begins(self):
         """Offer more work. `begin` reports a program that takes it."""

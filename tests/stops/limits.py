@@ -34,6 +34,9 @@ class Limit:
 
 ENDS_FROM_OUTSIDE = Stop.HANDLE, Stop.COPYCAT, Stop.DELETE
 
+OUTAGE_SENTENCE = "Locks and items that it could not hand back stay until the session ends"
+"""Because of this limit, a cell in an outage does not check what has been handed back."""
+
 LIMITS = [
     Limit(
         name="messages() finishes its buffer",

@@ -11,7 +11,7 @@ from copycat.util.listeners import Listener
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
 from tests.callbacks.programs import assert_stated
 from tests.stops.cases import CASES, COLUMNS, GEVENT, State, sample
-from tests.stops.limits import LIMITS, NEVER_EXCUSED, faults_of
+from tests.stops.limits import LIMITS, NEVER_EXCUSED, OUTAGE_SENTENCE, faults_of
 from tests.stops.rows import ROWS, Kind
 from tests.stops.rules import Breach
 from tests.stops.simulation import run_simulated
@@ -86,6 +86,10 @@ def test_each_limit_is_stated_and_excuses_no_harm(limit):
     assert_stated(limit.page, limit.sentence)
     assert any(map(limit.applies, CASES))
     assert set(limit.breaches).isdisjoint(NEVER_EXCUSED)
+
+
+def test_limit_of_an_outage_is_stated():
+    assert_stated("topics/stopping.md", OUTAGE_SENTENCE)
 
 
 async def do_nothing(_self):
