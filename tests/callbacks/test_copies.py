@@ -15,7 +15,7 @@ import pytest
 from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
-from copycat.coordination import DistributedTopic
+from copycat.coordination import DistributedQueue, DistributedTopic
 from copycat.util.copies import is_immutable
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
@@ -155,3 +155,25 @@ def test_only_values_without_a_mutable_part_are_shared(wrap: Any) -> None:
         assert is_immutable(wrap(part))
     for part in ([], {}, set(), bytearray(), Record(1), Struct(1), object()):
         assert not is_immutable(wrap(part))
+
+
+@virtual
+async def test_callback_of_a_mirror_cannot_change_the_mirror() -> None:
+    baskets, spoil = await create(DistributedMap[str, dict]), Spoiler()
+    async with baskets.mirror(on_change=lambda changes: spoil(changes[0].new)) as local:
+        await baskets.put("ann", BASKET)
+        await asyncio.sleep(1)
+        assert (local["ann"], spoil.seen) == (BASKET, [["tea"]])
+
+
+@virtual
+async def test_each_listener_gets_its_own_dead_item() -> None:
+    jobs, spoil = await create(DistributedQueue[dict]), Spoiler()
+    for _ in range(2):
+        await jobs.on_dead(lambda dead: spoil(dead.item))
+    await jobs.put(BASKET)
+    with pytest.raises(ZeroDivisionError):
+        async with jobs.take(attempts=1):
+            raise ZeroDivisionError
+    await asyncio.sleep(1)
+    assert spoil.seen == [["tea"]] * 2

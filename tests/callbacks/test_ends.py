@@ -230,6 +230,13 @@ async def prepare_step(handle):
     return (await handle.watch().__aenter__()).__anext__
 
 
+async def prepare_join(queue):
+    await queue.put("report")
+    joining = asyncio.ensure_future(queue.join())
+    await asyncio.sleep(1)
+    return lambda: queue._emptied_subscription.tell_gap("a reason to ask again") or joining
+
+
 WAITS = {
     "listener": (DistributedTopic, lambda topic: topic.on_message(print)),
     "messages": (DistributedTopic, lambda topic: anext(topic.messages())),
@@ -240,6 +247,7 @@ WAITS = {
     "start of a team": (DistributedGroup, lambda group: enter(group.join("ann"))),
 }
 PREPARED_WAITS = {
+    "query of queue.join": (DistributedQueue, prepare_join),
     "step of a watch": (DistributedMap, prepare_step),
     "reached of a map": (DistributedMap, prepare_reached),
     "reached of a value": (DistributedAtomicValue, prepare_reached),

@@ -6,7 +6,7 @@ import pytest
 
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
-from copycat.coordination import DistributedGroup, DistributedTopic
+from copycat.coordination import DistributedGroup, DistributedLeaderElection, DistributedQueue, DistributedTopic
 from copycat.errors import Outcome, QueryUnansweredError
 from copycat.testing import LinkRule, simulate
 from tests.callbacks.programs import Doorbell
@@ -30,6 +30,8 @@ STARTS = {
     "counter.on_change": (DistributedCounter, lambda it: it.on_change(print)),
     "topic.on_message": (DistributedTopic, lambda it: it.on_message(print)),
     "topic.on_message with a key": (DistributedTopic, lambda it: it.on_message(print, key="a")),
+    "queue.on_dead": (DistributedQueue, lambda it: it.on_dead(print)),
+    "election.on_election": (DistributedLeaderElection, lambda it: it.on_election(lambda _: None)),
     "group.join": (DistributedGroup, lambda it: visit(it.join("ann"))),
     "events.watch": (Doorbell, lambda it: visit(it.rings.watch())),
 }

@@ -12,7 +12,7 @@ from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
-from copycat.errors import CommandTimeoutError, ConflictError, UnknownResourceError
+from copycat.errors import CommandTimeoutError, ConflictError, IndeterminateError, UnknownResourceError
 from copycat.resource import StateMachine, command
 from copycat.testing import LinkRule, SimulatedCluster, simulate
 from copycat.testing.processes import free_ports
@@ -149,6 +149,18 @@ def test_update_that_conflicts_until_its_deadline_says_so() -> None:
                 await value.update(lose, timeout=timeout)
 
     run(scenario, LinkRule(latency=(0.05, 0.05)))
+
+
+def test_operation_of_create_raises_if_a_later_step_is_missing() -> None:
+    async def scenario(cluster: SimulatedCluster, cc: Any, other: Any) -> None:
+        await cc.create("data", DistributedMap, durable=False)
+        cut_off(cluster)
+        with pytest.raises(CommandTimeoutError) as raised:
+            await cc.create("data", DistributedMap, durable=True, timeout=1)
+        with pytest.raises(IndeterminateError, match="repeat the call"):
+            await raised.value.operation
+
+    run(scenario)
 
 
 class Brake(StateMachine):

@@ -5,7 +5,7 @@ Any thread can read the member list. If another process replaces this member, th
 
 from collections.abc import Callable
 from types import TracebackType
-from typing import TypeVar
+from typing import Self, TypeVar
 
 from copycat import group
 from copycat.blocking.bridge import Bridge
@@ -64,9 +64,15 @@ class Team(SyncOnlyScope, MapMirror[str, V]):
         """
         self._bridge.wait(self._team.wait_for, condition, timeout=timeout)
 
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._team._fence.enter()  # the event loop fences only its own copy of this thread's context
+        return self
+
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._team._fence.leave()
         try:
             super().__exit__(kind, error, trace)
         except CopycatError:
