@@ -33,7 +33,8 @@ def test_timeout_error_of_a_signal_handler_reaches_the_caller(loop, arguments):
         signal.signal(signal.SIGUSR1, previous)
 
 
-def test_full_wakeup_socket_is_no_error(loop):
+def test_full_wakeup_socket_is_no_error_and_needs_no_inspection(loop, monkeypatch):
+    monkeypatch.delattr("copycat.util.loop_thread.is_interruption")  # it costs thirty times as much as the call
     calls = []
     for number in range(2000):  # Linux holds fewer than 300 single bytes
         loop.call_soon_threadsafe(calls.append, number)
