@@ -180,3 +180,21 @@ async def test_search_for_the_leader_needs_no_right_and_is_not_recorded_as_a_ref
         for member in cluster.members:
             await (await cluster.user("ann", to=member)).access.grant("bob", member, Right.READ)
         assert (await admin.access.log()).refusals == []
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_slow_command_gets_its_own_answer_if_the_audit_log_cannot_confirm_it(members: int) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        cc = await cluster.client(timeout=30, session_timeout=60)
+        anonymous = cluster.network.transport(cluster.hosts["client-1"], None)  # which may not read the audit log
+
+        async def run_slowly(transport: Any, act: AdminCommand, *arguments: str | int) -> None:
+            for name in cluster.nodes:
+                cluster.stall_disk(name, 1.3)
+            await administer(transport, addresses(cluster), AccessRequest(act, [*arguments]), 2.4)
+
+        await run_slowly(anonymous, AdminCommand.QUOTA, "path", "a", 5, 0, 0, 0)
+        with pytest.raises(ConfigurationError, match="was not granted"):
+            await run_slowly(cc._session.transport, AdminCommand.REVOKE, "ann", "a", int(Right.READ))
+
+    simulate(scenario, members, seed=1)

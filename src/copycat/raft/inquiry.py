@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from math import inf
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -79,17 +79,8 @@ _LEADER_PROBE: Final = HEADER_QUERY.pack(
 _READING_COMMANDS: Final = frozenset({AdminCommand.SHOW, AdminCommand.LOG, AdminCommand.QUOTAS})
 _IRREVERSIBLE_COMMANDS: Final = frozenset({AdminCommand.END_SESSION, AdminCommand.REVOKE_CERTIFICATE})
 
-
-class _LostRequestError(IndeterminateError):
-    """A request is no longer on its way, but got no answer.
-
-    Attributes:
-        after_index: If the request was applied, it has a higher log index.
-    """
-
-    def __init__(self, message: str, after_index: int) -> None:
-        super().__init__(message)
-        self.after_index = after_index
+_LookUpOutcome = Callable[[int], Awaitable[AccessOutcome | None]]
+"""Searches the audit log after a log index, and returns a command's outcome, or None if it cannot read that log."""
 
 
 @asynccontextmanager
@@ -156,7 +147,12 @@ async def request_membership_change(
 
 
 async def request_admin_command(
-    transport: Transport, address: Address, command: AccessRequest, timeout: float, only_copy_until: float | None = None
+    transport: Transport,
+    address: Address,
+    command: AccessRequest,
+    timeout: float,
+    only_copy_until: float | None = None,
+    look_up: _LookUpOutcome | None = None,
 ) -> AccessOutcome:
     """Send an admin command to the server at `address`, which forwards it to the leader.
 
@@ -164,7 +160,7 @@ async def request_admin_command(
     """
     request = HEADER_ACCESS.pack(Tag.ACCESS, REQUEST_ID) + encode_msgpack(command)
     return decode_access_outcome(
-        await _send_request(transport, address, request, Tag.ACCESS_ANSWER, timeout, only_copy_until)
+        await _send_request(transport, address, request, Tag.ACCESS_ANSWER, timeout, only_copy_until, look_up)
     )
 
 
@@ -175,15 +171,18 @@ async def _send_request(
     tag: Tag,
     timeout: float,
     only_copy_until: float | None = None,
+    look_up: _LookUpOutcome | None = None,
 ) -> bytes:
     """Send `request` over a new connection, and return the body of the first response frame with `tag`.
 
     Args:
         only_copy_until: If given, the request will not be resent. It is then sent only if a leader answers a query
             within `timeout`, and its response is awaited until this time on the event loop's clock.
+        look_up: Finds the outcome of such a request if its response is late or lost.
     """
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[bytes] = loop.create_future()
+    overtaken: asyncio.Future[None] = loop.create_future()  # done once a probe sent after the request is answered
     is_probing = only_copy_until is not None
     probed_index: int | None = None
 
@@ -199,8 +198,8 @@ async def _send_request(
                 answer.set_result(b"")
             elif frame[0] == tag:
                 answer.set_result(frame[HEADER_STATUS.size :])
-            elif frame[0] == Tag.ANSWER and probed_index is not None:
-                answer.set_exception(ConnectError(f"{address}: no answer, although a later query got one"))
+            elif frame[0] == Tag.ANSWER and not overtaken.done():
+                overtaken.set_result(None)
 
     def on_close(_connection: Connection, error: Exception | None) -> None:
         if not answer.done():
@@ -229,8 +228,15 @@ async def _send_request(
                 timeout = only_copy_until - loop.time()
                 limit.reschedule(only_copy_until)
             connection.send(request)
-            if probed_index is not None and tag == Tag.ACCESS_ANSWER:
-                return await _await_only_answer(connection, answer, probed_index)
+            if probed_index is not None and look_up is not None:
+                await _probe_until_request_has_arrived(connection, answer, overtaken)
+                if not _has_result(answer):
+                    limit.reschedule(None)  # the search has the caller's whole timeout
+                    outcome = await look_up(probed_index)
+                    # A slow disk also delays the response, which says more than the audit log: it may be a refusal.
+                    if outcome is not None and not _has_result(answer):
+                        return encode_msgpack(outcome)
+                    limit.reschedule(only_copy_until)
             return await answer
     except TimeoutError:
         if connection is None or is_probing:
@@ -243,18 +249,18 @@ async def _send_request(
             connection.close()
 
 
-async def _await_only_answer(connection: Connection, answer: asyncio.Future[bytes], after_index: int) -> bytes:
-    """Wait for the answer to a request that is not resent, and send further probes after it.
+async def _probe_until_request_has_arrived(connection: Connection, *signs: asyncio.Future[Any]) -> None:
+    """Send further probes after a request, until one of `signs` shows that the request is no longer on its way.
 
     A server handles the frames of a connection in order. Once it has answered such a probe, or has closed the
     connection, the request has therefore reached a leader, or never will. A silent server may still pass it on.
     """
-    while not (await asyncio.wait([answer], timeout=RESPONSE_TIMEOUT_SECONDS))[0]:
+    while not (await asyncio.wait(signs, timeout=RESPONSE_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED))[0]:
         connection.send(_LEADER_PROBE)
-    try:
-        return answer.result()
-    except (CopycatError, OSError) as error:
-        raise _LostRequestError(str(error), after_index) from error
+
+
+def _has_result(future: asyncio.Future[bytes]) -> bool:
+    return future.done() and future.exception() is None
 
 
 RESPONSE_TIMEOUT_SECONDS, RESPONSE_TIMEOUT_SECONDS_MAX = 1.0, 8.0
@@ -320,23 +326,20 @@ async def administer(
     time = asyncio.get_running_loop().time
     began = time()
 
-    async def send(address: Address, seconds: float, only_copy_until: float | None) -> AccessOutcome:
+    async def look_up(after_index: int) -> AccessOutcome | None:
+        left = None if timeout is None else began + timeout - time()
         try:
-            return await request_admin_command(transport, address, asked, seconds, only_copy_until)
-        except _LostRequestError as lost:
-            left = None if timeout is None else began + timeout - time()
-            try:
-                log = await administer(transport, addresses, AccessRequest(AdminCommand.LOG), left)
-            except CopycatError as error:
-                raise lost from error
-            for index, _, _, _, act, arguments in log.found["acts"]:
-                if index > lost.after_index and (act, list(arguments)) == (asked.act, asked.arguments):
-                    return AccessOutcome(index)
-            # The audit log omits only refusals, and repetitions that change nothing. So a retry is safe.
-            return AccessOutcome(error="the command was lost before it was applied")
+            log = await administer(transport, addresses, AccessRequest(AdminCommand.LOG), left)
+        except CopycatError:
+            return None
+        for index, _, _, _, act, arguments in log.found["acts"]:
+            if index > after_index and (act, list(arguments)) == (asked.act, asked.arguments):
+                return AccessOutcome(index)
+        # The audit log omits only refusals, and repetitions that change nothing. So a retry is safe.
+        return AccessOutcome(error="the command was lost before it was applied")
 
     return await _retry_until_final_outcome(
-        send,
+        lambda address, seconds, until: request_admin_command(transport, address, asked, seconds, until, look_up),
         addresses,
         str(asked.act),
         timeout,
