@@ -20,6 +20,12 @@ class ReadyItemIdHeap(list[int], Derived):
     Since version 5 of the queue, items with a time to live are in `ExpiringItems` instead.
     """
 
+    def has(self, id_: int, place: int = 0) -> bool:
+        """Return whether `id_` is at or below `place`. Unlike `in`, this skips the branches that have greater ids."""
+        if place >= len(self) or self[place] > id_:
+            return False
+        return self[place] == id_ or self.has(id_, 2 * place + 1) or self.has(id_, 2 * place + 2)
+
 
 class HeldItemIds(set[int], Derived):
     """The ids of the items that workers hold, or that are offered to workers."""

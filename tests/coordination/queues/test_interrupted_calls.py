@@ -178,6 +178,24 @@ def test_restored_item_that_was_cancelled_meanwhile_is_taken_once():
     assert not isinstance(queue.apply(ACQUIRE, 1, 0, 0, 5), list)
 
 
+def test_restoration_does_not_search_the_backlog():
+    class CountedId(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other):
+            compared.append(self)
+            return super().__eq__(other)
+
+    queue, compared = Queue(), []
+    for _ in range(200):
+        queue.put(b"item")
+    removed = [queue.get() for _ in range(3)]
+    queue.machine._ready_ids[:] = map(CountedId, queue.machine._ready_ids)
+    assert all(queue.apply(RESTORE, *each) for each in removed)
+    assert len(compared) < 20
+    assert [queue.get()[3] for _ in removed] == [each[3] for each in removed]
+
+
 def test_restorations_add_no_more_than_a_limited_part_of_what_was_removed():
     queue, value = Queue(), bytes(RESTORABLE_BYTES_MAX // 10)
     removed = []
