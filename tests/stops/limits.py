@@ -22,7 +22,7 @@ class Limit:
 
     name: str
     applies: Callable
-    breaches: tuple[Breach, ...]
+    breaches: tuple[Breach, ...] = ()
     endings: tuple[str, ...] = ()
     sentence: str
     page: str = "topics/stopping.md"
@@ -60,22 +60,18 @@ LIMITS = [
     Limit(
         name="a blocking team's block is not interrupted",
         applies=lambda case: case.row.kind is Kind.TEAM and case.api != ASYNCIO and case.stop in ENDS_FROM_OUTSIDE,
-        breaches=(),
         endings=(RETURNS,),
         sentence="The block of a blocking team is not interrupted",
     ),
     Limit(
         name="a call in flight waits for its timeout",
-        applies=lambda case: case.state is State.CUT_STARTING and case.stop is Stop.HANDLE,
+        applies=lambda case: (
+            case.row.kind in (Kind.LISTING, Kind.CANDIDATE)
+            and case.state is State.CUT_STARTING
+            and case.stop is Stop.HANDLE
+        ),
         breaches=(Breach.OUTLIVES,),
-        sentence="a call in flight waits for its answer or its timeout",
-    ),
-    Limit(
-        name="a command in flight may have been applied",
-        applies=lambda case: case.state is State.CUT_STARTING and case.stop is Stop.COPYCAT,
-        breaches=(),
-        endings=("IndeterminateError",),
-        sentence="an unanswered command raises `IndeterminateError`",
+        sentence="a call in flight, such as a listing's or `on_election`, waits for its answer or its timeout",
     ),
     Limit(
         name="a watch of events notices a deletion late",
