@@ -56,6 +56,22 @@ def test_watchdog_fails_the_attempt_at_a_run(workers_count, attempts, caplog):
     assert caplog.text.count("00:00:20+00:00 failed") == attempts
 
 
+def test_keep_logs_the_cancellation_by_a_watchdog_but_not_its_own(caplog):
+    async def scenario(cluster):
+        async def lead(term):
+            terms.append(term)
+            await (hang_until_watchdog() if len(terms) == 1 else asyncio.sleep(1000))
+
+        terms = []
+        election = await (await cluster.client()).create("leader", DistributedLeaderElection)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(election.keep(lead), 5)
+        assert len(terms) == 2
+
+    simulate(scenario, 1)
+    assert caplog.text.count("'leader': the task of a worker was cancelled") == 1
+
+
 @pytest.mark.parametrize("kind", ["queue", "periodic", "keep"])
 def test_watchdog_that_fires_after_its_job_does_not_end_the_worker(kind):
     async def scenario(cluster):
