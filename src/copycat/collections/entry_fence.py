@@ -6,18 +6,14 @@ protects nothing. A write therefore carries a check of the entry, which the serv
 
 from asyncio import Future
 from collections.abc import Callable, Hashable, Sequence
-from functools import partial
 from typing import Any, Final, Self
 from weakref import WeakSet
 
 from copycat.collections.map import DistributedMap
 from copycat.collections.map_machine import CHECK_VALUES
 from copycat.errors import CopycatError
-from copycat.raft.client.in_flight import RefusedError
 from copycat.raft.client.options import ClientState
-from copycat.raft.protocol.wire import decode_operations, encode_operations
-from copycat.resource.guard import Guard, submit_guarded
-from copycat.resource.operations import CATALOG, TOGETHER
+from copycat.resource.guard import FenceCheck
 from copycat.resource.subscription import mark_to_fail_if_blocking_others
 from copycat.util.clock import running_loop
 from copycat.util.fences import caller_id, current_fences, drop_fences, drop_lost_fences_from_sockets, enclosing_fences
@@ -134,22 +130,14 @@ class EntryFence:
         fences = [each for each in checking if isinstance(each, EntryFence) and each._target == self._target]
         if fences[0] is not self:
             return submit
-        check = _EntryCheck(fences)
-        if target == CATALOG:
-            return partial(check.submit_to_catalog, submit)
-        _, guards = submit.args if isinstance(submit, partial) else (None, ())  # of `guard=` and of other fences
-        return partial(submit_guarded, self.client.command, (*guards, check))
+        return _EntryCheck(fences).add_to(submit, self.client.command, target)
 
 
-class _EntryCheck(Guard):
+class _EntryCheck(FenceCheck):
     """The check that a write carries for its fences on one map."""
 
     def __init__(self, fences: list[EntryFence]) -> None:
         self._fences = fences
-
-    @property
-    def lost(self) -> bool:
-        return False
 
     def _condition(self) -> tuple[int, int, Any]:
         expected = [
@@ -164,21 +152,6 @@ class _EntryCheck(Guard):
             first.is_lost = True
         return first._error(what, " or ".join(repr(each._key) for each in self._fences))
 
-    def submit_to_catalog(
-        self, submit: Callable[..., Any], target: int, instance: int, operation_id: int, arguments: Any, **options: Any
-    ) -> Any:
-        if operation_id == TOGETHER:
-            resource_id, check, expected = self._condition()
-            operations = [*decode_operations(arguments[0]), [resource_id, 0, check, expected]]
-            arguments = (encode_operations(operations),)
-            options["decode"] = partial(self._decode, len(operations) - 1, options["what"], options.get("decode"))
-        elif lost := [each for each in self._fences if each._may_be_lost()]:  # a deletion cannot carry a check
-            raise lost[0].refuse(options["what"])
-        return submit(target, instance, operation_id, arguments, **options)
-
-    def _decode(self, check_position: int, what: str, decode: Callable[[Any], Any] | None, response: Any) -> Any:
-        if response.__class__ is not dict:
-            response = response[:check_position]
-        elif check_position in response:  # the refusals, by position
-            raise RefusedError(self._refusal(what))
-        return response if decode is None else decode(response)
+    def _check_deletion(self, what: str) -> None:
+        if lost := [each for each in self._fences if each._may_be_lost()]:
+            raise lost[0].refuse(what)

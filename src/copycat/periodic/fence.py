@@ -6,17 +6,13 @@ know whether a later term has begun, so each write carries a check.
 """
 
 from asyncio import Future
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from copycat.coordination.block_fence import GrantFence
 from copycat.coordination.election import CHECK_NO_LATER_TERM, Term
 from copycat.errors import CopycatError, NotYetSupportedError, SessionExpiredError
-from copycat.raft.client.in_flight import RefusedError
-from copycat.raft.protocol.wire import decode_operations, encode_operations
-from copycat.resource.guard import Guard, submit_guarded
-from copycat.resource.operations import CATALOG, TOGETHER
+from copycat.resource.guard import FenceCheck
 from copycat.resource.subscription import mark_to_fail_if_blocking_others
 
 _ADVICE: Final = "another worker has taken the job over, so let the run end"
@@ -90,34 +86,16 @@ class _LostRunFence(GrantFence):
     def is_lock_gone(self) -> bool:
         return False
 
-    def submit_with_check(self, submit: Callable[..., Any], *command: Any, what: str, **options: Any) -> Any:
-        target, instance, operation_id, arguments = command
-        guard = _NoLaterTerm(self)
-        if target != CATALOG:
-            _, own_guards = submit.args if isinstance(submit, partial) else (None, ())  # those of `guard=`
-            return submit_guarded(self.client.command, (*own_guards, guard), *command, what=what, **options)
-        if operation_id != TOGETHER:  # the deletion of a resource cannot carry a check
-            raise self.grant._refusal(what)
-        resource_id, check, epoch = guard._condition()
-        operations = [*decode_operations(arguments[0]), [resource_id, 0, check, epoch]]
-        decode = partial(self._decode_transaction, len(operations) - 1, what)
-        return submit(target, instance, TOGETHER, (encode_operations(operations),), decode=decode, what=what, **options)
-
-    def _decode_transaction(self, check_position: int, what: str, response: Any) -> Any:
-        if response.__class__ is not dict:
-            return response[:check_position]
-        if check_position in response:  # the refusals, by position
-            raise RefusedError(self.refuse(what))
-        return response
+    def add_check(self, submit: Callable[..., Any], target: int, checking: Sequence[object]) -> Callable[..., Any]:
+        return _NoLaterTerm(self).add_to(submit, self.client.command, target)
 
 
-class _NoLaterTerm(Guard):
+class _NoLaterTerm(FenceCheck):
     def __init__(self, fence: GrantFence) -> None:
         self._fence = fence
 
-    @property
-    def lost(self) -> bool:
-        return False
+    def _check_deletion(self, what: str) -> None:
+        raise self._fence.grant._refusal(what)
 
     def _condition(self) -> tuple[int, int, int]:
         term = self._fence.grant

@@ -93,7 +93,7 @@ def submit_fenced(client: Any, submit: Callable[..., Any], *command: Any, what: 
         if fence.is_lock_gone():
             raise fence.refuse(what)
         if fence.checks_on_servers:
-            checking = fence, *checking  # a periodic run's fence is the outermost, and must add its check last
+            checking = *checking, fence
     for fence in checking:
         submit = fence.add_check(submit, command[0], checking)
     call = submit(*command, what=what, **options)
