@@ -151,6 +151,17 @@ def test_update_that_conflicts_until_its_deadline_says_so() -> None:
     run(scenario, LinkRule(latency=(0.05, 0.05)))
 
 
+def test_updates_of_a_hot_key_over_a_slow_link_all_know_their_outcome() -> None:
+    async def scenario(cluster: SimulatedCluster, cc: Any, other: Any) -> None:
+        values = [await each.create("value", DistributedAtomicValue) for each in (cc, other)]
+        updates = [each.update(lambda found: (found or 0) + 1, timeout=1) for each in values * 5]
+        outcomes = [type(each) for each in await asyncio.gather(*updates, return_exceptions=True)]
+        assert set(outcomes) == {int, ConflictError}
+        assert await values[0].get() == outcomes.count(int)
+
+    run(scenario, LinkRule(latency=(0.15, 0.15)))
+
+
 def test_operation_of_create_raises_if_a_later_step_is_missing() -> None:
     async def scenario(cluster: SimulatedCluster, cc: Any, other: Any) -> None:
         await cc.create("data", DistributedMap, durable=False)
