@@ -7,7 +7,7 @@ import pytest
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedGroup, DistributedLeaderElection, DistributedQueue, DistributedTopic
-from copycat.errors import Outcome, QueryUnansweredError
+from copycat.errors import NoLeaderError, Outcome, QueryUnansweredError
 from copycat.testing import LinkRule, simulate
 from tests.callbacks.programs import Doorbell
 
@@ -66,8 +66,11 @@ def start_in_an_outage(outage_seconds, timeouts):
 def test_start_that_times_out_leaves_nothing_behind():
     outcomes, listening, audience = start_in_an_outage(3, [1])
 
-    found = {name: (seconds, type(error), error.outcome) for name, [(seconds, error)] in outcomes.items()}
-    assert found == dict.fromkeys(STARTS, (1, QueryUnansweredError, Outcome.NOT_APPLIED))
+    found = {name: (seconds, error.outcome) for name, [(seconds, error)] in outcomes.items()}
+    assert found == dict.fromkeys(STARTS, (1, Outcome.NOT_APPLIED))
+    for name, [(_, error)] in outcomes.items():
+        assert isinstance(error, QueryUnansweredError), name
+        assert isinstance(error, NoLeaderError), name  # as with the default timeout
     assert (listening, audience) == ([], 0)
 
 
