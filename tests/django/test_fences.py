@@ -11,6 +11,8 @@ from copycat import blocking
 from copycat.django import Cache
 from copycat.errors import LockLostError
 from copycat.plugins import Location
+from copycat.raft.machine.transaction_outcomes import TransactionOutcomes
+from copycat.resource import StateMachine, command
 from copycat.util.fences import enclosing_fences
 
 
@@ -85,3 +87,22 @@ def test_checks_of_a_lock_and_of_a_lost_periodic_run_combine(cache, stock):
 
     copycat.start_periodic("job", job, every=86400, first_run_now=True)
     assert results.get(timeout=60) == 2
+
+
+class Tally(StateMachine, name="tests.django.tally"):
+    count: int = 0
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+
+def test_command_of_a_users_class_under_a_lock_is_no_transaction_with_the_locks(tmp_path, monkeypatch):
+    # Its result would wait for a second block, and a replay with edited code could end sessions.
+    noted = []
+    monkeypatch.setattr(TransactionOutcomes, "add", lambda *arguments, **options: noted.append(arguments))
+    options = {"resources": [Tally]}
+    cache, location = Cache(tmp_path, {"OPTIONS": {"OPEN": options}}), Location(tmp_path, options, setting="TALLY")
+    with location.copycat, cache.lock("a"):
+        location.handle("tally", Tally).add()
+    assert not noted
