@@ -1,6 +1,7 @@
 """Tests that the exception of a time limit reaches the program, wherever it interrupts a blocking call."""
 
 import ctypes
+import gc
 import signal
 import sys
 import threading
@@ -67,7 +68,7 @@ def is_interrupted_at(position, call):
     def trace(frame, *_):
         nonlocal entered
         # Python discards the exceptions of finalizers, and of generators that it closes.
-        if "copycat." in frame.f_globals.get("__name__", "") and frame.f_code.co_name not in ("__del__", "<genexpr>"):
+        if "copycat." in frame.f_globals.get("__name__", "") and frame.f_code.co_name not in ("_finalize", "<genexpr>"):
             entered += 1
             if entered == position:
                 del frame  # otherwise this function would pass for a signal handler
@@ -152,3 +153,33 @@ def test_time_limit_ends_the_recreation_of_a_state_machines_exception():
         recreate_exception(
             application_error("SoldOutError", "none left", Outcome.APPLIED), [({"SoldOutError": SoldOutError}, None)]
         )
+
+
+def test_successful_calls_run_no_finalizer_that_would_discard_a_time_limit(cc):
+    def make_calls():
+        stock.put("key", 1)
+        stock.start.put("key", 2)
+        stock.update("key", lambda count: count + 1)
+        assert list(stock.items()) == [("key", 3)]
+        with first:
+            pass
+        with blocking.hold_all(first.hold(), second.hold()):
+            pass
+        first.lock()
+        first.unlock()
+
+    def record(frame, event, _argument):
+        if event == "call" and frame.f_code.co_name in ("__del__", "_finalize"):
+            finalizers.append(frame.f_code.co_qualname)
+
+    stock = cc.create("stock", blocking.DistributedMap[str, int])
+    first, second = (cc.create(name, blocking.DistributedLock) for name in ("first", "second"))
+    finalizers, previous = [], sys.getprofile()
+    gc.collect()  # the garbage of other tests
+    sys.setprofile(record)
+    try:
+        for _ in range(20):
+            make_calls()
+    finally:
+        sys.setprofile(previous)
+    assert finalizers == []

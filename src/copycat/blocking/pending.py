@@ -16,6 +16,7 @@ from copycat.errors import (
 from copycat.raft.client.submitter import CopycatFuture
 from copycat.resource import HandoverFuture
 from copycat.util.gate import Gate
+from copycat.util.interruptions import SKIP, Finalizable, finalizer
 from copycat.util.tasks import is_cancelled
 from copycat.util.threads import (
     wait_for_thread_at_exit,
@@ -39,7 +40,7 @@ Raising instead of waiting would skip the remaining cleanup.
 """
 
 
-class Pending(Generic[R]):
+class Pending(Finalizable, Generic[R]):
     """An operation that has been started without waiting for it. Any number of threads may wait for its result.
 
     Dropping this object only discards the result: the operation continues. A failure that no caller retrieved is
@@ -47,7 +48,6 @@ class Pending(Generic[R]):
     """
 
     _error: BaseException | None = None
-    _was_retrieved = False
     _has_blocked_caller = False
 
     def __init__(self, bridge: "Bridge", call: Callable[[], Any]) -> None:
@@ -72,7 +72,7 @@ class Pending(Generic[R]):
         Raises:
             CommandTimeoutError: If `timeout` expires. The operation continues, and `get` may be called again.
         """
-        self._was_retrieved = True
+        self._finalize = SKIP
         self._waiter_thread_id = threading.get_ident()
         timeout = None if timeout is None else to_seconds(timeout)
         must_wait = timeout != 0 and not self._done_gate.is_open
@@ -121,9 +121,10 @@ class Pending(Generic[R]):
         """Return whether `error` is the operation's own exception, rather than an interruption of the wait."""
         return self._error is error
 
-    def __del__(self) -> None:
-        error = self._error
-        if error is not None and not self._was_retrieved:
+    @finalizer
+    def _finalize(self) -> None:
+        """Log a failure that no caller has retrieved."""
+        if (error := self._error) is not None:
             outcome = getattr(error, "outcome", Outcome.UNKNOWN).value
             what = getattr(self._operation, "what", "a call")
             _log.error(
@@ -175,7 +176,8 @@ class Pending(Generic[R]):
 
     def _abandon(self) -> None:
         """Cancel the operation because no caller will use its result. Any lock request that it made is withdrawn."""
-        self._was_retrieved, operation = True, self._operation
+        self._finalize = SKIP
+        operation = self._operation
         if isinstance(operation, asyncio.Task):
             # Cancel the task only after it has started, because it may have to release a lock.
             asyncio.get_running_loop().call_soon(operation.cancel)
@@ -196,6 +198,8 @@ class Pending(Generic[R]):
             wait_for_thread_at_exit(self._waiter_thread_id)
         self._result = result
         self._error = error
+        if error is None:
+            self._finalize = SKIP
         done.open()
         bridge.pending_calls.discard(self)  # last, so that the wait at exit finds every call that is not done
 
@@ -203,6 +207,7 @@ class Pending(Generic[R]):
         self._bridge.caller_thread_id = self._caller_thread_id  # other threads may have made calls since
         try:
             self._set_outcome(await work)
+            self._operation = None  # asyncio runs Python code on the thread that frees a task
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and is_cancelled():
                 self._set_outcome(None, closed_in_flight_error())
