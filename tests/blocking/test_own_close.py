@@ -1,5 +1,6 @@
 """Tests of a blocking `close` that is called by, or interrupts, the work for which it waits."""
 
+import asyncio
 import logging
 import signal
 import sys
@@ -54,6 +55,26 @@ def test_close_in_a_signal_handler_keeps_the_grant_until_the_interrupted_block_e
     finally:
         signal.signal(signal.SIGUSR1, previous)
     assert_passed_on(other, kind)
+
+
+@pytest.mark.posix
+def test_close_in_a_signal_handler_returns_after_the_started_writes(pair, monkeypatch):
+    async def put_later():
+        await asyncio.sleep(0.2)
+        await stock._awaited.put("key", 1)
+
+    cc, other = pair
+    monkeypatch.setattr("copycat.blocking.bridge.STARTED_CALL_WAIT_SECONDS", 60.0)
+    stock = cc.create("stock", blocking.DistributedMap)
+    previous = signal.signal(signal.SIGUSR1, lambda *_: cc.close())
+    try:
+        with suppress(LostError), SCOPES["lock"](cc):
+            started = cc._bridge.start(put_later)
+            signal.raise_signal(signal.SIGUSR1)
+            assert started.is_done
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert other.get("stock", blocking.DistributedMap).get("key") == 1
 
 
 @pytest.mark.parametrize("is_second", [False, True])
