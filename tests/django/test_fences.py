@@ -7,8 +7,11 @@ from queue import SimpleQueue
 import pytest
 
 pytest.importorskip("django")
+from django.core.signals import request_finished
+
 from copycat import blocking
 from copycat.django import Cache
+from copycat.django.lock import forget_unreleased_locks
 from copycat.errors import LockLostError
 from copycat.plugins import Location
 from copycat.raft.machine.transaction_outcomes import TransactionOutcomes
@@ -63,6 +66,43 @@ def test_lock_that_is_left_to_its_timeout_or_handed_over_fences_nothing(cache, s
     handed = cache.lock("a")
     assert handed.acquire(token="ticket")
     cache.lock("a").do_release("ticket")
+    assert stock.put("a", 1) is None
+
+
+def fail_to_acquire(cache, lock):
+    assert cache.lock("once", timeout=60).acquire()
+    assert not lock.acquire(blocking=False)
+
+
+@pytest.mark.parametrize(
+    "move_on",
+    [lambda *_: request_finished.send(None), lambda cache, _: cache.close(), fail_to_acquire],
+    ids=["request", "task", "attempt"],
+)
+def test_kept_lock_that_is_left_to_its_timeout_does_not_fence_later_work(cache, stock, move_on, monkeypatch):
+    ours = [each for each in request_finished.receivers if each[1]() is forget_unreleased_locks]
+    monkeypatch.setattr(request_finished, "receivers", ours)  # the others need Django's settings
+    lock = cache.lock("once", timeout=0.01)
+    assert lock.acquire()
+    wait_for_timeout(lock)
+    with pytest.raises(LockLostError):
+        stock.put("a", 1)
+    move_on(cache, lock)
+    assert stock.put("a", 2) is None
+
+
+def test_block_stays_fenced_after_a_request_within_it(cache, stock):
+    with suppress(LockLostError), cache.lock("a", timeout=0.01) as lock:
+        cache.close()
+        wait_for_timeout(lock)
+        stock.put("a", 1)
+    assert stock.get("a") is None
+
+
+def test_release_through_another_lock_object_ends_the_fence(cache, stock):
+    lock = cache.lock("a")
+    assert lock.acquire()
+    cache.lock("a").do_release(lock.local.token)
     assert stock.put("a", 1) is None
 
 

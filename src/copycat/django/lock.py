@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from types import SimpleNamespace
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeGuard, TypeVar
 from uuid import uuid4
 from weakref import finalize, ref
 
@@ -31,7 +31,7 @@ from copycat.errors import (
 )
 from copycat.plugins import TROUBLE, EntryFence, Location, Loop, limit_takeover_wait, stored_key, stored_ttl
 from copycat.util.clock import monotonic
-from copycat.util.fences import enclosing_fences
+from copycat.util.fences import drop_fences, enclosing_fences
 from copycat.util.tasks import is_closing_generator, shielded
 
 T = TypeVar("T")
@@ -167,11 +167,13 @@ class CacheLock:
                 if acquisition.insert(locks := self._locks_until(deadline)):
                     break
                 if not (is_blocking and self._wait_until_free(pause, deadline)):
+                    drop_fences(lambda fence: _is_fence_of_acquire(fence) and fence.lock() is self)
                     return False
             self.local.token = acquisition.token
             self.local.unique_token = acquisition.token if token is None else None
             self.local.until = began + (self.timeout or inf)
             self.local.fence = fence = acquisition.fence = _LockFence(locks, self, acquisition.token, self.local.until)
+            fence.is_scoped = is_scoped
             if token is None:  # a chosen token is meant for another process, which may release at any time
                 fence.enter()
             if is_scoped:  # a signal may arrive before the first line of `__exit__` has run
@@ -239,8 +241,9 @@ class CacheLock:
         Raises:
             LockLostError: If the lock is not held with this token.
         """
-        if _stored_token(token) == getattr(self.local, "token", None) and hasattr(self.local, "fence"):
-            self.local.fence.leave()
+        for each in (*enclosing_fences.get(), getattr(self.local, "fence", None)):
+            if isinstance(each, _LockFence) and each._value == _stored_token(token):  # also of another lock object
+                each.leave()
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token), False)
         if not released.get():
             raise self._lock_lost_error()
@@ -303,12 +306,15 @@ class CacheLock:
 class _LockFence(EntryFence):
     """The fence of one hold of a `CacheLock`.
 
-    A program may leave a lock to its timeout or to another process, and the thread then goes on to serve other
-    requests. The fence therefore also ends when the program drops the lock object without a release.
+    A caller of `acquire` may leave the lock to its timeout or to another process, and go on to unrelated work. So it
+    also loses the fence when it drops the lock object, fails to acquire it again, or finishes its request or task.
 
     Attributes:
         until: The monotonic time before which the lock cannot expire.
+        is_scoped: Whether a `with` statement holds the lock.
     """
+
+    is_scoped = False
 
     def __init__(self, locks: LockMap, lock: CacheLock, token: str, until: float) -> None:
         super().__init__(locks, lock.name, token)
@@ -329,6 +335,16 @@ class _LockFence(EntryFence):
         return LockLostError(
             f"{what}: not applied, because the lock {keys} is no longer held", outcome=Outcome.NOT_APPLIED
         )
+
+
+def _is_fence_of_acquire(fence: object) -> TypeGuard[_LockFence]:
+    return isinstance(fence, _LockFence) and not fence.is_scoped
+
+
+def forget_unreleased_locks(**_: object) -> None:
+    """Stop fencing the caller for its calls of `acquire`, because its request or task has finished."""
+    if enclosing_fences.get():
+        drop_fences(_is_fence_of_acquire)
 
 
 class _Acquisition:
