@@ -126,11 +126,11 @@ class EntryFence:
 
     def add_check(self, submit: Callable[..., Any], target: int, checking: Sequence[object]) -> Callable[..., Any]:
         """See `WriteFence.add_check`."""
-        # A write can carry only one command for each map, so the first fence of a map adds the check for all.
-        fences = [each for each in checking if isinstance(each, EntryFence) and each._target == self._target]
-        if fences[0] is not self:
+        # A caller may hold hundreds of locks, so the first fence of a map adds one check for all.
+        fences = (each for each in checking if isinstance(each, EntryFence) and each._target == self._target)
+        if next(fences) is not self:
             return submit
-        return _EntryCheck(fences).add_to(submit, self.client.command, target)
+        return _EntryCheck([self, *fences]).add_to(submit, self.client.command, target)
 
 
 class _EntryCheck(FenceCheck):
