@@ -10,6 +10,7 @@ from tools.host_simulator.machine import SharedMachine, simulate_machine
 from tools.host_simulator.power_cuts import run_power_cuts
 
 from copycat.collections import DistributedCache, DistributedMap
+from copycat.collections.entry_fence import EntryFence
 from copycat.coordination import DistributedLock
 from copycat.errors import CopycatError
 from copycat.raft.protocol.levels import Level
@@ -97,6 +98,26 @@ async def test_only_writes_that_change_nothing_durable_skip_the_sync(process: Pr
         assert process.is_synced
     await process.call(process.hits.put, "a", 1)
     assert process.is_synced
+
+
+@on_one_host
+async def test_check_of_a_fence_does_not_cause_a_sync(process: Process) -> None:
+    async def write_under_entry(write: Callable[[], Any]) -> None:
+        EntryFence.ask_for_support(process.ledger)
+        await process.ledger.put("lock", "token")
+        fence = EntryFence(process.ledger, "lock", "token")
+        fence.enter()
+        assert fence.checks_on_servers
+        await write()
+
+    async def put(transaction: Any) -> None:
+        transaction.use(process.hits).put("a", 2)
+
+    await process.call(write_under_entry, lambda: process.hits.put("a", 1))
+    assert not process.is_synced
+    for write in (lambda: process.ledger.put("a", 1), lambda: process.cc.transaction(put)):
+        await process.call(write_under_entry, write)
+        assert process.is_synced
 
 
 @on_one_host

@@ -46,7 +46,7 @@ _NO_ROOM: Final = refusal_verdict(
     SerializationError("the batch has no room to convert an argument: pass its annotated type")
 )
 
-_ATOMIC_GROUP: Final = (0, 3)  # the target and the id of the catalog's operation TOGETHER
+ATOMIC_GROUP: Final = (0, 3)  # the target and the id of the catalog's operation TOGETHER
 
 
 class ForgedVerdictError(Exception):
@@ -127,7 +127,7 @@ def add_verdicts(
                     continue
                 operation.append(refusal_verdict(error))
             is_changed = True
-        elif (target, operation_id) == _ATOMIC_GROUP and not is_nested:
+        elif (target, operation_id) == ATOMIC_GROUP and not is_nested:
             operation[3] = add_verdicts(
                 executor, data, spare_bytes=spare_bytes, upgrading=upgrading, defaults=defaults, is_nested=True
             )

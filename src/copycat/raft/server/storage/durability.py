@@ -24,7 +24,7 @@ import asyncio
 import logging
 import re
 from contextlib import closing, suppress
-from typing import Final
+from typing import Any, Final
 from zlib import crc32
 
 from copycat.errors import CopycatError
@@ -35,7 +35,9 @@ from copycat.io.storage.storage import Storage
 from copycat.raft.machine.executor import ITEMS_BLOCK_KIND, LogExecutor
 from copycat.raft.protocol.entries import COMMANDS, ItemKind, iterate_items, pack_item, pack_resource_ids
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.operations import WireOperation
 from copycat.raft.protocol.wire import decode_operations
+from copycat.raft.server.requests.verdicts import ATOMIC_GROUP
 from copycat.util.process import FALLBACK_BOOT_ID_PREFIX
 
 _log = logging.getLogger(__name__)
@@ -132,9 +134,10 @@ class SyncPolicy:
                 if kind != COMMANDS:
                     return False
                 for operation in decode_operations(blob):
-                    if operation[0] not in exempt:
+                    target = operation[0]
+                    if target not in exempt and (target := _find_fenced_target(operation, executor)) not in exempt:
                         return False
-                    targets.add(operation[0])
+                    targets.add(target)
         except (CopycatError, IndexError, TypeError):  # a malformed batch
             return False
         if self._sessions_examined_at_index != durable_index:
@@ -247,3 +250,15 @@ def _parse_marker(name: str) -> tuple[int, str]:
     rest = name.removeprefix(MARKER_PREFIX)
     match = re.fullmatch(r"([0-9]{1,19})\.(.+)", rest)
     return (ALL_RESOURCES, rest) if match is None else (int(match[1]), match[2])
+
+
+def _find_fenced_target(operation: WireOperation, executor: LogExecutor) -> Any:
+    """Return the target of a command that has only the checks of fences before it in an atomic group, or None.
+
+    The caller has asked for neither a guard nor a transaction, so such a write counts as a plain one.
+    """
+    if (operation[0], operation[2]) != ATOMIC_GROUP or len(steps := decode_operations(operation[3])) < 2:
+        return None
+    hosts = executor.machines.hosts
+    is_fenced = all(each[0] in hosts and hosts[each[0]].is_own_check(each[2]) for each in steps[:-1])
+    return steps[-1][0] if is_fenced else None
