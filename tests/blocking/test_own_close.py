@@ -77,6 +77,23 @@ def test_close_in_a_signal_handler_returns_after_the_started_writes(pair, monkey
     assert other.get("stock", blocking.DistributedMap).get("key") == 1
 
 
+@pytest.mark.posix
+@pytest.mark.parametrize("kind", ["lock", "lead", "hold_all"])
+def test_directory_can_be_reopened_after_the_blocks_that_a_closing_handler_interrupted(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr("copycat.raft.client.client.CALLBACK_TIMEOUT_SECONDS", 60.0)
+    with blocking.open(tmp_path) as cc:
+        previous = signal.signal(signal.SIGUSR1, lambda *_: cc.close())
+        try:
+            with suppress(LostError), SCOPES[kind](cc):
+                with suppress(LostError), cc.create("inner", blocking.DistributedLock):
+                    signal.raise_signal(signal.SIGUSR1)
+                assert not cc._bridge.has_closed()
+        finally:
+            signal.signal(signal.SIGUSR1, previous)
+        with blocking.open(tmp_path) as reopened:
+            assert_passed_on(reopened, kind)
+
+
 @pytest.mark.parametrize("is_second", [False, True])
 @pytest.mark.parametrize("kind", ["lock", "take", "hold_all"])
 def test_block_that_closes_passes_its_grant_on_at_once(pair, kind, is_second):
