@@ -20,6 +20,8 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from copycat.raft.core.follower import Follower
+from copycat.raft.core.raft import Raft
 from copycat.raft.machine.sessions import EventBatch, EventQueue
 from copycat.raft.protocol.wire import (
     HEADER_KEEP_ALIVE,
@@ -36,6 +38,12 @@ from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnect
 from copycat.raft.server.requests.reads import HasExecutor
 
 Client = TypeVar("Client")
+
+UNHEARD_SECONDS = 1.0
+"""How long a follower with a waiting client watches for a sign that the leader hears the follower.
+
+The rest of a default session timeout must suffice for a keep-alive through another server.
+"""
 
 FRAME_BYTES_MAX = 64 << 10
 """The approximate maximum size of the events in one frame.
@@ -235,10 +243,7 @@ class EventDelivery:
             cursor.client for cursor in self._cursors.values() if not (keeps_local and cursor.client.is_local)
         )
         for client in clients:
-            # A client dials a server last if that server knew no leader.
-            known = decode_leader_notice(client.last_leader_notice)
-            client.connection.send(encode_leader_notice(LeaderNotice(known.term, "", known.members)))
-            client.connection.close()
+            _dismiss(client)
         return len(clients)
 
     def on_disconnected(self, client: ClientConnection) -> None:
@@ -392,3 +397,34 @@ def _pack_keep_alives(kept: dict[int, bytes]) -> Iterator[bytes]:
 
 def _encode_keep_alive(records: list[bytes]) -> bytes:
     return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(records)) + b"".join(records)
+
+
+def dismiss_later_if_unheard(raft: Raft, client: ClientConnection) -> None:
+    """Disconnect a client that a follower has asked to wait, if the leader then goes on without hearing this follower.
+
+    The link to the leader may fail in one direction only, and the client would wait until its session has ended.
+    """
+
+    follower = raft.role
+    if not isinstance(follower, Follower):
+        return
+    call_later = asyncio.get_running_loop().call_later
+
+    def begin() -> None:
+        call_later(UNHEARD_SECONDS, check, follower.serializable_read_index, follower.serializable_reads_until_ms)
+
+    def check(index: int, until_ms: int) -> None:
+        # The time advances when the leader echoes a newer response of this follower. A busy leader may echo nothing
+        # at all, but then the index stands still too.
+        is_unheard = follower.serializable_read_index > index and follower.serializable_reads_until_ms == until_ms
+        if is_unheard and raft.role is follower:
+            _dismiss(client)
+
+    call_later(UNHEARD_SECONDS / 2, begin)  # echoes from before the failure may still be on their way
+
+
+def _dismiss(client: ClientConnection) -> None:
+    # A client dials a server last if that server knew no leader.
+    known = decode_leader_notice(client.last_leader_notice)
+    client.connection.send(encode_leader_notice(LeaderNotice(known.term, "", known.members)))
+    client.connection.close()
