@@ -97,7 +97,7 @@ INTERRUPTED_CALLS = [
         sentence="an item that was on its way to it uses up an attempt",
         problem=Problem.USED_ATTEMPT,
         applies=lambda cell: cell.interruption.loses_session,
-        example=("DistributedQueue.take, of an empty queue", "session expires"),
+        example=("DistributedQueue.take, of an empty queue", "session expires, timeout"),
     ),
 ]
 
