@@ -10,13 +10,13 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Lifetime:
-    """Ends once, with an error that every wait in progress and every later step raises.
+class Ending:
+    """Records why a stream or a view has ended. Every wait in progress and every later step raises that error.
 
     Any thread may call `check`. Only the event loop may call the other methods.
 
     Attributes:
-        error: Why the lifetime has ended, or None if it has not.
+        error: The reason for the end, or None before the end.
     """
 
     def __init__(self) -> None:
@@ -24,19 +24,19 @@ class Lifetime:
         self._waits: dict[asyncio.Timeout, None] = {}  # an ordered set
 
     def check(self) -> None:
-        """Raise the error that has ended the lifetime, if there is one."""
+        """After the end, raise its error."""
         if self.error is not None:
             raise self.error.with_traceback(None) from None  # the traceback would otherwise grow on every raise
 
     def end(self, error: CopycatError) -> None:
-        """End the lifetime, and interrupt its waits. Only the first call has an effect."""
+        """Record the end, and interrupt the waits. Only the first call has an effect."""
         if self.error is None:
             self.error = error
             for each in self._waits:
                 each.reschedule(asyncio.get_running_loop().time())
 
     async def run(self, step: Callable[P, Awaitable[T]], /, *arguments: P.args, **options: P.kwargs) -> T:
-        """Return the result of `step`, unless the lifetime ends first. Then cancel the step, and raise the error.
+        """Return the result of `step`, unless the end comes first. Then cancel the step, and raise the error.
 
         Any other cancellation of the calling task propagates, even if it coincides with the end.
         """
