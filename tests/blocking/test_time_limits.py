@@ -167,12 +167,15 @@ def test_successful_calls_run_no_finalizer_that_would_discard_a_time_limit(cc):
             pass
         first.lock()
         first.unlock()
+        with stock.mirror(), group.join("ann"):
+            pass
 
     def record(frame, event, _argument):
         if event == "call" and frame.f_code.co_name in ("__del__", "_finalize"):
             finalizers.append(frame.f_code.co_qualname)
 
     stock = cc.create("stock", blocking.DistributedMap[str, int])
+    group = cc.create("group", blocking.DistributedGroup)
     first, second = (cc.create(name, blocking.DistributedLock) for name in ("first", "second"))
     finalizers, previous = [], sys.getprofile()
     gc.collect()  # the garbage of other tests
