@@ -10,6 +10,7 @@ pytest.importorskip("django")
 from django.core.signals import request_finished
 
 from copycat import blocking
+from copycat.collections.entry_fence import EntryFence
 from copycat.django import Cache
 from copycat.django.lock import forget_unreleased_locks
 from copycat.errors import LockLostError
@@ -146,3 +147,26 @@ def test_command_of_a_users_class_under_a_lock_is_no_transaction_with_the_locks(
     with location.copycat, cache.lock("a"):
         location.handle("tally", Tally).add()
     assert not noted
+
+
+def test_write_under_many_locks_checks_each_one_in_linear_time(cache, stock, monkeypatch):
+    class CountingFences(tuple):
+        def __iter__(self):
+            for each in super().__iter__():
+                visited.append(each)
+                yield each
+
+    def add_counted_check(fence, submit, target, checking):
+        return add_check(fence, submit, target, CountingFences(checking))
+
+    visited, add_check = [], EntryFence.add_check
+    monkeypatch.setattr(EntryFence, "add_check", add_counted_check)
+    locks = [cache.lock(f"lock-{number}") for number in range(20)]
+    assert all(lock.acquire() for lock in locks)
+    stock.put("a", 1)
+    assert len(locks) <= len(visited) <= 2 * len(locks)
+    locks[-1]._location.loop.call(locks[-1]._locks.remove, locks[-1].name)
+    with pytest.raises(LockLostError):
+        stock.put("a", 2)
+    cache.close()
+    assert stock.get("a") == 1
