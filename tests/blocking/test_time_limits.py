@@ -186,3 +186,16 @@ def test_successful_calls_run_no_finalizer_that_would_discard_a_time_limit(cc):
     finally:
         sys.setprofile(previous)
     assert finalizers == []
+
+
+@pytest.mark.parametrize("kind", ["update", "items"])
+def test_finalizer_raises_nothing_if_a_time_limit_has_interrupted_the_constructor(cc, monkeypatch, kind):
+    stock = cc.create("stock", blocking.DistributedMap[str, int])
+    call = {"update": lambda: stock.update("key", lambda _: 1), "items": lambda: list(stock.items())}[kind]
+    errors = []
+    monkeypatch.setattr(sys, "unraisablehook", lambda failed: errors.append(repr(failed.exc_value)))
+    for position in count(1):
+        if not is_interrupted_at(position, call):
+            break
+    gc.collect()
+    assert errors == []
