@@ -404,7 +404,6 @@ def dismiss_later_if_unheard(raft: Raft, client: ClientConnection) -> None:
 
     The link to the leader may fail in one direction only, and the client would wait until its session has ended.
     """
-
     follower = raft.role
     if not isinstance(follower, Follower):
         return
