@@ -29,6 +29,7 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.exact import ExactCodec
 from copycat.raft.protocol.operations import (
     ACCEPTED,
+    ATOMIC_GROUP,
     BUILT,
     DEFAULTED,
     Method,
@@ -45,8 +46,6 @@ _VERDICT_BYTES: Final = 12  # what a plain acceptance adds to an operation, with
 _NO_ROOM: Final = refusal_verdict(
     SerializationError("the batch has no room to convert an argument: pass its annotated type")
 )
-
-ATOMIC_GROUP: Final = (0, 3)  # the target and the id of the catalog's operation TOGETHER
 
 
 class ForgedVerdictError(Exception):

@@ -35,9 +35,8 @@ from copycat.io.storage.storage import Storage
 from copycat.raft.machine.executor import ITEMS_BLOCK_KIND, LogExecutor
 from copycat.raft.protocol.entries import COMMANDS, ItemKind, iterate_items, pack_item, pack_resource_ids
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import WireOperation
+from copycat.raft.protocol.operations import ATOMIC_GROUP, WireOperation
 from copycat.raft.protocol.wire import decode_operations
-from copycat.raft.server.requests.verdicts import ATOMIC_GROUP
 from copycat.util.process import FALLBACK_BOOT_ID_PREFIX
 
 _log = logging.getLogger(__name__)
