@@ -60,6 +60,7 @@ async def running(line: Line) -> AsyncIterator[Connector]:
     finally:
         task.cancel()
         await asyncio.wait([task])
+        line.connector.disconnect("the client was closed")
 
 
 # -- which server ------------------------------------------------------------------------------------------------------
