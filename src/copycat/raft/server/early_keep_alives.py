@@ -16,7 +16,6 @@ Source: protocol §5.15.
 """
 
 import hmac
-from collections.abc import Iterable
 from contextlib import suppress
 from math import inf
 
@@ -27,9 +26,7 @@ from copycat.raft.machine.access import SET_SESSION_OWNER
 from copycat.raft.protocol.entries import COMMANDS, REGISTER, BlockKind, ItemKind, iterate_items
 from copycat.raft.protocol.wire import (
     HEADER_BATCH,
-    HEADER_KEEP_ALIVE_ACK,
     HEADER_QUERY,
-    KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
     Tag,
     keep_alive_entries,
@@ -37,6 +34,7 @@ from copycat.raft.protocol.wire import (
 )
 from copycat.raft.server.connections import Origin
 from copycat.raft.server.driver import Driver
+from copycat.raft.server.requests.keep_alives import encode_keep_alive_response
 
 SEARCH_BYTES_PER_READ = 256 << 10
 
@@ -155,9 +153,3 @@ class EarlyKeepAlives:
                 if command == SET_SESSION_OWNER:
                     self._owners.setdefault(arguments[0], user)
             index += count
-
-
-def encode_keep_alive_response(sessions: Iterable[int], stamps: dict[int, int]) -> bytes:
-    """Encode a KEPT frame that echoes the stamps of `sessions`."""
-    kept = [KEEP_ALIVE_ACK_ENTRY.pack(session_id, stamps[session_id]) for session_id in sessions]
-    return HEADER_KEEP_ALIVE_ACK.pack(Tag.KEPT, len(kept)) + b"".join(kept)

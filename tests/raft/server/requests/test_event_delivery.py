@@ -32,10 +32,12 @@ from copycat.raft.protocol.wire import (
 from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
 from copycat.raft.server.requests import event_delivery
 from copycat.raft.server.requests.event_delivery import (
+    EventDelivery,
+)
+from copycat.raft.server.requests.keep_alives import (
     KEEP_ALIVE_DELAY_SECONDS,
     SESSION_TIMEOUT_MS_MIN_FOR_BATCHING,
     SESSIONS_PER_KEEP_ALIVE_MAX,
-    EventDelivery,
     KeepAliveBatcher,
 )
 from copycat.raft.server.requests.reads import ReadIndexQueue

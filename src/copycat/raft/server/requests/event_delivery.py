@@ -1,4 +1,4 @@
-"""Delivers session events to clients, and batches the keep-alives that acknowledge the events.
+"""Delivers session events to clients.
 
 Each session has an event queue in the replicated state, so every server has all events. A client receives its events
 from the server that it most recently connected to. Delivery starts once the leader has acknowledged a registration or a
@@ -14,36 +14,22 @@ and delay the responses to a slow client's keep-alives.
 Source: protocol §5.2, §6; docs/decisions/0007-the-block-is-the-unit.md.
 """
 
-import asyncio
-from collections.abc import Callable, Iterator
 from typing import Generic, TypeVar
 
 from msgspec import Struct
 
-from copycat.raft.core.follower import Follower
-from copycat.raft.core.raft import Raft
 from copycat.raft.machine.sessions import EventBatch, EventQueue
 from copycat.raft.protocol.wire import (
-    HEADER_KEEP_ALIVE,
-    KEEP_ALIVE_ENTRY,
     LeaderNotice,
-    Tag,
     decode_leader_notice,
     encode_events,
     encode_events_part,
     encode_leader_notice,
-    keep_alive_entries,
 )
 from copycat.raft.server.connections import UNKNOWN_CLIENT_NUMBER, ClientConnection
 from copycat.raft.server.requests.reads import HasExecutor
 
 Client = TypeVar("Client")
-
-UNHEARD_SECONDS = 1.0
-"""How long a follower with a waiting client watches for a sign that the leader hears the follower.
-
-The rest of a default session timeout must suffice for a keep-alive through another server.
-"""
 
 FRAME_BYTES_MAX = 64 << 10
 """The approximate maximum size of the events in one frame.
@@ -243,7 +229,7 @@ class EventDelivery:
             cursor.client for cursor in self._cursors.values() if not (keeps_local and cursor.client.is_local)
         )
         for client in clients:
-            _dismiss(client)
+            dismiss(client)
         return len(clients)
 
     def on_disconnected(self, client: ClientConnection) -> None:
@@ -311,118 +297,8 @@ def _encode_next_batch_part(session_id: int, cursor: Cursor[Client], batch: Even
     return encode_events_part(session_id, batch.previous_index, batch.index, first, batch.events[first:end], is_last)
 
 
-KEEP_ALIVE_DELAY_SECONDS = 0.1
-SESSION_TIMEOUT_MS_MIN_FOR_BATCHING = 1000  # keep-alives of sessions with a shorter timeout are not delayed
-SESSIONS_PER_KEEP_ALIVE_MAX = 1000
-
-
-class KeepAliveBatcher:
-    """Delays keep-alives briefly, so that the keep-alives of many sessions share one log entry and one disk flush.
-
-    Without batching, each keep-alive would wake every server and flush every disk. Each server therefore buffers its
-    own clients' keep-alives for at most one heartbeat interval. The server then passes them to `dispatch`, as one frame
-    per connection.
-
-    These keep-alives are never delayed:
-
-    - A session's first keep-alive after a LEADER notice, because the leader needs it to learn the session's connection.
-    - A keep-alive that acknowledges events.
-    - A keep-alive for a session with a short timeout.
-
-    To keep a client's frames in order, call `flush_client` before handling any other frame from that client.
-    """
-
-    def __init__(self, state: HasExecutor, dispatch: Callable[[list[tuple[ClientConnection, bytes]]], None]) -> None:
-        self._state = state
-        self._dispatch = dispatch
-        self.pending: dict[ClientConnection, dict[int, bytes]] = {}  # encoded keep-alives, by session
-        self._flush_timer: asyncio.TimerHandle | None = None
-
-    def buffer_delayable_keep_alives(self, client: ClientConnection, frame: bytes) -> bytes | None:
-        """Buffer those keep-alives in a KEEP_ALIVE frame that can be delayed. The frame has one keep-alive per session.
-
-        Returns:
-            A new frame with the keep-alives that must be handled now, or None if all were buffered.
-
-        Raises:
-            ProtocolError: When the frame is malformed.
-        """
-        records = keep_alive_entries(frame)
-        urgent: list[bytes] = []
-        for at in range(0, len(records), KEEP_ALIVE_ENTRY.size):
-            session_id, _, _, event_ack, _ = KEEP_ALIVE_ENTRY.unpack_from(records, at)
-            record = records[at : at + KEEP_ALIVE_ENTRY.size]
-            if self._can_delay_keep_alive(client, session_id, event_ack):
-                # A newer keep-alive supersedes the buffered one.
-                self.pending.setdefault(client, {})[session_id] = record
-            else:
-                urgent.append(record)
-        if self._flush_timer is None and self.pending:
-            self._flush_timer = asyncio.get_running_loop().call_later(KEEP_ALIVE_DELAY_SECONDS, self._flush_all)
-        return _encode_keep_alive(urgent) if urgent else None
-
-    def flush_client(self, client: ClientConnection) -> None:
-        """Dispatch the buffered keep-alives of `client` now, so that they precede its next frame."""
-        kept = self.pending.pop(client, None)
-        if kept is not None:
-            self._dispatch([(client, frame) for frame in _pack_keep_alives(kept)])
-
-    def drop_client(self, client: ClientConnection) -> None:
-        """Drop the buffered keep-alives of a closed connection.
-
-        They must not be dispatched, because the sessions may have moved to other connections.
-        """
-        self.pending.pop(client, None)
-
-    def _can_delay_keep_alive(self, client: ClientConnection, session_id: int, event_ack: int) -> bool:
-        is_known = session_id in client.leader_confirmed_sessions and session_id in client.client_number_by_session
-        session = self._state.executor.sessions.get(session_id) if is_known else None
-        if session is None or session.timeout_ms < SESSION_TIMEOUT_MS_MIN_FOR_BATCHING:
-            return False
-        return session.events is None or min(event_ack, session.events.index) <= session.events.ack
-
-    def _flush_all(self) -> None:
-        self._flush_timer = None
-        waiting, self.pending = self.pending, {}
-        if waiting:
-            self._dispatch([(client, frame) for client, kept in waiting.items() for frame in _pack_keep_alives(kept)])
-
-
-def _pack_keep_alives(kept: dict[int, bytes]) -> Iterator[bytes]:
-    """Pack the keep-alive records of one connection into as few KEEP_ALIVE frames as possible."""
-    records = list(kept.values())
-    for at in range(0, len(records), SESSIONS_PER_KEEP_ALIVE_MAX):
-        yield _encode_keep_alive(records[at : at + SESSIONS_PER_KEEP_ALIVE_MAX])
-
-
-def _encode_keep_alive(records: list[bytes]) -> bytes:
-    return HEADER_KEEP_ALIVE.pack(Tag.KEEP_ALIVE, len(records)) + b"".join(records)
-
-
-def dismiss_later_if_unheard(raft: Raft, client: ClientConnection) -> None:
-    """Disconnect a client that a follower has asked to wait, if the leader then goes on without hearing this follower.
-
-    The link to the leader may fail in one direction only, and the client would wait until its session has ended.
-    """
-    follower = raft.role
-    if not isinstance(follower, Follower):
-        return
-    call_later = asyncio.get_running_loop().call_later
-
-    def begin() -> None:
-        call_later(UNHEARD_SECONDS, check, follower.serializable_read_index, follower.serializable_reads_until_ms)
-
-    def check(index: int, until_ms: int) -> None:
-        # The time advances when the leader echoes a newer response of this follower. A busy leader may echo nothing
-        # at all, but then the index stands still too.
-        is_unheard = follower.serializable_read_index > index and follower.serializable_reads_until_ms == until_ms
-        if is_unheard and raft.role is follower:
-            _dismiss(client)
-
-    call_later(UNHEARD_SECONDS / 2, begin)  # echoes from before the failure may still be on their way
-
-
-def _dismiss(client: ClientConnection) -> None:
+def dismiss(client: ClientConnection) -> None:
+    """Close a client's connection, and make the client try the other servers first."""
     # A client dials a server last if that server knew no leader.
     known = decode_leader_notice(client.last_leader_notice)
     client.connection.send(encode_leader_notice(LeaderNotice(known.term, "", known.members)))
