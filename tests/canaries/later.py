@@ -141,7 +141,7 @@ LATER: tuple[Canary, ...] = (
     ),
     Canary(
         name="The id of an item that is done is free at once",
-        module="copycat.coordination.queue_machine",
+        module="copycat.coordination.queue_metadata",
         before="if is_done and mark.keep_ms:",
         after="if is_done and mark.expires_at:",
         danger="a mail is sent twice that was sent before its sender asked again",

@@ -53,7 +53,8 @@ MODULES: Final = {
 
 PRIVATE_MEMBERS: Final = {
     "CopycatFuture": (
-        "deadline decode fail_fast fails_if_blocking has_blocked_caller is_late is_overdue was_reordered what"
+        "deadline decode fail_fast fails_if_blocking has_blocked_caller is_late is_overdue set_exception "
+        "was_reordered what"
     ),
     "FaultyDisk": ("require_epoch step sync write"),
     "GroupedTransport": ("add_server check_open dialling_group remove_server"),

@@ -242,7 +242,7 @@ class CacheLock:
             LockLostError: If the lock is not held with this token.
         """
         for each in (*enclosing_fences.get(), getattr(self.local, "fence", None)):
-            if isinstance(each, _LockFence) and each._value == _stored_token(token):  # also of another lock object
+            if isinstance(each, _LockFence) and each.token == _stored_token(token):  # also of another lock object
                 each.leave()
         released = self._location.loop.start(_release, self._locks, self.name, _stored_token(token), False)
         if not released.get():
@@ -319,6 +319,7 @@ class _LockFence(EntryFence):
     def __init__(self, locks: LockMap, lock: CacheLock, token: str, until: float) -> None:
         super().__init__(locks, lock.name, token)
         self.lock = ref(lock)
+        self.token = token
         self.until = until
         self._session_id = self.client.session_id
 
