@@ -241,12 +241,14 @@ def stall():
         stalled = start("-c", stall + stalls)
         stalled.wait_for("has read")
         others = [start("-c", source) for _ in range(3)]
-        assert [each.process.wait() for each in others] == [0] * 3
+        with pytest.raises(subprocess.TimeoutExpired):
+            others[0].process.wait(8)  # longer than a session's timeout
         stalled.process.send_signal(signal.SIGCONT)
 
-        assert stalled.process.wait() == 1
-        assert sorted(each.wait_for(r"login (\d+)")[1] for each in others) == ["1", "2", "3"]
-        assert cc.get("logins", blocking.DistributedMap[str, int]).get("ann") == 3
+        assert [each.process.wait() for each in (stalled, *others)] == [0] * 4
+        assert stalled.wait_for(r"login (\d+)")[1] == "1"
+        assert sorted(each.wait_for(r"login (\d+)")[1] for each in others) == ["2", "3", "4"]
+        assert cc.get("logins", blocking.DistributedMap[str, int]).get("ann") == 4
 
 
 def test_readme_queue_keeps_the_item_of_a_killed_process(start):
