@@ -44,6 +44,7 @@ CLEANUP_SECONDS = 0.15  # for which an interrupted job continues
 SHUTDOWN_TIMEOUT_SECONDS = 0.3
 EXIT_SECONDS_MAX = SHUTDOWN_TIMEOUT_SECONDS + CLEANUP_SECONDS + 5
 """The manual allows a second for the bodies, a second for the calls in flight, and three for the exit itself."""
+LISTED_ITEMS_MAX = 1000
 HANG_SECONDS = 90
 SESSION_TIMEOUT_SECONDS = 20  # so that a busy host costs no session
 ITEMS_PER_SIGNAL = 8
@@ -310,8 +311,12 @@ class Campaign:
         return self._tally
 
     async def _inspect(self, queue: DistributedQueue[int]) -> None:
-        taken = await queue.taken(limit=self._tally.item_count)
-        waiting = await queue.waiting(limit=self._tally.item_count)
+        taken = await queue.taken(limit=LISTED_ITEMS_MAX)
+        waiting = page = await queue.waiting(limit=LISTED_ITEMS_MAX)
+        while len(page) == LISTED_ITEMS_MAX:  # only removing these items reveals the next ones
+            await asyncio.gather(*(queue.get() for _ in page))
+            page = await queue.waiting(limit=LISTED_ITEMS_MAX)
+            waiting = waiting + page
         dead = [each async for each in queue.dead()]
         self._tally.remaining = {each.item for each in waiting} | {each.item for each in taken}
         used_up = [each.item for each in waiting if each.attempts] + [each.item for each in dead]
