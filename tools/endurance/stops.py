@@ -221,7 +221,8 @@ def close_in_handler(worker: Worker) -> None:
 def exit_from_supervisor(worker: Worker) -> None:
     on_sigterm(sys.exit)
     with blocking.Supervisor(worker.location, work=worker.work_blocking, **worker.options):
-        time.sleep(HANG_SECONDS)
+        while True:  # Python handles a signal that arrives just before a sleep only after that sleep
+            time.sleep(0.1)
 
 
 STYLES: dict[str, Callable[[Worker], Coroutine[Any, Any, None] | None]] = {
