@@ -37,7 +37,7 @@ class QueueBase(Resource):
 
 
 class _BlockedGet:
-    """A `get` in which a thread waits. All methods except `__init__` run on the event loop."""
+    """One blocking call of a queue's `get`. All methods except `__init__` run on the event loop."""
 
     def __init__(self, bridge: Bridge) -> None:
         self._bridge = bridge

@@ -343,7 +343,7 @@ def _is_fence_of_acquire(fence: object) -> TypeGuard[_LockFence]:
 
 
 def forget_unreleased_locks(**_: object) -> None:
-    """Stop fencing the caller for its calls of `acquire`, because its request or task has finished."""
+    """Remove the fences that `acquire` has left on the current thread, because its request or task has finished."""
     if enclosing_fences.get():
         drop_fences(_is_fence_of_acquire)
 

@@ -24,7 +24,7 @@ class Ending:
         self._waits: dict[asyncio.Timeout, None] = {}  # an ordered set
 
     def check(self) -> None:
-        """After the end, raise its error."""
+        """Raise the recorded error, if there is one."""
         if self.error is not None:
             raise self.error.with_traceback(None) from None  # the traceback would otherwise grow on every raise
 

@@ -47,7 +47,7 @@ class Fence(Protocol):
 
     @property
     def has_outlived_block(self) -> bool:
-        """Whether the holder has exited after a loss, so that only the code that it started is left."""
+        """Whether the holder has exited after a loss. The fence then applies only to the tasks that it started."""
 
     @property
     def has_ended(self) -> bool:
@@ -58,7 +58,7 @@ class Fence(Protocol):
 
 
 class WriteFence(Protocol):
-    """The dependence of a write on one grant. It is thread-safe."""
+    """The condition that a write may apply only while one grant is held. It is thread-safe."""
 
     @property
     def checks_on_servers(self) -> bool:

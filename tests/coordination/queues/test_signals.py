@@ -14,7 +14,7 @@ from copycat.errors import ClosedError
 from tests.coordination.queues import signalled_worker
 from tests.support.waiting import block_until
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs POSIX signals")
+pytestmark = pytest.mark.posix
 
 
 @pytest.mark.parametrize("signals", [50, pytest.param(1000, marks=pytest.mark.nightly)])

@@ -26,7 +26,7 @@ from copycat.util.tasks import HolderTracker, OwnedTask, TaskOwner, worker_of_th
 from copycat.util.typedefs import CoroutineOf
 
 closes_of_jobs: Final[ContextVar[list[OwnedTask] | None]] = ContextVar("copycat_closes_of_jobs", default=None)
-"""In a job, the closes that the jobs of its `run` have started in the background. That call waits for them."""
+"""Collects the background closes that the jobs of one `run` call have started, so that `run` can wait for them."""
 
 
 class Closing:
