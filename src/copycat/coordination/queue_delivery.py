@@ -86,7 +86,7 @@ class _Delivery(Generic[V]):
         self._wait_for_release(inf if seconds is None else seconds, failure)
 
     def _wait_for_release(self, seconds: float, failure: Exception | None) -> None:
-        """Finish without the cluster's confirmation after `seconds`, or earlier if contact is lost."""
+        """Stop waiting for the cluster to confirm the removal after `seconds`, or earlier if contact is lost."""
 
         def check() -> None:
             if self.future is None:
