@@ -7,6 +7,7 @@ It is made only when its receiver is called, so the backlogs of many slow receiv
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import fields
 from enum import Enum
+from functools import partial
 from types import FunctionType
 from typing import Any, Final, Generic, TypeVar
 
@@ -61,6 +62,20 @@ def for_each(receivers: Sized, value: T, decode: Callable[..., T], *arguments: o
     if len(receivers) <= 1 or is_immutable(value):
         return value
     return Copies(value, lambda: decode(*arguments))
+
+
+class Encoded(Generic[T]):
+    """A mutable value that a mirror keeps in its encoded form. Any thread may call `decode` to get a new object."""
+
+    __slots__ = ("decode",)
+
+    def __init__(self, decode: Callable[[], T]) -> None:
+        self.decode = decode
+
+
+def shared_or_encoded(value: T, decode: Callable[..., T], *arguments: object) -> T | Encoded[T]:
+    """Return `value` if all readers can share it, or else an `Encoded` that repeats `decode(*arguments)`."""
+    return value if is_immutable(value) else Encoded(partial(decode, *arguments))
 
 
 def is_immutable(value: Any) -> bool:
