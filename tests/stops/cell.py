@@ -13,7 +13,6 @@ from tests.stops.rules import Breach, stated_endings
 BURST_SIZE = 12
 SETTLE_SECONDS = 0.2
 LONG_OUTAGE_SECONDS = 15
-TAKEOVER_SECONDS_MAX = 0.8  # a stop waits a second for the cluster, so a longer takeover is an outage
 EVENT_KINDS = Kind.LISTENER, Kind.MIRROR, Kind.WATCH, Kind.MESSAGES
 
 
@@ -26,7 +25,6 @@ class Cell(Program):
     def __init__(self, case, name, place):
         super().__init__(case, name, place)
         self.fed_count = 0
-        self._is_outage = case.state.is_outage or case.state is State.TAKEOVER  # until the takeover proves quick
         self.dismiss_rival = self.new_event()
 
     async def until(self, condition, seconds=None):
@@ -77,8 +75,6 @@ class Cell(Program):
             return
         if state is State.TAKEOVER or (state.is_outage and state is not State.CUT_STARTING):
             self.place.cut(self)
-        if state is State.TAKEOVER:
-            self.spawn_observer(self._time_takeover)
         if state.is_outage:
             await self.sleep(LONG_OUTAGE_SECONDS if state is State.CUT_LONG else SETTLE_SECONDS)
         if not self.flows_freely:
@@ -89,12 +85,6 @@ class Cell(Program):
         if not self.running_stops:
             await self._check_no_more_begins()
             await self.check_handed_back()
-
-    async def _time_takeover(self):
-        began = self.now()
-        with suppress(CopycatError):
-            await self.is_held()
-            self._is_outage = self.now() - began > TAKEOVER_SECONDS_MAX
 
     async def _wait_for_start(self):
         await self.until(lambda: self.has_started)
@@ -170,7 +160,7 @@ class Cell(Program):
     @property
     def can_inspect(self):
         """Whether the stop could reach the cluster, and the resource still exists."""
-        return not self._is_outage and self.case.stop is not Stop.DELETE
+        return not self.case.state.is_outage and self.case.stop is not Stop.DELETE
 
     async def _check_no_more_begins(self):
         """Offer more work. `begin` reports a program that takes it."""

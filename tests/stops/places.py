@@ -14,6 +14,8 @@ import warnings
 from contextlib import suppress
 
 import copycat
+from copycat.raft.client import engine
+from copycat.shared.holder import RunningReplica
 from tests.callbacks.inventory import ASYNCIO
 from tests.stops.apis import AsyncCell, BlockingCell, GeventCell
 from tests.stops.cases import GEVENT, Stop
@@ -23,6 +25,7 @@ from tests.stops.rules import Breach
 
 LOOPBACK = "127.0.0.1"
 SESSION_TIMEOUT = 60
+TAKEOVER_SECONDS = 2.5  # longer than a stop waits for a cluster that does not answer
 
 
 def fork_server(directory, **options):
@@ -161,5 +164,11 @@ class SharedDirectory(Place):
         self._server = fork_server(self.location, shared=True)
 
     def cut(self, _cell):
+        async def open_slowly(replica):
+            await asyncio.sleep(TAKEOVER_SECONDS)
+            await open_quickly(replica)
+
+        open_quickly, RunningReplica.open = RunningReplica.open, open_slowly  # the process ends with its cell
+        engine.TAKEOVER_WAIT_SECONDS = self.hang_seconds  # so that a busy host does not spoil the cell
         os.kill(self._server, signal.SIGKILL)
         os.waitpid(self._server, 0)
