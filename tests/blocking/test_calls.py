@@ -279,3 +279,18 @@ def test_call_that_is_cancelled_before_its_first_step_leaves_no_unawaited_corout
         cc._bridge.wait(lambda: (pending._start_on_loop(), cc._bridge.tasks.cancel_all()))
 
     assert work.cr_frame is None
+
+
+def test_start_that_is_interrupted_before_it_reaches_the_loop_leaves_no_call(monkeypatch):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    with blocking.open() as cc:
+        visits = cc.create("visits", DistributedCounter)
+        with monkeypatch.context() as patch:
+            patch.setattr(visits._bridge._loop, "call_soon_threadsafe", interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                visits.start.add()
+
+        assert visits.get() == 0
+        assert not visits._bridge.pending_calls
