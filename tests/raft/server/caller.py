@@ -47,7 +47,7 @@ class Caller:
     async def register(self, nonce: bytes = b"n" * 16, timeout_ms: int = 5000) -> tuple[int, bytes]:
         """The session and its secret."""
         self.send(HEADER_REGISTER.pack(Tag.REGISTER, nonce, timeout_ms) + CLIENT_LEVEL.pack(NEWEST_LEVEL))
-        _, _, session, secret, _ = HEADER_REGISTERED.unpack(await self.answer(Tag.REGISTERED))
+        _, _, session, secret, _ = HEADER_REGISTERED.unpack_from(await self.answer(Tag.REGISTERED))
         return session, secret
 
 

@@ -12,16 +12,16 @@ import pytest
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, ForeignDirectoryError, HandshakeError, NotYetSupportedError
 from copycat.raft.machine.single import SingleMachine
-from copycat.raft.protocol.entries import ItemKind, MemberStart, unpack_types
+from copycat.raft.protocol.entries import MemberStart
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, OUTDATED_RELEASE_TEXT, SERVING_LEVEL_MIN, Level
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Change, ChangeRequest, Hello, parse_members
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, propose_machine_types
+from copycat.raft.server.leader_tasks import QUIET_MS, FeatureLevelRaiser, common_machine_types
 from copycat.raft.server.storage.directory import Directory
 from copycat.testing import simulate
 from copycat.util.clock import SystemClock
 from tests.raft.server.held_levels import hold_levels
-from tests.support.loop_cluster import LoopCluster, Notebook
+from tests.support.loop_cluster import LoopCluster, Notebook, add
 from tests.support.users import ClusterOfUsers
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
@@ -181,6 +181,26 @@ async def test_never_used_directory_raises_feature_level_without_delay() -> None
         assert cluster.status("a").levels[CORE_LEVEL_NAME] == 35
 
 
+@virtual
+async def test_clients_of_all_members_learn_the_level_at_once_and_when_it_rises(monkeypatch) -> None:
+    held = hold_levels(monkeypatch, 34)
+    async with LoopCluster(**knowing(35)) as cluster:
+        clients = [await cluster.client(f"of {name}", to=name) for name in "abc"]
+        assert [each._level for each in clients] == [34] * 3
+
+        held.clear()
+        total = 0
+        while any(each._level < 35 for each in clients):  # the notice makes clients resend their commands
+            total += len(await asyncio.gather(*(add(each, 1) for each in clients[:2])))
+            assert total < 1000
+            await asyncio.sleep(0.01)
+        assert await add(clients[0], 0) == total
+
+    async with LoopCluster(**knowing(35)) as cluster:
+        client = await cluster.client()
+        assert (client._level, client.notice.level) == (35, 34)  # a new cluster needs no second notice
+
+
 def test_level_max_of_one_member_caps_cluster_feature_level() -> None:
     leader = Leader(copycat=37)
     leader.receive("b", copycat=37)
@@ -312,17 +332,6 @@ def test_join_request_of_member_before_release_0_18_is_refused(levels: dict[str,
     assert not why_cannot_join(ChangeRequest(Change.ADD, "d=h:4", levels={"copycat": 34}))
 
 
-class Recorder:
-    """An Admission at a level, which remembers the types that a leader wants recorded."""
-
-    def __init__(self, level: int) -> None:
-        self.feature_level = level
-        self.recorded: list[list[tuple[str, int]]] = []
-
-    def add(self, _kind: ItemKind, *, blob: bytes) -> None:
-        self.recorded.append(unpack_types(blob))
-
-
 MAP, NOVEL, QUEUE, BANK = ("copycat.map", 1), ("copycat.novel", 1), ("copycat.queue", 1), ("shop.bank", 1)
 
 
@@ -345,10 +354,8 @@ def test_new_builtin_resource_types_are_enabled_only_after_feature_level_rises(
         levels={CORE_LEVEL_NAME: 35},
         types=[MAP, NOVEL, QUEUE, BANK],
     )
-    admission: Any = Recorder(level)
     machines: Any = SimpleNamespace(recorded_capabilities=allowed, schemas={})
-    propose_machine_types(admission, machines, identity)
-    assert admission.recorded == [recorded]
+    assert common_machine_types(machines, identity, level) == recorded
 
 
 def test_first_command_after_an_upgrade_has_the_serving_levels_although_a_member_is_absent(monkeypatch) -> None:
