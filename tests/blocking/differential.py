@@ -151,6 +151,9 @@ class Rows(Cursor):
     def __len__(self) -> int:
         return len(list(self._items))
 
+    def __getitem__(self, index: int) -> Any:
+        return list(self)[index]
+
 
 @dataclass
 class Draw:

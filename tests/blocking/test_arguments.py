@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import Any
 
 import msgspec
+import pydantic
 import pytest
 
 from copycat import blocking, collections
@@ -238,6 +239,48 @@ def test_custom_method_that_takes_a_batch_leaves_the_rest_of_a_stream(shelf: Blo
         [2, 3],
         [4, 5],
     ]
+
+
+@pytest.mark.parametrize("total", [7, None])
+def test_custom_method_leaves_the_rest_of_a_stream_whose_wrapper_has_a_length(total, shelf: BlockingShelf) -> None:
+    class Meter:
+        def __iter__(self) -> Iterator[int]:
+            return numbers
+
+        def __len__(self) -> int:
+            return total
+
+        def __contains__(self, number: int) -> bool:
+            return number in numbers
+
+    numbers = iter(range(7))
+
+    assert shelf.apply(lambda items: [*itertools.islice(items, 2)], Meter()) == [0, 1]
+    assert list(numbers) == [2, 3, 4, 5, 6]
+
+
+def test_waiting_custom_method_gets_the_originals_of_records_that_equal_no_copy(shelf: BlockingShelf) -> None:
+    @dataclass(eq=False)
+    class Ticket:
+        seats: list[int]
+
+    ticket = Ticket([1])
+
+    for tickets in ({1: ticket}.values(), {ticket: 1}.keys(), Rows([ticket])):
+        assert shelf.apply(list, tickets) == [ticket]
+
+
+def test_started_custom_method_stores_what_an_extra_field_was(shelf: BlockingShelf) -> None:
+    class Form(pydantic.BaseModel, extra="allow"):
+        pass
+
+    form = Form(answers=[1])
+    with event_loop_paused(shelf):
+        started = shelf.start.put("form", form)
+        form.answers.clear()
+    started.join()
+
+    assert shelf.get("form") == {"answers": [1]}
 
 
 def test_waiting_custom_method_gets_the_callers_own_objects(shelf: BlockingShelf) -> None:

@@ -13,7 +13,7 @@ import inspect
 import itertools
 import re
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, MappingView, Set, Sized
 from copy import copy
 from datetime import timedelta
 from enum import Enum
@@ -98,8 +98,7 @@ class Parameters:
             return False
         # A user's method may take only some items of a stream, and its caller would lose the others. A listing can
         # never be read on the event loop.
-        may_be_stream = isinstance(value, Iterator) or not isinstance(value, Sized)
-        if may_be_stream and not self._is_builtin:
+        if not (self._is_builtin or _is_collection(value)):
             return _is_listing(value)
         return name in self._iterables
 
@@ -125,6 +124,12 @@ def _is_iterable_annotation(annotation: object) -> bool:
     return re.fullmatch(r"([\w.]+\.)?Iterable( \| None)?", text) is not None
 
 
+def _is_collection(value: object) -> bool:
+    """Return whether `value` holds its items, as a QuerySet does. A length alone may be that of a wrapped stream."""
+    is_indexed = isinstance(value, Sized) and hasattr(type(value), "__getitem__")
+    return (is_indexed or isinstance(value, Set | MappingView)) and not isinstance(value, Iterator)
+
+
 def _is_listing(value: object) -> bool:
     from copycat.blocking.iteration import BlockingIterator  # which imports this module through the bridge
 
@@ -139,10 +144,11 @@ def read_ahead(serializer: Serializer, items: Any) -> Any:
     if isinstance(items, _IN_MEMORY_ITERABLES) or not isinstance(items, Iterable):
         return items
     read: list[tuple[Any, Any]] = []  # each item and its copy, because a generator may refill one object
+    is_collection = _is_collection(items)
     try:
         rest = iter(items)
         for item in rest:
-            read.append((item, _copy_if_possible(serializer, item)))
+            read.append((item, item if is_collection else _copy_if_possible(serializer, item)))
             may_be_endless = len(read) == READ_AHEAD_ITEMS_MAX and not isinstance(items, Sized)
             if may_be_endless or _has_iterator(item):
                 return itertools.chain(_as_they_were(read), rest)
@@ -205,6 +211,8 @@ def _copy(serializer: Serializer, value: Any) -> Any:
         set_field = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
         for name in field_names(cls):
             set_field(duplicate, name, _copy(serializer, getattr(value, name)))
+        if extra_fields := getattr(value, "__pydantic_extra__", None):
+            set_field(duplicate, "__pydantic_extra__", _copy(serializer, extra_fields))
         return duplicate
     # Only its serializer knows which parts of a registered object matter.
     return value if serializer._registry.find_for_encoding(cls) is None else serializer.copy(value)
