@@ -3,21 +3,25 @@
 Every member refuses a call whose command, or whose number of arguments, the log does not list. But a client always
 sends all fields, so a new field would stop every call of its command until the deployment ends. Members therefore also
 announce a digest of each default value. The leader accepts trailing arguments that not all members have, if they have
-an announced default. It removes them from the call of a method. For a `Command` class, it marks them with `DEFAULTED`.
+an announced default, and marks the call with `DEFAULTED`. The log keeps their values, because a default can change.
 
 Source: protocol §7.2.
 """
 
+import builtins
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import fields, is_dataclass
+from decimal import Decimal
 from hashlib import blake2b
-from inspect import signature
+from inspect import iscode, signature
 from types import FunctionType, GenericAlias
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
 from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
-from copycat.raft.protocol.operations import Method, Query, ValueCodec, operation_methods
+from copycat.raft.protocol.operations import Method, Operation, Query, ValueCodec, operation_methods
 from copycat.util.typedefs import TypeHint
 
 if TYPE_CHECKING:
@@ -29,6 +33,8 @@ ANNOUNCED_BYTES_MAX: Final = 40_000
 DEFAULTS_MAX: Final = 1000
 """The most defaults that a member announces. Each takes nine bytes."""
 
+_PLAIN_CLASSES: Final = (bool, int, float, str, bytes, bytearray, tuple, list, set, frozenset, dict, deque, Decimal)
+
 
 class Announcement(NamedTuple):
     """The commands of one or more classes.
@@ -37,7 +43,7 @@ class Announcement(NamedTuple):
         commands: The commands of all versions.
         method_counts: The numbers of arguments that `@command` methods accept.
         field_counts: The numbers of fields that `Command` classes accept.
-        defaults: The result of `default_digest` for each argument that the leader may remove.
+        defaults: The result of `default_digest` for each argument that some members may lack.
     """
 
     commands: frozenset[Capability] = frozenset()
@@ -65,7 +71,7 @@ def find_announcement(host: "MachineHost", *, has_method_defaults: bool = False)
     """Return the commands that a state machine has registered, for its current version and all later versions.
 
     Args:
-        has_method_defaults: Whether the leader may remove the default arguments of `@command` methods, too.
+        has_method_defaults: Whether to announce the default arguments of `@command` methods, too.
     """
     if host.user_state is None:  # built-in commands are never removed, and new ones wait for a level
         return Announcement()
@@ -125,7 +131,7 @@ def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, de
     return data
 
 
-def _fields_of(operation: type) -> tuple[range, dict[int, Any]]:
+def _fields_of(operation: type[Operation[Any]]) -> tuple[range, dict[int, Any]]:
     """Return how many arguments the constructor of a command class takes, and its defaults by position.
 
     The range is empty if the signature does not tell. Calls with any number of arguments are then applied.
@@ -140,16 +146,32 @@ def _fields_of(operation: type) -> tuple[range, dict[int, Any]]:
     if any(each.kind is each.VAR_POSITIONAL for each in parameters):
         return range(0), {}
     positional = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    if operation.arguments is Operation.arguments and is_dataclass(operation) and fields(operation)[len(positional) :]:
+        return range(0), {}  # clients send every field, and the constructor's error then names the cause
     optional = {place: each for place, each in enumerate(positional) if each.default is not each.empty}
     defaults = {}
     for place, parameter in optional.items():
         field = getattr(operation, "__dataclass_fields__", {}).get(parameter.name)
         if not callable(factory := getattr(field, "default_factory", None)):
             defaults[place] = parameter.default
-        elif isinstance(factory, type | FunctionType):  # if its value varies, calls with the field only wait
+        elif _is_constant_factory(factory):  # with any other, calls that have the field wait for all members
             with suppress(Exception):  # it would fail for every caller who omits the field, too
                 defaults[place] = factory()
     return range(len(positional) - len(optional), len(positional) + 1), defaults
+
+
+def _is_constant_factory(factory: object) -> bool:
+    """Return whether calling `factory` certainly has no effect, as with `list` or `lambda: [Decimal(1)]`."""
+    if not isinstance(factory, FunctionType):
+        return _is_plain_class(factory)
+    code = factory.__code__
+    if code.co_argcount or code.co_kwonlyargcount or code.co_freevars or any(map(iscode, code.co_consts)):
+        return False
+    return all(_is_plain_class(factory.__globals__.get(name, getattr(builtins, name, None))) for name in code.co_names)
+
+
+def _is_plain_class(value: object) -> bool:
+    return isinstance(value, type) and value in _PLAIN_CLASSES
 
 
 def _defaults_of(method: Method) -> Iterator[tuple[int, Any, TypeHint]]:

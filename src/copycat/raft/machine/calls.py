@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import fields
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from copycat.errors import (
@@ -15,7 +16,7 @@ from copycat.errors import (
 )
 from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import CallArguments, Method, OperationFailure, ValueCodec
+from copycat.raft.protocol.operations import ACCEPTED, DEFAULTED, CallArguments, Method, OperationFailure, ValueCodec
 from copycat.util.class_edits import ROLLBACK_ADVICE
 
 if TYPE_CHECKING:
@@ -82,6 +83,26 @@ def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
 def read_accepted_call(host: "MachineHost", method: Method, data: bytes, verdict: bytes) -> CallArguments:
     """Like `read_accepted`, for the logged call of a method."""
     return read_accepted(host, method.log_name, lambda: method.read_exactly(host._codec, data, verdict))
+
+
+def split_defaulted_call(
+    host: "MachineHost", method: Method, data: bytes, verdict: bytes
+) -> tuple[bytes, bytes, CallArguments]:
+    """Split a call whose verdict starts with `DEFAULTED`.
+
+    Returns:
+        The arguments that all members had, the verdict on those, and the further arguments that this method takes.
+    """
+    digits, acceptance, built = verdict.removeprefix(DEFAULTED).partition(ACCEPTED)
+    exact = method._exact(host._codec)
+    listed_count = int(digits)
+    count = min(exact.count_arguments(data), len(method.parameters))
+    new_arguments: CallArguments = ()
+    if count > listed_count:
+        known, hint = exact.keep_first_arguments(data, count), method._tuple_kinds[count]
+        read = partial(exact.decode_arguments, known, hint, is_accepted=True)
+        new_arguments = read_accepted(host, method.log_name, read)[listed_count:]
+    return exact.keep_first_arguments(data, listed_count), acceptance + built, new_arguments
 
 
 def encode_refused_result(

@@ -312,7 +312,7 @@ async def test_method_of_a_bare_server_may_leave_new_parameters_at_their_default
 
 
 @pytest.mark.parametrize(
-    ("default", "is_removed"),
+    ("default", "is_constant"),
     [
         (field(default=None), True),
         (field(default=Decimal("0.00")), True),
@@ -321,13 +321,13 @@ async def test_method_of_a_bare_server_may_leave_new_parameters_at_their_default
     ],
 )
 @virtual
-async def test_leader_removes_only_a_default_that_every_replay_restores(default, is_removed):
+async def test_only_a_constant_default_does_not_wait_for_all_members(default, is_constant):
     cls = make_dataclass("Note", [("text", str), ("more", object, default)], bases=(Command,))
     cls.operation_id = 1
     async with Deployment(True, release(Note)) as deployment:
         await deployment.deploy("a", release(cls))
         (outcome,) = await asyncio.gather(deployment.submit(cls("new")), return_exceptions=True)
-        assert outcome is None if is_removed else isinstance(outcome, NotYetSupportedError)
+        assert outcome is None if is_constant else isinstance(outcome, NotYetSupportedError)
 
 
 @both_kinds
@@ -423,3 +423,138 @@ async def test_deployment_that_drops_an_earlier_version_refuses_no_field_that_al
         await deployment.deploy("a", release(SignedNote, version=2, upgrades=1))
         await deployment.submit(SignedNote("signed", " by ann"))
         await deployment.assert_all_have(["signed by ann"])
+
+
+DRAWN = []
+
+
+def draw_number():
+    DRAWN.append(len(DRAWN))
+    return DRAWN[-1]
+
+
+class Ticket(int):
+    def __new__(cls):
+        return draw_number()
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    "factory",
+    [
+        draw_number,
+        Ticket,
+        lambda draw=draw_number: draw(),
+        (lambda draw: lambda: draw())(draw_number),
+        lambda: [draw_number() for _ in "a"],
+    ],
+    ids=["function", "class", "parameter", "closure", "comprehension"],
+)
+@virtual
+async def test_members_call_no_factory_that_could_have_an_effect(is_bare, factory):
+    DRAWN.clear()
+    cls = make_dataclass("Note", [("text", str), ("number", object, field(default_factory=factory))], bases=(Command,))
+    cls.operation_id = 1
+    async with Deployment(is_bare, release(cls)) as deployment:
+        await deployment.submit(cls("first"))
+        await deployment.assert_all_have(["first"])
+
+    assert DRAWN == [0]
+
+
+@dataclass
+class Line:
+    text: str
+
+    def __post_init__(self):
+        self.words = self.text.split()
+
+    def __str__(self):
+        return " ".join(self.words)
+
+
+def signing_release(kind, signature=None):
+    class Board(StateMachine, name="test.board"):
+        notes: list[str]
+
+        def __init__(self):
+            self.notes = []
+
+        if signature is None:
+
+            @command
+            def note(self, text: kind) -> None:
+                self.notes.append(str(text))
+        else:
+
+            @command
+            def note(self, text: kind, author: str = signature) -> None:
+                self.notes.append(f"{text}{author}")
+
+    return Board
+
+
+@pytest.mark.parametrize("leader", ["a", "b"])
+@pytest.mark.parametrize("text", ["1/3", Fraction(1, 3), Line("1/3")], ids=["ordinary", "exact", "derived attribute"])
+@virtual
+async def test_method_gets_the_argument_of_the_call_although_its_default_has_changed(text, leader):
+    on_a, on_b, on_c = (signing_release(type(text), f" on {name}") for name in "abc")
+    async with Deployment(True, signing_release(type(text))) as deployment:
+        await deployment.deploy_without_c(on_a)
+        await deployment.deploy("b", on_b)
+        await deployment.lead(leader)
+        await deployment.submit(on_a.note(text))
+        await deployment.deploy("c", on_c)
+        await deployment.assert_all_have(["1/3 on a"])
+
+
+@virtual
+async def test_new_argument_of_a_method_waits_for_all_members_while_the_log_could_not_keep_it():
+    new = signing_release(str, "")
+    async with Deployment(True, signing_release(str), level_max=34) as deployment:
+        await deployment.deploy("a", new)
+        for leader in "ab":
+            await deployment.lead(leader)
+            with pytest.raises(NotYetSupportedError):
+                await deployment.submit(new.note("early"))
+        await deployment.deploy("bc", new)
+        await deployment.submit(new.note("late"))
+        await deployment.assert_all_have(["late"])
+
+
+@virtual
+async def test_member_that_halts_with_outdated_code_takes_no_command_from_the_others():
+    async with Deployment(True, release(Note, Clear)) as deployment:
+        await deployment.lead("a")
+        await deployment.cluster.stop("c")
+        await deployment.submit(Clear())
+        await deployment.cluster.start("c", **deployment.options(release(Note)))
+        await asyncio.sleep(3)
+        assert deployment.cluster.fatal["c"]
+
+        await deployment.submit(Clear())
+
+
+@virtual
+async def test_deleted_command_stays_refused_while_the_member_that_has_run_without_it_is_down():
+    async with Deployment(True, release(Note, Clear)) as deployment:
+        await deployment.lead("a")
+        await deployment.deploy("c", release(Note))
+        await asyncio.sleep(40)
+        await deployment.cluster.stop("c")
+        await asyncio.sleep(3)
+
+        with pytest.raises(NotYetSupportedError):
+            await deployment.submit(Clear())
+
+
+@both_kinds
+@pytest.mark.parametrize("options", [{"kw_only": True}, {"init": False}], ids=["keyword", "no parameter"])
+@virtual
+async def test_field_that_the_constructor_cannot_take_gets_the_error_of_the_constructor(is_bare, options):
+    cls = make_dataclass("Note", [("text", str), ("more", int, field(default=0, **options))], bases=(Command,))
+    cls.operation_id = 1
+    async with Deployment(is_bare, release(cls)) as deployment:
+        with pytest.raises(ApplicationError, match="positional arguments") as refusal:
+            await deployment.submit(cls("text"))
+        assert not isinstance(refusal.value, NotYetSupportedError)

@@ -27,6 +27,7 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.failures import is_process_specific_error
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.exact import ExactCodec
+from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import (
     ACCEPTED,
     ATOMIC_GROUP,
@@ -46,6 +47,8 @@ _VERDICT_BYTES: Final = 12  # what a plain acceptance adds to an operation, with
 _NO_ROOM: Final = refusal_verdict(
     SerializationError("the batch has no room to convert an argument: pass its annotated type")
 )
+# Members answer a refused call that has too many arguments as they answer a new command.
+_NOT_YET: Final = refusal_verdict(SerializationError("not all members have the call's last arguments"))
 
 
 class ForgedVerdictError(Exception):
@@ -93,12 +96,11 @@ def add_verdicts(
         if (host := hosts.get(target)) is not None:
             if (validate := host.table.validators.get(operation_id)) is None:
                 continue
-            whole = data
-            if defaults and (shorter := without_new_defaults(host, operation_id, data, defaults)) is not data:
-                operation[3] = data = shorter
-                is_changed = True
             if upgrading and host.machine.type_name in upgrading and host.table.ends_in_a_later_version(operation_id):
                 continue
+            whole = data
+            if defaults:
+                data = without_new_defaults(host, operation_id, data, defaults)
             try:
                 arguments = validate(data)
                 logged = data
@@ -113,17 +115,18 @@ def add_verdicts(
                             verdict = _NO_ROOM
                         spare_bytes -= len(logged) + len(verdict) - len(ACCEPTED) - len(data)
                     operation[3] = logged
-                if whole is not data and isinstance(arguments, Operation):
+                is_read = verdict is ACCEPTED or (logged and not verdict.startswith(BUILT))
+                if whole is not data:
                     # Another member, or a later release, may have another default. So the log keeps the values.
                     operation[3] = whole
-                    verdict = b"%b%d" % (DEFAULTED, host._codec._exact(()).count_arguments(data))
-                is_read = verdict is ACCEPTED or (logged and not verdict.startswith(BUILT))
-                if is_read and len(logged) <= KEPT_ARGUMENTS_BYTES_MAX and arguments.__class__ is tuple:
+                    verdict = _defaulted_verdict(host, arguments, data, logged, verdict)
+                elif is_read and len(logged) <= KEPT_ARGUMENTS_BYTES_MAX and arguments.__class__ is tuple:
                     keep((validate, logged, arguments))
                 operation.append(verdict)
             except Exception as error:
                 if is_process_specific_error(error):
                     continue
+                operation[3] = data  # so that the caller gets this error, and no advice to wait for the new arguments
                 operation.append(refusal_verdict(error))
             is_changed = True
         elif (target, operation_id) == ATOMIC_GROUP and not is_nested:
@@ -133,6 +136,17 @@ def add_verdicts(
             spare_bytes -= len(operation[3]) - len(data)
             is_changed |= operation[3] is not data
     return encode_operations(operations) if is_changed else blob
+
+
+def _defaulted_verdict(host: MachineHost, arguments: Any, data: bytes, logged: bytes, verdict: bytes) -> bytes:
+    """Return the verdict on a call with new default arguments, from the `verdict` on its other arguments, `data`."""
+    defaulted = b"%b%d" % (DEFAULTED, host._codec._exact(()).count_arguments(data))
+    if isinstance(arguments, Operation):
+        return defaulted
+    # Members would convert the logged arguments in different ways if they are not those that the leader has built.
+    if logged == data and host._context.has_level(Level.RELEASE_1_0):
+        return defaulted + verdict
+    return _NOT_YET
 
 
 def _as_built(
