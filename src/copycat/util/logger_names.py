@@ -116,6 +116,7 @@ LOGGER_NAMES: Final = (
     "copycat.testing.local",
     "copycat.testing.simulator.cluster",
     "copycat.util.call_order",
+    "copycat.util.last_saves",
     "copycat.util.listeners",
     "copycat.util.log_queue",
     "copycat.util.place",

@@ -244,6 +244,9 @@ early_exit_callbacks: Final[dict[Callable[[], object], None]] = {}
 late_exit_callbacks: Final[dict[Callable[[], object], None]] = {}
 """Functions to call after `exit_callbacks`, for the servers that are still running, newest first."""
 
+final_exit_callbacks: Final[dict[Callable[[], object], None]] = {}
+"""Functions to call after `late_exit_callbacks`, while Copycat's threads still run, newest first."""
+
 _exit_hook_pid = 0
 _exiting_pid = 0
 
@@ -283,7 +286,8 @@ class _ExitHook:
 
 def _run_exit_steps() -> None:
     with ExitStack() as steps:  # so that Ctrl-C skips only the step that it interrupts
-        for step in [_stop_all_threads, log_queue.flush, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks]:
+        callbacks = *final_exit_callbacks, *late_exit_callbacks, *exit_callbacks, *early_exit_callbacks
+        for step in [_stop_all_threads, log_queue.flush, *callbacks]:
             steps.callback(step)
 
 
