@@ -86,7 +86,7 @@ class SetAdapter(ResourceAdapter[JsonSet]):
         member = arguments.value
         if arguments.is_key_json or not isinstance(member, str):
             member = await parse_key_argument(arguments, arguments.text, handle.members(), reports_guess=True)
-        is_new = await handle.add(member, guard=arguments.guard)
+        is_new = await handle.add(member, keep_ttl=True, guard=arguments.guard)
         return output_line(
             f"{format_inline_value(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
         )

@@ -73,7 +73,7 @@ class ValueAdapter(ResourceAdapter[JsonAtomicValue]):
         yield output_line(format_standalone_value(value), value=value)
 
     async def put(self, handle: JsonAtomicValue, arguments: CliArguments) -> OutputLine:
-        previous = await handle.get_and_set(arguments.value, guard=arguments.guard)
+        previous = await handle.get_and_set(arguments.value, keep_ttl=False, guard=arguments.guard)
         return output_line(format_value_change(previous, arguments.value), value=arguments.value, previous=previous)
 
     async def delete(self, handle: JsonAtomicValue, arguments: CliArguments) -> OutputLine:

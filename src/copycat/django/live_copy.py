@@ -107,8 +107,8 @@ class LiveCopy:
     async def insert(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
         return await self._track_write(key, self.handle.insert(key, value, ttl=ttl))
 
-    async def replace(self, key: str, value: StoredValue, *, ttl: float | None = None) -> bool:
-        return await self._track_write(key, self.handle.replace(key, value, ttl=ttl))
+    async def replace(self, key: str, value: StoredValue, *, ttl: float | None, keep_ttl: bool) -> bool:
+        return await self._track_write(key, self.handle.replace(key, value, ttl=ttl, keep_ttl=keep_ttl))
 
     async def add(self, key: str, number: int) -> int:
         return await self._track_write(key, self.handle.add(key, number))

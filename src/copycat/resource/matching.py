@@ -1,0 +1,239 @@
+"""Lets a conditional write match a stored value that is equal to the expected value, but has other bytes.
+
+The servers compare bytes. Equal values can have different bytes: an int that is read as a float, a record from before
+its class gained a field, or a dict in another order. Only the handle knows the types, so after a mismatch it reads the
+entry, compares the decoded values, and writes by version.
+
+That write is made only if the entry is older than the command that failed. The entry then had the expected value from
+that command until the write, and the write overwrites nothing that the program wrote after its call.
+"""
+
+from asyncio import CancelledError, Future
+from collections.abc import Callable, Generator, Iterable
+from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
+from math import inf
+from typing import Any, Final, cast
+
+from copycat.errors import ClosedError, DecodeError, PermissionDeniedError
+from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES, SCALAR_TYPES
+from copycat.io.records import field_names, is_record
+from copycat.io.serializer import Serializer
+from copycat.io.values import PreEncodedValue
+from copycat.raft.client.submitter import CopycatFuture, retrieve_exception
+from copycat.resource.entries import EntryResult, UpdateDeadline
+from copycat.resource.resource import Resource, Timeout
+from copycat.util.clock import running_loop
+from copycat.util.typedefs import TypeHint
+
+Steps = Generator[Future[Any], None, bool]
+"""Yields commands and queries one at a time, and is resumed once each has its result."""
+
+_TYPES_WITH_ONE_ENCODING: Final = (str, bytes, int, bool)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+class Comparison:
+    """A call whose first request compares bytes, and which takes further steps if that request returns False.
+
+    The blocking API runs it like a coroutine, on the caller's thread, or passes it to `follow` on the event loop.
+
+    Attributes:
+        request: The first request, which the caller's thread has encoded, but not sent.
+    """
+
+    __slots__ = ("_after_mismatch", "_steps", "request")
+
+    def __init__(self, request: Future[bool], after_mismatch: Steps) -> None:
+        self.request = request
+        self._after_mismatch = after_mismatch
+        self._steps: Steps | None = None
+
+    def start(self) -> Future[bool]:
+        """Return the future of the whole call, or this object if the blocking API is only encoding the call."""
+        return self.follow(self.request) if isinstance(self.request, Future) else cast("Future[bool]", self)
+
+    def follow(self, request: Future[bool]) -> Future[bool]:
+        """Return the future of the whole call, given the future of its first request."""
+        call = _ComparisonFuture(loop=request.get_loop())
+        call.what = getattr(request, "what", "a comparison")
+        call.decode = None
+        call.deadline = inf
+        call._steps = self._run(request)
+        call._advance()
+        return call
+
+    def send(self, _: None) -> Future[Any]:
+        """Return the next request. At the end, raise StopIteration with the result."""
+        self._steps = self._steps or self._run(self.request)
+        return next(self._steps)
+
+    def close(self) -> None:
+        """Take no further steps."""
+        self._after_mismatch.close()
+
+    def _run(self, request: Future[bool]) -> Steps:
+        yield request
+        return request.result() or (yield from self._after_mismatch)
+
+
+class _ComparisonFuture(CopycatFuture[bool]):
+    """The future of a `Comparison`. Callbacks take its steps, because a task would cost more than the call."""
+
+    __slots__ = ("_request", "_steps")
+
+    _request: Future[Any]
+    _steps: Steps
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Discard the result. The current request continues, but no other request follows it."""
+        if not self.done():
+            self._request.cancel()
+        return super().cancel(msg)
+
+    def _advance(self, _finished: object = None) -> None:
+        if self.done():
+            retrieve_exception(self._request)
+            return
+        try:
+            self._request = next(self._steps)
+        except StopIteration as end:
+            self.set_result(end.value)
+        except CancelledError:
+            super().cancel()
+        except Exception as error:
+            self.set_exception(error)
+        else:
+            self._request.add_done_callback(self._advance)
+
+
+class ValueMatcher:
+    """Compares the values of one handle as its type decodes them."""
+
+    def __init__(self, serializer: Serializer, kind: TypeHint) -> None:
+        self._serializer = serializer
+        self._kind = kind
+        self._has_one_encoding = any(kind is each for each in _TYPES_WITH_ONE_ENCODING)
+
+    def are_bytes_decisive(self, expected: object) -> bool:
+        """Return whether a stored value can equal `expected` only if it has the same bytes."""
+        return self._has_one_encoding or expected is None or (self._kind is Any and type(expected) in SCALAR_TYPES)
+
+    def write_if_equal(
+        self,
+        handle: Resource,
+        timeout: Timeout,
+        expected: bytes,
+        new: bytes | None,
+        *,
+        write_by_bytes: Callable[[Callable[[bool], bool]], Future[bool]],
+        read_entry: Callable[[float | None], Future[EntryResult | None]],
+        write_by_version: Callable[[bytes | None, int, float | None], Future[bool]],
+    ) -> Future[bool]:
+        """Write `new`, or with None remove the entry, if its value equals `expected`. Return whether it did.
+
+        Args:
+            write_by_bytes: Takes the `decode` argument of the command that compares bytes, and submits that command.
+            read_entry: Takes a timeout, and submits a linearizable query.
+            write_by_version: Takes the value, the version and a timeout, and submits the command.
+        """
+        deadline = UpdateDeadline(handle._resolve_timeout(timeout))
+        failed_at = inf  # a caller whose thread takes the steps has made no later call, and needs no limit
+
+        def note_index(is_written: bool) -> bool:
+            nonlocal failed_at
+            if not is_written and running_loop() is handle._owner_loop:
+                failed_at = handle._context.client.result_index
+            return is_written
+
+        def write_after_mismatch() -> Steps:
+            try:
+                deadline.end_read()
+                yield (read := read_entry(deadline.step_timeout))
+                stored, version = read.result() or (None, 0)
+                if stored is None or version > failed_at or not self.is_any_equal(expected, [stored]):
+                    return False
+                value = None if new is None else self._keep_unknown_fields(stored, new)
+                deadline.end_read()
+                write = write_by_version(value, version, deadline.step_timeout)
+            except (ClosedError, PermissionDeniedError):  # a user may have the right to write, but not to read
+                return False
+            yield write
+            return write.result()
+
+        return Comparison(write_by_bytes(note_index), write_after_mismatch()).start()
+
+    def is_any_equal(self, expected: bytes, stored_values: Iterable[bytes]) -> bool:
+        """Return whether one of the stored values equals the expected value. A value of another type equals nothing."""
+        decode = self._serializer.value_decoder(self._kind)
+        with suppress(DecodeError):
+            wanted = decode(expected)
+            for stored in stored_values:
+                with suppress(DecodeError):
+                    if self._are_equal(wanted, decode(stored), decode(stored)):
+                        return True
+        return False
+
+    def _are_equal(self, wanted: Any, found: Any, found_again: Any) -> bool:
+        """Compare two decoded values. Unlike with `==`, classes and all fields count, and NaN equals itself.
+
+        Args:
+            found_again: The result of decoding the stored value a second time. A part that differs from `found` comes
+                from a default factory such as `uuid4`. No reader gets the same part twice, so it matches anything.
+        """
+        cls = type(found)
+        if type(wanted) is not cls:
+            return False
+        wanted_parts, found_parts, parts_again = map(self._split, (wanted, found, found_again))
+        if wanted_parts is not None and found_parts is not None:
+            again = parts_again or {}
+            return wanted_parts.keys() == found_parts.keys() and all(
+                self._are_equal(wanted_parts[name], part, again.get(name, part)) for name, part in found_parts.items()
+            )
+        if cls in SCALAR_OR_NONE_TYPES or cls in EXTENSION_ENCODERS:
+            return self._comparable(found) != self._comparable(found_again) or (
+                self._comparable(found) == self._comparable(wanted)
+            )
+        encode = self._serializer._enums_by_value_encoding.try_encode
+        return (wanted == found) is True or ((data := encode(found)) is not None and data == encode(wanted))
+
+    def _split(self, value: Any) -> dict[object, Any] | None:
+        """Return the parts of a container or a record by their positions or names, or None for any other value."""
+        cls = type(value)
+        if cls in SCALAR_OR_NONE_TYPES:
+            return None
+        if isinstance(value, list | tuple):
+            return dict(enumerate(value))
+        if isinstance(value, dict):
+            return {self._comparable(key): each for key, each in value.items()}
+        if isinstance(value, set | frozenset):
+            return dict.fromkeys(map(self._comparable, value))
+        registration = self._serializer._registry.find_for_encoding(cls)
+        if not is_record(cls) or (registration is not None and registration.serializer is not None):
+            return None
+        fields: dict[object, Any] = {name: getattr(value, name, None) for name in field_names(cls)}
+        return fields | (getattr(value, "__pydantic_extra__", None) or {})
+
+    def _comparable(self, value: Any) -> object:
+        """Return an object that is equal exactly for equal values, given a scalar, a key or a member of a set."""
+        cls = type(value)
+        if cls is float:
+            return cls, value.hex()
+        if cls is Decimal:
+            return cls, str(value) if value.is_nan() else value
+        if isinstance(value, datetime):
+            # With `==`, a moment in a repeated hour equals no moment in another zone. `astimezone` could overflow.
+            return datetime, value if value.utcoffset() is None else value - _EPOCH
+        if isinstance(value, tuple):
+            return cls, tuple(map(self._comparable, value))
+        return cls, value
+
+    def _keep_unknown_fields(self, stored: bytes, new: bytes) -> bytes:
+        """Return `new` with the fields of `stored` that this program's classes lack."""
+        serializer = self._serializer
+        reads = serializer._track_unknown_fields(self._kind, stored, serializer.decode_value(stored, self._kind))
+        if not reads:
+            return new
+        merged = serializer._preserve_unknown_fields(self._kind, reads, serializer.decode_value(new, self._kind))
+        return serializer.stored_encoder(self._kind)(merged) if isinstance(merged, PreEncodedValue) else new
