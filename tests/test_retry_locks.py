@@ -18,6 +18,7 @@ from copycat.retry_locks import (
 )
 from copycat.testing import local_client
 from tests.support.replicas import Replicas, connect
+from tests.support.rivals import as_rival
 from tests.support.virtual_time import virtual
 
 SETTLE_SECONDS = 0.5  # much less than the wait for a lock
@@ -48,7 +49,7 @@ async def start_conflicting(
             await also(t)
         for key in keys:
             await t.use(stock).get(key)
-            await stock.put(key, 1)
+            await as_rival(stock.put, key, 1)
         if not keys and finish is not None:
             await finish.wait()
 
@@ -108,7 +109,7 @@ async def test_transaction_waits_for_the_holder_of_a_counter_that_it_only_adds_t
 
     async def report(t: Transaction) -> None:
         await t.use(read).get()
-        await (read.add(changes.pop()) if changes else finish.wait())
+        await (as_rival(read.add, changes.pop()) if changes else finish.wait())
 
     async def sell(t: Transaction) -> None:
         t.use(added).add()

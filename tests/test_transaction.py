@@ -45,6 +45,7 @@ from copycat.retry_locks import ENTRY_LOCKS_PATH
 from copycat.testing import local_client
 from tests.coordination.cancellation import CancelAtAwait
 from tests.support.replicas import Replicas, connect
+from tests.support.rivals import as_rival
 from tests.support.virtual_time import virtual
 
 
@@ -142,8 +143,8 @@ async def test_conflicting_transaction_reruns_with_fresh_values_without_extra_re
         fruit = t.use(stock)
         seen.append([await fruit.get("apples"), await fruit.get("pears"), await fruit.get("plums")])
         if len(seen) == 1:
-            await others.put("apples", 7)
-            await others.put("pears", 8)
+            await as_rival(others.put, "apples", 7)
+            await as_rival(others.put, "pears", 8)
         queries = len(local_client(cc).calls)
         fruit.put("apples", 0)
         assert await fruit.get("apples") == 0
@@ -170,8 +171,8 @@ async def test_oversized_conflict_response_is_retried_unless_transaction_submits
             found = [await t.use(texts).get(number) for number in range(3)]
             if runs == 1:
                 for number in range(3):
-                    await texts.remove(number)
-                    await texts.put(number, "x" * 4_000)
+                    await as_rival(texts.remove, number)
+                    await as_rival(texts.put, number, "x" * 4_000)
             t.use(texts).put(3, str([len(each or "") for each in found]))
 
         async def edit_and_pay(t: Transaction) -> None:
@@ -194,7 +195,7 @@ async def test_counter_add_without_read_does_not_cause_conflict(cc: Copycat, rep
         seen.append(0)
         t.use(visits).add(2)
         t.use(visits).add()
-        await others.add(10)
+        await as_rival(others.add, 10)
 
     async def double(t: Transaction) -> None:
         counter = t.use(visits)
@@ -202,7 +203,7 @@ async def test_counter_add_without_read_does_not_cause_conflict(cc: Copycat, rep
         counter.add(seen[-1])
         assert await counter.get() == 2 * seen[-1]
         if len(seen) == 2:
-            await others.add(10)
+            await as_rival(others.add, 10)
 
     await cc.transaction(count)
     assert await visits.get() == 13
@@ -225,7 +226,7 @@ async def test_exception_propagates_only_if_transaction_reads_were_current(
         runs.append(left)
         fruit.put("apples", 100)
         if len(runs) == 1:
-            await others.put("apples", 2)
+            await as_rival(others.put, "apples", 2)
         raise ValueError(f"{left} are too few")
 
     with pytest.raises(ValueError, match="2 are too few"):
@@ -290,7 +291,7 @@ async def test_persistent_conflicts_raise_conflict_error_at_timeout(
     async def sell(t: Transaction) -> None:
         fruit = t.use(stock)
         fruit.put("apples", (await fruit.get("apples") or 0) - 1)
-        await others.put("apples", next(seconds))
+        await as_rival(others.put, "apples", next(seconds))
         loop.time = lambda: started + next(seconds)  # type: ignore[method-assign]  # the test's own clock
 
     with pytest.raises(ConflictError, match=r"not applied: it conflicted with other writes \d+ times") as caught:
@@ -305,7 +306,7 @@ async def test_internal_transaction_lock_is_hidden_from_paths(cc: Copycat, repli
     async def sell(t: Transaction) -> None:
         await t.use(stock).get("apples")
         for number in changes:
-            await stock.put("apples", number)
+            await as_rival(stock.put, "apples", number)
             break
         t.use(stock).put("pears", 1)
 
@@ -329,14 +330,15 @@ async def test_nested_transaction_does_not_deadlock_on_contention_lock() -> None
             fruit = t.use(stock)
             left = await fruit.get(name) or 0
             if runs.count(name) == 1:
-                await stock.put(name, 10)
+                await as_rival(stock.put, name, 10)
             else:
                 await within()
             fruit.put(name, left - 1)
 
         return run
 
-    await cc.transaction(take("outer", lambda: cc.transaction(take("inner", lambda: asyncio.sleep(0)))))
+    inner = take("inner", lambda: asyncio.sleep(0))
+    await cc.transaction(take("outer", lambda: as_rival(asyncio.create_task, cc.transaction(inner))))
 
     assert runs == ["outer", "outer", "inner", "inner"]
     assert (await stock.get("outer"), await stock.get("inner")) == (9, 9)
@@ -382,7 +384,7 @@ async def test_transaction_moves_items_between_queues_atomically(cc: Copycat) ->
         async def split(t: Transaction) -> None:
             number = await t.use(count).get()
             if not number:
-                await count.add()  # so that this runs again, and puts what it put once
+                await as_rival(count.add)  # so that this runs again, and puts what it put once
             t.use(inbox).done(job)
             t.use(inbox).put("a copy", delay=60)
             for letter in ("one", "two"):
@@ -573,7 +575,7 @@ async def test_invalid_transaction_usage_raises_descriptive_errors(
             await cc.transaction(lambda t: asyncio.sleep(0), timeout=wrong)
     await stock.delete()
     with pytest.raises(UnknownResourceError, match="not applied"):
-        await cc.transaction(lambda t: asyncio.sleep(0, t.use(stock).put("apples", 1)))
+        await cc.transaction(lambda t: asyncio.sleep(0, [t.use(stock).put("apples", 1)]))  # the list avoids a read
 
 
 async def test_empty_transaction_sends_no_request(cc: Copycat) -> None:
@@ -620,7 +622,7 @@ async def test_cancelled_transaction_releases_its_contention_locks(way: str) -> 
             runs += 1
             there = await t.use(stock).get("apples") or 0
             if runs < 4:
-                await theirs.put("apples", there + 10)
+                await as_rival(theirs.put, "apples", there + 10)
             t.use(stock).put("apples", there + 1)
 
         canceller = CancelAtAwait(cc.transaction(buy), place, way)
@@ -705,10 +707,10 @@ def test_blocking_transaction_runs_function_on_calling_thread() -> None:
             threads.append(threading.get_ident())
             fruit = t.use(stock)
             if len(threads) == 1:
-                stock.put("apples", 8)  # after this read nothing, so it does not count
+                as_rival(stock.put, "apples", 8)  # after this read nothing, so it does not count
             left = (fruit.get("apples") or 0) - 1
             if len(threads) == 1:
-                stock.put("apples", 9)
+                as_rival(stock.put, "apples", 9)
             fruit.put("apples", left)
             t.use(names).add("apples")
             t.use(last).set(left)

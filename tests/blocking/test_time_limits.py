@@ -16,6 +16,7 @@ from copycat.errors import Outcome, application_error
 from copycat.raft.protocol.operations import recreate_exception
 from copycat.util import system
 from copycat.util.interruptions import is_interruption
+from tests.support.rivals import as_rival
 
 
 class TimeLimitError(Exception):
@@ -115,7 +116,7 @@ def test_time_limit_ends_a_transaction_that_has_a_conflict(expire):
 
         def function(transaction):
             if transaction.use(stock).get("key") is None:
-                stock.put("key", 1)
+                as_rival(stock.put, "key", 1)
                 expire()
 
         with pytest.raises(TimeLimitError):

@@ -26,6 +26,7 @@ from copycat.retry_locks import ENTRY_LOCKS_PATH, entry_lock_id
 from copycat.testing.processes import free_ports
 from tests.support.command_line import finish, first_line, start
 from tests.support.repository import ROOT
+from tests.support.rivals import as_rival
 
 pytestmark = pytest.mark.long
 
@@ -125,7 +126,7 @@ async def test_team_has_the_rights_with_which_conflicting_transactions_take_turn
             async def sell(t):
                 attempts.append(await t.use(stock).get("apples"))
                 if len(attempts) < 4:
-                    await rival.put("apples", len(attempts))
+                    await as_rival(rival.put, "apples", len(attempts))
                 else:
                     locks = await admin.get(f"{namespace}/{ENTRY_LOCKS_PATH}".lstrip("/"), DistributedLocks[int])
                     assert await locks.is_locked(entry_lock_id(stock._target, stock._encode_key("apples")))

@@ -12,6 +12,7 @@ from copycat.coordination.wait_queue import LIST_REQUESTS
 from copycat.retry_locks import ENTRY_LOCKS_PATH
 from tests.releases.support import MixedCluster
 from tests.support.process_cluster import SESSION_SECONDS, client_at, started
+from tests.support.rivals import as_rival
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long]
 
@@ -40,7 +41,7 @@ async def add_one_in_turn(cc, stock, has_turn, finish):
         attempt = next(attempts)
         found = await t.use(stock).get("apples")
         if attempt <= CONFLICTS_BEFORE_CLUSTER_LOCKS:
-            await stock.add("apples", 100)
+            await as_rival(stock.add, "apples", 100)
         else:
             has_turn.set()
             await finish.wait()
