@@ -199,7 +199,7 @@ class ChangeHistory:
     def add(self, index: int, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Record a change. `index` must not be lower than the index of the previous change."""
         self._changes.append((index, key, old, new))
-        self._size_bytes += _change_size(key, old, new)
+        self._size_bytes += change_size(key, old, new)
         if self.trims_automatically:
             self.trim_to_limits()
 
@@ -214,7 +214,7 @@ class ChangeHistory:
         changes = self._changes
         self.start = max(self.start, index)
         while changes and changes[0][0] <= index:
-            self._size_bytes -= _change_size(*changes.popleft()[1:])
+            self._size_bytes -= change_size(*changes.popleft()[1:])
 
     @property
     def last_index(self) -> int:
@@ -236,6 +236,10 @@ class ChangeHistory:
         # Usually only the latest few changes are requested. Read from the end, to avoid scanning the older ones.
         return reversed(list(islice(reversed(self._changes), count)))
 
+    def start_of(self, prefix: bytes) -> int:
+        """Return a log index after which the history has every change of the keys that start with `prefix`."""
+        return self.start
+
     def page(self, now: int, prefix: bytes, after: int) -> ChangePage | None:
         """Return the next page of changes after the log index `after`. Only keys that start with `prefix` are included.
 
@@ -248,7 +252,7 @@ class ChangeHistory:
             requested changes.
         """
         # An index beyond `now` comes from another cluster.
-        if not self.start <= after <= now:
+        if not self.start_of(prefix) <= after <= now:
             return None
         page: ChangePage = [now, False]
         size = 0
@@ -260,7 +264,7 @@ class ChangeHistory:
             after = index
             if key.startswith(prefix):
                 page += change
-                size += _change_size(key, old, new)
+                size += change_size(key, old, new)
         return page
 
     def oldest_page(self, now: int) -> ChangePage:
@@ -297,7 +301,8 @@ def changes_fit_in_response(count: int, size: int) -> bool:
     return count <= HISTORY_CHANGES_MAX and size <= HISTORY_BYTES_MAX
 
 
-def _change_size(key: bytes, old: bytes | None, new: bytes | None) -> int:
+def change_size(key: bytes, old: bytes | None, new: bytes | None) -> int:
+    """Return the bytes that a change counts towards the limits of a history."""
     return len(key) + len(old or b"") + len(new or b"")
 
 
