@@ -13,7 +13,9 @@ import pytest
 
 import copycat
 from copycat import blocking, collections
+from copycat.collections import watching
 from copycat.errors import DecodeError, SerializationError, TooLargeError
+from copycat.resource.event_stream import ChangeFetcher
 
 KINDS = [blocking.DistributedMap, blocking.DistributedCache, blocking.DistributedSet]
 
@@ -32,6 +34,55 @@ def test_keys_work_as_in_a_dict_even_with_false_values(cc, kind):
             call("ann")
     with pytest.raises(SerializationError):
         users["ann"] = None
+
+
+def view_of(cc, kind, keys):
+    """Return a handle with int keys, and its view, which holds `keys`."""
+    if kind is blocking.DistributedSet:
+        handle = cc.create("numbers", kind[int])
+        handle.as_set().update(keys)
+        return handle, handle.as_set()
+    handle = cc.create("numbers", kind[int, list[int]])
+    handle.as_dict().update({key: [0] for key in keys})
+    return handle, handle.as_dict()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_view_refuses_a_key_of_another_type(cc, kind):
+    _, view = view_of(cc, kind, [42])
+    names = ["discard", "remove"] if kind is blocking.DistributedSet else ["get", "pop", "__getitem__", "__delitem__"]
+    for name in ["__contains__", *names]:
+        with pytest.raises(SerializationError, match="'42' is not int"):
+            getattr(view, name)("42")
+    assert (42 in view, 43 in view, None in view) == (True, False, False)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_copy_of_a_view_is_from_one_moment(cc, kind, monkeypatch):
+    monkeypatch.setattr(watching, "PAGE_KEYS_MAX", 2)
+    handle, view = view_of(cc, kind, [2, 3, 4, 5])
+    awaited = handle._awaited
+    query = type(awaited).query
+    asked = []
+
+    def move_keys_between_pages(self, *arguments, what, **options):
+        if what != "watch":
+            asked.append(what)
+            if len(asked) in (2, 3):  # the first key has been read, and the last key has not
+                self.remove(len(asked))
+                self.add(len(asked) + 4) if kind is blocking.DistributedSet else self.put(len(asked) + 4, [0])
+        return query(self, *arguments, what=what, **options)
+
+    monkeypatch.setattr(type(awaited), "query", move_keys_between_pages)
+    assert copy(view) == ({4, 5, 6, 7} if kind is blocking.DistributedSet else {key: [0] for key in range(4, 8)})
+    assert not awaited._prefix_subscriptions._subscriptions
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_copy_of_a_single_page_starts_no_watch(cc, kind, monkeypatch):
+    _, view = view_of(cc, kind, [1, 2])
+    monkeypatch.delattr(ChangeFetcher, "open")
+    assert sorted(copy(view)) == [1, 2]
 
 
 @pytest.mark.parametrize("kind", KINDS[:2])
@@ -89,7 +140,7 @@ def test_looking_at_a_handle_makes_no_call(kind):
     with blocking.open() as cc:
         users = cc.create("users", kind)
     # Any call would now raise ClosedError.
-    for look in (bool, hash, repr, pformat, inspect.getmembers, create_autospec, MagicMock, lambda it: it != {}):
+    for look in (bool, hash, repr, pformat, inspect.getmembers, create_autospec, MagicMock, lambda it: it != object()):
         assert look(users)
     with pytest.raises(TypeError, match=r"size\(\)"):
         len(users)
@@ -112,7 +163,7 @@ def test_none_is_absent_and_a_copy_is_plain(cc, kind):
 def test_key_that_cannot_be_stored_is_absent_as_in_a_dict(cc, kind):
     entries = cc.create("entries", kind[str, int]).as_dict()
     members = cc.create("members", blocking.DistributedSet[str]).as_set()
-    for key in (None, ("a", None), 1, 0.5, "x" * 5000, "\udc80", object(), date.min, frozenset()):
+    for key in (None, ("a", None), 0.5, "x" * 5000, "\udc80", object(), date.min, frozenset()):
         for mapping, collection in (({}, set()), (entries, members)):
             assert (mapping.get(key, 7), mapping.pop(key, 8), collection.discard(key)) == (7, 8, None)
             assert not any((key in mapping, (key, 1) in mapping.items(), key in collection))

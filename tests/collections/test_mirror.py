@@ -401,7 +401,7 @@ async def test_set_mirror_counts_wrongly_typed_members_and_raises_after_deletion
     async with strict.mirror() as local:
         await asyncio.gather(writer.add("two"), writer.add(2))
         await local.reached()
-        assert (len(local), 2 in local, True in local) == (4, True, False)
+        assert (len(local), 2 in local, 3 in local) == (4, True, False)
         await writer.delete()
         with pytest.raises(UnknownResourceError):
             await local.wait_for(lambda _: False)
