@@ -87,8 +87,8 @@ LATER: tuple[Canary, ...] = (
     Canary(
         name="Of several keys that go together, those who follow a store are told of one",
         module="copycat.etcd.machine",
-        before="self._history.add(revision, key, before, after)",
-        after="key == self._pending_changes[-1][1] and self._history.add(revision, key, before, after)",
+        before="self._history.add(*change)",
+        after="change is changes[-1] and self._history.add(*change)",
         danger="whoever has a copy of the store goes on with keys that are gone",
         judges=("38",),
     ),

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from copycat.errors import ConfigurationError, OverloadedError, UnknownResourceError
+from copycat.errors import ConfigurationError, NotYetSupportedError, OverloadedError, UnknownResourceError
 from copycat.etcd import machine
 from copycat.etcd.large_responses import RangeRecords
 from copycat.etcd.machine import CURRENT_REVISION, HISTORY_REVISIONS_MAX, LEASE_TTL_SECONDS_MAX, EtcdMachine
@@ -224,6 +224,27 @@ class EtcdStore(Resource, machine=EtcdMachine):
             EtcdError: If some of the changes were compacted. The error has a `compact_revision`.
         """
         upto, _, *changes = await self._query_changes(after, ConsistencyLevel.LINEARIZABLE, timeout)
+        return upto, list(map(_to_key_event, rows(changes, 4)))
+
+    async def _changes_for_watch(self, key: bytes, range_end: bytes, after: int) -> tuple[int, list[KeyEvent]]:
+        """Do the same as `changes`, but raise only if changes of this range are lost. Other keys may be left out."""
+        try:
+            return await self.changes(after)
+        except EtcdError as compacted:
+            try:
+                page = await self.query(
+                    machine.DISPLACED_CHANGES,
+                    key,
+                    range_end,
+                    after,
+                    consistency=ConsistencyLevel.LINEARIZABLE,
+                    what="watch",
+                )
+            except NotYetSupportedError:
+                raise compacted from None
+        if page.__class__ is int:
+            raise EtcdError(EtcdRefusal.COMPACTED, compact_revision=page)
+        upto, _, *changes = page
         return upto, list(map(_to_key_event, rows(changes, 4)))
 
     async def follow(self, after: int | None = None) -> AsyncGenerator[tuple[int, list[KeyEvent]], None]:
