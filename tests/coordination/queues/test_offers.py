@@ -101,6 +101,27 @@ def test_first_of_several_attempts_and_earlier_releases_get_no_offer(version, re
     queue.check_replay()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("attempts", [1, 3])
+@pytest.mark.parametrize(("ttl", "next_worker_after", "is_sent"), [(2, 20, False), (15, 20, False), (30, 20, True)])
+def test_item_keeps_its_ttl_if_its_worker_had_died_before_the_put(attempts, ttl, next_worker_after, is_sent):
+    async def scenario(cluster):
+        async def send(job):
+            sent.append((job.item, job.attempt))
+
+        sent = []
+        mail = await (await cluster.client("sender")).create("mail", DistributedQueue[str])
+        await start_worker(cluster, "dead", send, attempts=attempts)
+        cluster.crash("dead", power=True)
+        await mail.put("code", ttl=ttl)
+        await asyncio.sleep(next_worker_after)
+        await start_worker(cluster, "next", send, attempts=attempts)
+        await mail.join(timeout=1)
+        assert sent == [("code", 1)] * is_sent
+
+    simulate(scenario, 1)
+
+
 @pytest.mark.parametrize("end", ["expire", "close", "withdraw"])
 def test_offer_that_is_not_accepted_neither_counts_nor_sets_the_item_aside(end):
     queue = StateMachineHarness(QueueMachine)
