@@ -140,15 +140,17 @@ async def test_closing_waits_one_second_for_on_lost_and_then_warns_and_lets_it_c
 
 
 @pytest.mark.parametrize("iterations", range(6))
+@pytest.mark.parametrize("is_in_lambda", [False, True])
 @in_apis(ASYNCIO)
-async def test_closing_calls_on_lost_only_if_the_async_callback_has_begun(program, iterations):
+async def test_closing_calls_on_lost_only_if_the_async_callback_has_begun(program, iterations, is_in_lambda):
     steps = []
 
     async def work(_epoch):
         steps.append("elected")
 
     election = await program.create(DistributedLeaderElection)
-    await election.on_election(work, on_lost=lambda _: steps.append("lost"))
+    callback = (lambda epoch: work(epoch)) if is_in_lambda else work
+    await election.on_election(callback, on_lost=lambda _: steps.append("lost"))
     for _ in range(iterations):
         await asyncio.sleep(0)
     await election.close()
