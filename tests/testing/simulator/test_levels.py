@@ -296,3 +296,23 @@ def test_feature_level_waits_for_learners_to_be_upgraded(is_asked: bool, monkeyp
     monkeypatch.setattr(Identity, "common_levels", of_voters)
     with pytest.raises(SimulationError, match="a level rises when every member wants it"):
         upgraded(scenario, releases=dict.fromkeys(ALL, FIRST))
+
+
+def test_level_that_is_in_flight_when_a_member_gets_a_lower_limit_is_no_violation() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        name = next(name for name in ALL if name != cluster.leader())
+        await upgrade(cluster, name, Release.of(level_max=OLD))
+
+    for seed in range(8):
+        simulate(scenario, seed=seed)
+
+
+def test_replaced_process_logs_nothing_when_the_simulation_ends(caplog) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await upgrade(cluster, "a", Release.of())
+        await asyncio.sleep(20)
+        caplog.clear()
+
+    simulate(scenario, seed=1)
+
+    assert "slow event loop" not in caplog.text

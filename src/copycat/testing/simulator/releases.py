@@ -74,7 +74,7 @@ class Releases:
     def __init__(self, cluster: "SimulatedCluster", latest: Release, others: Mapping[str, Release]) -> None:
         self.latest = latest
         self._release_by_member = dict(others)
-        self._was_any_member_upgraded = False
+        self._replaced_releases: dict[str, list[Release]] = {}  # by member
         self._cluster = cluster
 
     def __getitem__(self, name: str) -> Release:
@@ -97,7 +97,7 @@ class Releases:
         if self.members_to_upgrade == [name] and self[name].machines is self.latest.machines:
             cluster.invariants.marks.reach("one member held a level back")
         cluster.note("member upgraded", name)
-        self._was_any_member_upgraded = True
+        self._replaced_releases.setdefault(name, []).append(self[name])
         self._release_by_member.pop(name, None)
         if to is not None:
             self._release_by_member[name] = to
@@ -115,15 +115,17 @@ class Releases:
         return all(set(self.in_force(name)) == {level} for name, level in self.latest.max_levels.items())
 
     def check(self, levels: Mapping[str, int]) -> None:
-        """Check that every member supports and allows the feature levels that were just raised."""
-        if self._was_any_member_upgraded:
+        """Check that every member supports and allows the feature levels that were just raised.
+
+        An earlier release of a member counts too, because the leader may have proposed the levels while that one ran.
+        """
+        if self._replaced_releases:
             self._cluster.invariants.marks.reach("a level rose after members were upgraded")
         for member in self._cluster.membership.members:
-            wanted = self[member.id].max_levels
+            allowed = [each.max_levels for each in (*self._replaced_releases.get(member.id, ()), self[member.id])]
             for name, level in levels.items():
-                check(
-                    wanted.get(name, Level.FIRST) >= level, "a level rises when every member wants it", member.id, name
-                )
+                is_wanted = any(each.get(name, Level.FIRST) >= level for each in allowed)
+                check(is_wanted, "a level rises when every member wants it", member.id, name)
 
 
 def _earlier_release_machines(resources: Iterable[Any], level: int) -> MakeMachines:
