@@ -195,3 +195,45 @@ def test_celery_gevent_pool_runs_tasks_while_other_tasks_block(tmp_path: Path) -
         sent = subprocess.run([sys.executable, "meeting.py"], cwd=tmp_path, capture_output=True, text=True, check=False)
 
         assert sent.stdout.strip() == str(list(range(1, 11))), sent.stderr
+
+
+EXITING = """
+from gevent import monkey; monkey.patch_all()
+import sys, threading, time, gevent
+from copycat import blocking
+from copycat.blocking import function_threads
+
+function_threads.GEVENT_EXIT_GRACE_SECONDS = 0.1
+if sys.argv[2] == "hangs":
+    function_threads.LATE_RUN_WAIT_SECONDS = function_threads.OUTCOME_WAIT_SECONDS = 0.1
+
+def work(job):
+    began.set()
+    while job.item == "polls" and not job.lost:
+        time.sleep(0.01)
+    while job.item == "finishes" and not job._is_asked_to_return:
+        time.sleep(0.01)
+    if job.item == "waits":
+        job.wait()
+    while job.item == "hangs":
+        time.sleep(1)
+
+began = threading.Event()
+jobs = blocking.open(sys.argv[1]).create("jobs", blocking.DistributedQueue[str])
+jobs.put(sys.argv[2])
+gevent.spawn(jobs.run, work)
+began.wait()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("job", "attempts"), [("polls", [0]), ("waits", [0]), ("finishes", []), ("hangs", None)])
+def test_exit_interrupts_only_a_job_that_asks_and_waits_for_no_job_for_ever(job, attempts, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", EXITING, str(tmp_path), job]
+    done = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), check=False, timeout=120)
+
+    assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
+    if attempts is not None:
+        with blocking.open(tmp_path) as cc:
+            jobs = cc.create("jobs", blocking.DistributedQueue[str])
+            assert ([each.attempts for each in jobs.waiting()], [*jobs.taken()]) == (attempts, [])
