@@ -70,7 +70,7 @@ async def test_rolling_upgrade_raises_the_level_while_clients_of_both_releases_w
         await cluster.wait_for_equal_states()
 
 
-async def test_all_members_go_back_after_an_upgrade_with_level_max(old: Release, tmp_path: Path) -> None:
+async def test_all_members_go_back_after_an_upgrade_with_level_max_and_up_again(old: Release, tmp_path: Path) -> None:
     async with started(MovingCluster(tmp_path, old)) as cluster, writing(cluster, (old, HERE)) as load:
         for name in "abc":
             await load.wait_for_writes()
@@ -83,6 +83,12 @@ async def test_all_members_go_back_after_an_upgrade_with_level_max(old: Release,
             cluster.own[name] = []
             await cluster.switch(name, old)
 
+        for name in "abc":
+            await load.wait_for_writes()
+            await cluster.wait_for_equal_states()
+            await cluster.restart(name, "--level-after", "1")
+
+        await cluster.wait_for_level(NEWEST_LEVEL)
         await load.wait_for_writes()
         await cluster.wait_for_equal_states()
 
