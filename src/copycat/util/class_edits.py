@@ -1,8 +1,9 @@
 """The records that the layers exchange to check an edited state machine class. See `copycat.resource.checks.edits`."""
 
+import os
 from collections.abc import Callable
 from enum import Enum, auto
-from typing import Final
+from typing import Final, TypeAlias
 from zlib import crc32
 
 from msgspec import Struct
@@ -10,6 +11,7 @@ from msgspec import Struct
 from copycat.util.typedefs import TypeHint
 
 ACCEPT_EDITS_ENV_VAR: Final = "COPYCAT_ACCEPT_EDITS"
+REPEAT_EDITED_ENV_VAR: Final = "COPYCAT_REPEAT_EDITED"
 
 ROLLBACK_ADVICE: Final = (
     "To go back to an earlier release, first take the calling programs back. Then start this member with the later "
@@ -29,6 +31,14 @@ HAS_PEERS: Final = "peers"
 CALL: Final = "call "
 """The prefix of the evidence that the log holds calls of a command, as in "call deposit"."""
 
+DroppedValues: TypeAlias = dict[str, set[str]]
+"""The digests of some stored values that a class does not read, by facts such as "field Order.refund"."""
+
+
+def repeats_edited_calls() -> bool:
+    """Return whether the user lets edited code repeat logged calls. That accepts no edit of stored data."""
+    return os.environ.get(REPEAT_EDITED_ENV_VAR) == "1"
+
 
 class Effect(Enum):
     """What an edit does to the data that it affects."""
@@ -37,7 +47,7 @@ class Effect(Enum):
     """The data gets another meaning."""
 
     LOST_FIELD = auto()
-    """A field is dropped that may have been renamed."""
+    """A field is dropped, and `__renamed__` does not declare that."""
 
     UNREADABLE = auto()
     """Reading the data fails, with advice of its own."""
@@ -56,7 +66,8 @@ class Finding(Struct, kw_only=True, frozen=True):
         text: What happens, and what to write instead.
         evidence: The facts of which any one shows that data is affected. None means that the schema alone shows it.
             A fact is HAS_PEERS, "call COMMAND", "attribute NAME", "class NAME", "member ENUM.NAME", "tag NAME" for a
-            class whose objects are stored with its name, or "not ANNOTATION" for a container that does not fit.
+            class whose objects are stored with its name, "field CLASS.NAME" for a record's field or attribute that
+            holds another value than its default, or "not ANNOTATION" for a container that does not fit.
     """
 
     effect: Effect

@@ -22,6 +22,7 @@ class Proposed(Struct, kw_only=True):
 
     count: int
     body: bytes  # the core only checksums it, and returns it in `Store`
+    keeps_time: bool = False  # whether the block gets the time of the previous block, so that it fires no timer
 
 
 class ChangeProposed(Struct):

@@ -1,7 +1,8 @@
 """Remembers the `upgrade` hooks that have raised, for the health checks and for `copycat replay`.
 
-A resource whose hook raises still becomes the new version, with whatever the hook had changed until then. No caller
-receives the exception, so the operator must be told. The record is not replicated, and no snapshot contains it.
+A resource whose hook raises still becomes the new version, with whatever the hook had changed until then. A leader
+therefore tries the hook on copies first: see `copycat.raft.server.checks.upgrade_trials`. A logged version can still
+fail under a leader of release 0.18, or on a member with other code. The record is in no snapshot.
 """
 
 from collections.abc import Mapping

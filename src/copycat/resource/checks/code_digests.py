@@ -1,7 +1,7 @@
 """Computes a digest of the code that each method of a user's state machine may run.
 
 The search follows names: to the user's functions, methods, decorators and constants, but not into libraries. It runs
-none of that code. It may miss an edit, or report a harmless edit, so a digest never refuses a start.
+none of that code. It may miss an edit, or report a harmless edit, so each refusal that a digest causes has a way out.
 
 A digest comes from the syntax tree without docstrings and annotations, so it depends neither on the layout nor on the
 release of Python. If the source is missing, or a deployment has already replaced it, the bytecode stands in for it, and
@@ -67,6 +67,13 @@ def code_digest(machine: type, functions: list[Any], attributes: Collection[str]
     The initial values of the state's `attributes` are left out.
     """
     return _Search(_scope_of(machine, stays_near), attributes).digest(functions)
+
+
+def reads_version(machine: type, functions: list[Any], attributes: Collection[str], *, stays_near: bool) -> bool:
+    """Return whether the code that `code_digest` covers may branch on `executor.version`."""
+    search = _Search(_scope_of(machine, stays_near), attributes)
+    search.digest(functions)
+    return "version" in search.attribute_names
 
 
 def implicit_digests(machine: type, attributes: Collection[str], *, stays_near: bool = False) -> dict[str, int]:
@@ -225,6 +232,10 @@ class _Search:
     @property
     def has_content(self) -> bool:
         return bool(self._found or self._pending)
+
+    @property
+    def attribute_names(self) -> Collection[str]:
+        return self._names
 
     @property
     def definition_count(self) -> int:

@@ -5,21 +5,17 @@ class's own schema therefore has the same format in logs with and without digest
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+import sys
+from collections.abc import Mapping
 from functools import lru_cache, partial
 from typing import Any, Final
 from zlib import crc32
 
 import msgspec
 
-from copycat.errors import CopycatError
-from copycat.io.storage.record import Block
 from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.protocol.entries import BlockKind, Capability, ItemKind, iterate_items, recorded_schemas, unpack_types
+from copycat.raft.protocol.entries import Capability
 from copycat.raft.protocol.operations import Command, operation_methods
-from copycat.raft.protocol.wire import decode_operations
-from copycat.resource.operations import CATALOG, CREATE, TOGETHER
 from copycat.util.class_edits import CODE_SUFFIX, Declarations
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
@@ -27,15 +23,14 @@ from copycat.util.renames import declared_renames
 _log = logging.getLogger("copycat.resource.edited_code")
 
 _HOOKS: Final = ("register", "expire", "close")
-_UNRECORDED: Final = "?"  # stands for the name of a method whose earlier code is unknown
 
 
 class _Digests(msgspec.Struct, kw_only=True, frozen=True):
     """The digests of one class.
 
     Attributes:
-        version: The latest version of the class, negated for a search with `stays_near`. Digests are compared only if
-            their versions are equal, so the two kinds of search are never compared. It is 0 if the search has failed.
+        version: The latest version of the class, negated for a search with `stays_near`. The two kinds of search are
+            never compared. It is 0 if the search has failed.
         commands: The digest of each command, by operation id.
         hooks: One digest of all session hooks.
         configure: The digest of the hook `configure`, which may start timers in a new resource.
@@ -61,20 +56,14 @@ class _Edits(msgspec.Struct, kw_only=True, frozen=True):
 
 
 class CodeCheck:
-    """Compares the code of this process's classes with the digests that one replica has recorded.
-
-    Attributes:
-        replayed_edits: The edited methods that the start has replayed.
-        replays_unrecorded_code: Whether the start has replayed calls without digests, such as those of release 0.12.
-    """
+    """Compares the code of this process's classes with the digests that one replica has recorded."""
 
     def __init__(self, context: ReplicaContext, declared: Mapping[Capability, Declarations]) -> None:
         self._context = context
         self._declared = declared
         self._own = {key: _digests(e.cls, tuple(e.attributes), tuple(e.methods)) for key, e in declared.items()}
+        self._edits: dict[tuple[Capability, str], _Edits | None] = {}  # by type and recorded digests
         self.schemas = {_code_key(key): msgspec.json.encode(each).decode() for key, each in self._own.items()}
-        self.replayed_edits: list[str] = []
-        self.replays_unrecorded_code = False
 
     def edited_methods(self) -> list[str]:
         """Return the names of the commands and hooks of existing resources that differ from the recorded code."""
@@ -85,13 +74,14 @@ class CodeCheck:
                 names.update(each.commands.values(), each.hooks, each.configure)
         return sorted(names)
 
-    def edited_method_keys(self, recorded: Mapping[Capability, str]) -> dict[Capability, list[int | str]]:
+    def edited_method_names(self, recorded: Mapping[Capability, str]) -> dict[Capability, dict[int | str, str]]:
         """Return the methods that differ from the recorded code, by type, as in `EditedCalls.methods`."""
         found = {}
         for key, each in self._compare(recorded).items():
-            methods: list[int | str] = [*each.commands, *each.methods]
-            methods += _HOOKS if each.hooks else ()
-            methods += ["configure"] if each.configure else ()
+            methods: dict[Any, str] = {**each.commands}
+            methods |= each.methods
+            methods |= {hook: name for name in each.hooks for hook in _HOOKS}
+            methods.update(("configure", name) for name in each.configure)
             found[key] = methods
         return found
 
@@ -103,91 +93,60 @@ class CodeCheck:
         """Return the compiler of the digests that come from bytecode, or 0 if all come from source."""
         return max(map(_compiler, self._own.values()), default=0)
 
-    def note_replay(self, blocks: Iterable[Block]) -> None:
-        """Set `replayed_edits` and `replays_unrecorded_code` for the blocks that this replica is about to replay.
-
-        This reads the blocks without applying them. A block calls a method through a command, through a hook, or by
-        advancing the time until a timer is due.
-        """
-        found = set[str]()
-        edits = self._possible_edits(self._context.recorded_capabilities)
-        timers = self._first_due_times(edits)
-        downtime_ms = self._context.downtime_ms  # timers run on the log time plus all downtime
-        for block in blocks:
-            items = iterate_items(block.body) if block.kind == BlockKind.ITEMS else ()
-            for kind, _, _, number, _, blob in items:
-                if kind == ItemKind.TYPES:  # it records the code that first applied the following entries
-                    edits = self._possible_edits(unpack_types(blob))
-                    timers = self._first_due_times(edits)
-                elif kind == ItemKind.DOWNTIME:
-                    downtime_ms += number
-                elif kind == ItemKind.COMMANDS and edits:
-                    found.update(self._called_commands(blob, edits))
-                elif kind in (ItemKind.REGISTER, ItemKind.UNREGISTER, ItemKind.EXPIRE):
-                    found.update(name for each in edits.values() for name in each.hooks)
-            if timers:
-                found.update(name for name, due in timers.items() if due <= block.time + downtime_ms)
-        self.replayed_edits = sorted(found - {_UNRECORDED})
-        self.replays_unrecorded_code = _UNRECORDED in found
-
-    def _possible_edits(self, capabilities: Sequence[Capability]) -> dict[Capability, _Edits]:
-        """Like `_compare`, but also with all methods of the types that the log lists without digests."""
-        recorded = recorded_schemas(capabilities)
-        found = self._compare(recorded)
-        for key, own in self._own.items():
-            if key in capabilities and not recorded.get(_code_key(key)):
-                found[key] = _all_methods(self._declared[key].cls, own, _UNRECORDED)
-        return found
-
-    def _called_commands(self, blob: bytes, edits: Mapping[Capability, _Edits]) -> Iterator[str]:
-        """Yield the names of the edited methods that a batch of commands may call, also inside transactions."""
-        hosts = self._context.user_defined_hosts
-        with suppress(CopycatError, TypeError, ValueError):  # a malformed command has failed on every member
-            for target, _, operation_id, *arguments in decode_operations(blob):
-                if (target, operation_id) == (CATALOG, TOGETHER) and arguments:
-                    yield from self._called_commands(arguments[0], edits)
-                elif (target, operation_id) == (CATALOG, CREATE):
-                    path, name, version, *_ = arguments
-                    edited = edits[name, version].configure if (name, version) in edits else []
-                    # `configure` runs only if the resource does not exist yet.
-                    if edited and all(each.path != path for each in hosts.values()):
-                        yield from edited
-                # An unknown target is created during the replay, and may be of any edited type.
-                for key, each in edits.items():
-                    may_match = target not in hosts or type(hosts[target].machine) is self._declared[key].cls
-                    if may_match and operation_id in each.commands:
-                        yield each.commands[operation_id]
-
-    def _first_due_times(self, edits: Mapping[Capability, _Edits]) -> dict[str, int]:
-        """Return the earliest due time among the pending timers of each edited method.
-
-        Timers that a replayed command starts need no entry, because the command's digest covers their methods.
-        """
-        found: dict[str, int] = {}
-        for key, each in edits.items():
-            for target in self._targets(key):
-                for method, timers in self._context.timers.pending_by_method(target).items():
-                    name = each.methods.get(method)
-                    if not name:
-                        continue
-                    for timer in timers:
-                        found[name] = min(timer.due, found.get(name, timer.due))
-        return found
-
     def _targets(self, key: Capability) -> list[int]:
         """Return the ids of the existing resources of a type."""
         hosts = self._context.user_defined_hosts
         return [target for target, host in hosts.items() if type(host.machine) is self._declared[key].cls]
 
     def _compare(self, recorded: Mapping[Capability, str]) -> dict[Capability, _Edits]:
-        """Return the edits of each type whose digests differ from the recorded digests of the same version."""
+        """Return the edits of each type whose digests differ from the recorded digests."""
         found = {}
-        for key, new in self._own.items():
-            text = recorded.get(_code_key(key))
-            old = msgspec.json.decode(text, type=_Digests) if text else new
-            if old != new and old.version == new.version:  # a new version promises to repeat old calls as before
-                found[key] = _find_edits(self._declared[key].cls, old, new)
+        for key in self._own:
+            if text := recorded.get(_code_key(key)):
+                if (key, text) not in self._edits:  # the health checks ask each second
+                    self._edits[key, text] = self._compare_type(key, text)
+                if (edits := self._edits[key, text]) is not None:
+                    found[key] = edits
         return found
+
+    def _compare_type(self, key: Capability, recorded: str) -> _Edits | None:
+        old = msgspec.json.decode(recorded, type=_Digests)
+        new = self._own[key]
+        if 0 < old.version < new.version or new.version < old.version < 0:
+            new = _as_earlier_version(self._declared[key], old, new)
+        # The digests of a later version cover code that this class lacks, so they prove nothing.
+        return _find_edits(self._declared[key].cls, old, new) if old != new and old.version == new.version else None
+
+
+def _as_earlier_version(declared: Declarations, old: _Digests, new: _Digests) -> _Digests:
+    """Return the digests of the code that a class runs in the version of `old`.
+
+    Code that branches on the version promises to repeat old calls as before, so it gets its old digest. So does
+    `configure`, which registers the operations of all versions.
+    """
+    from copycat.resource.checks.code_digests import code_digest, reads_version  # as in `_digests`
+
+    cls = declared.cls
+    attributes = tuple(declared.attributes)
+    stays_near = new.version < 0
+
+    def digest(functions: list[Any], before: int) -> int:
+        if reads_version(cls, functions, attributes, stays_near=stays_near):
+            return before
+        return code_digest(cls, functions, attributes, stays_near=stays_near)
+
+    commands = _commands_by_id(cls, abs(old.version))
+    methods = [name for name in old.methods if name in new.methods]
+    return _Digests(
+        version=old.version,
+        commands={
+            number: digest(commands[number], each) for number, each in old.commands.items() if number in commands
+        },
+        hooks=digest(_own_hooks(cls, *_HOOKS), old.hooks),
+        configure=old.configure,
+        methods={name: digest([_timer_method(cls, name)], old.methods[name]) for name in methods},
+        implicit=new.implicit,
+    )
 
 
 def _compiler(own: _Digests) -> int:
@@ -236,6 +195,18 @@ def _own_hooks(cls: Any, *names: str) -> list[Any]:
     return [getattr(cls, name) for name in names if cls._overrides_hook(name)]
 
 
+def _commands_by_id(cls: Any, version_max: int) -> dict[int, list[Any]]:
+    found: dict[int, list[Any]] = {}
+    for each in operation_methods(cls):
+        if issubclass(each.operation, Command) and each.since <= version_max:
+            found.setdefault(each.operation_id, []).append(each)
+    return found
+
+
+def _timer_method(cls: Any, stored_name: str) -> Any:
+    return getattr(cls, declared_renames(cls).get(stored_name) or stored_name)
+
+
 def _code_key(key: Capability) -> Capability:
     return key[0] + CODE_SUFFIX, key[1]
 
@@ -245,11 +216,7 @@ def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...], *,
     # Only programs with classes of their own load `ast`.
     from copycat.resource.checks.code_digests import TooMuchCodeError, code_digest, implicit_digests
 
-    commands: dict[int, list[Any]] = {}
-    for each in operation_methods(cls):
-        if issubclass(each.operation, Command):
-            commands.setdefault(each.operation_id, []).append(each)
-    renames = declared_renames(cls)
+    commands = _commands_by_id(cls, sys.maxsize)
     digest = partial(code_digest, cls, attributes=attributes, stays_near=stays_near)
     try:
         return _Digests(
@@ -258,7 +225,7 @@ def _digests(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...], *,
             hooks=digest(_own_hooks(cls, *_HOOKS)),
             configure=digest(_own_hooks(cls, "configure")),
             implicit=implicit_digests(cls, attributes, stays_near=stays_near),
-            methods={name: digest([getattr(cls, renames.get(name) or name)]) for name in methods},
+            methods={name: digest([_timer_method(cls, name)]) for name in methods},
         )
     except TooMuchCodeError:
         return _digests(cls, attributes, methods, stays_near=True)

@@ -53,13 +53,12 @@ from copycat.raft.server.memory import MemoryMonitor, default_memory_limit
 from copycat.raft.server.storage.disk import DiskWorker
 from copycat.raft.server.storage.durability import SyncPolicy
 from copycat.raft.server.storage.start_check import (
-    edit_check_of,
     explain_failed_restore,
     has_edited_class,
+    may_repeat_edited_calls,
+    refuse_edited_calls,
     refuse_misreadings,
     rehearse_log,
-    warn_of_edited_replay,
-    warn_of_way_back,
 )
 from copycat.util.collector import mark_state_unused, paused_collector
 from copycat.util.process import boot_id
@@ -716,6 +715,7 @@ def load_initial_state(
     Raises:
         StorageError: When the data cannot be read. This is a `CorruptionError` if the data is corrupt.
         EditedClassError: With `refuses_edits`, when a class would misread a resource that exists at the end of the log.
+            In any case, when edited code would repeat calls that no repair can correct.
     """
     states: list[LogExecutor] = []  # the last is from the valid snapshot, earlier ones from corrupt ones
 
@@ -735,20 +735,17 @@ def load_initial_state(
             raise
     executor = states.pop() if newest is not None else make_executor()
     try:
-        if refuses_edits and has_edited_class(executor, log):
+        may_misread = refuses_edits and has_edited_class(executor, log)
+        if may_misread or may_repeat_edited_calls(executor, log, has_peers=directory.has_peers):
             log_bytes = sum(size for *_, size, _chain, _time in log.iter_block_info())
             mark_state_unused(executor, files.newest_size_bytes + log_bytes)
             rehearse_log(executor, log)
-            refuse_misreadings(executor, has_peers=directory.has_peers)
-            # A start that halts has nothing to undo, and its error has other advice.
-            will_halt = executor.applied_index < log.last_index and not directory.has_peers
-            has_warned = not will_halt and warn_of_way_back(executor, has_peers=directory.has_peers)
+            if may_misread:
+                refuse_misreadings(executor, has_peers=directory.has_peers)
+            refuse_edited_calls(executor, has_peers=directory.has_peers)
             del executor
             gc.collect()  # two copies of the state may not fit into memory
             executor = _load_snapshot(newest, make_executor) if newest is not None else make_executor()
-            if has_warned and (check := edit_check_of(executor.machines)) is not None:
-                check.has_warned = True
-        warn_of_edited_replay(executor, log, has_peers=directory.has_peers)
     except BaseException:
         log.close()
         raise

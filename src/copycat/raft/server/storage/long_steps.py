@@ -50,7 +50,7 @@ class LongStepRunner:
 
     def accept(self, step: LongStep) -> bool:
         """Return whether `step` needs a thread. If it is only expected to be quick, give it a time limit instead."""
-        if self._is_closed or not self._raft.peers or not self._is_snapshot_awaited():
+        if self._is_closed or not self._raft.peers or not (step.is_awaited or self._is_snapshot_awaited()):
             return False
         is_main_thread = threading.current_thread() is threading.main_thread()
         if is_main_thread and sys.getrecursionlimit() > THREAD_RECURSION_LIMIT_MAX:

@@ -1,12 +1,12 @@
-"""Refuses to start a member whose state machine class would misread its own data. See `copycat.resource.checks.edits`.
+"""Refuses to start a member whose classes would misread its data, or would repeat calls with edited code.
 
-The check ends before the member votes, answers or writes a snapshot. Nothing else refuses an edit, because a member
-that others rely on must not halt for one.
+The checks end before the member votes, answers or writes a snapshot. Nothing else refuses an edit, because a member
+that others rely on must not halt for one. See `copycat.resource.checks.edits` and `copycat.raft.machine.lineages`.
 """
 
 import logging
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from copycat.errors import SnapshotError
@@ -15,6 +15,7 @@ from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import Block
 from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.machine.failures import EditedClassError
+from copycat.raft.machine.leader_notes import PAUSED_NOTE, UNSAFE_STATE_NOTE
 from copycat.raft.protocol.entries import (
     SCHEMA_PREFIX,
     BlockKind,
@@ -24,24 +25,20 @@ from copycat.raft.protocol.entries import (
     recorded_schemas,
     unpack_types,
 )
-from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
-from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR
+from copycat.raft.protocol.levels import Level
+from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, REPEAT_EDITED_ENV_VAR, repeats_edited_calls
 from copycat.util.interruptions import is_interruption
 
 _log = logging.getLogger(__name__)
 
 _READ_BYTES: Final = 1 << 20
+_NAMED_EDITS_MAX: Final = 5
 
 
 class CodeCheck(Protocol):
     """What a server uses of `copycat.resource.checks.edited_code.CodeCheck`."""
 
-    replayed_edits: list[str]
-    replays_unrecorded_code: bool
-
     def edited_methods(self) -> list[str]: ...
-
-    def note_replay(self, blocks: Iterable[Block]) -> None: ...
 
 
 class EditCheck(Protocol):
@@ -53,6 +50,10 @@ class EditCheck(Protocol):
 
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool: ...
 
+    def note_initial_values(self, schemas: Mapping[Capability, str]) -> list[Capability]: ...
+
+    def field_defaults(self, proposed: Iterable[Capability]) -> list[Capability]: ...
+
     def note_commands(self, blob: bytes) -> None: ...
 
     def misreadings(self, *, has_peers: bool, is_thorough: bool = False) -> list[str]: ...
@@ -63,7 +64,7 @@ class EditCheck(Protocol):
 
 
 def edit_check_of(machines: Machines) -> EditCheck | None:
-    """Return the check of users' classes. There is none without such classes, or for a single state machine."""
+    """Return the check of users' classes. There is none without such classes."""
     return getattr(machines, "edit_check", None) if machines.schemas else None
 
 
@@ -71,35 +72,67 @@ def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
     """Return whether some class may affect the data of the last schema in the restored snapshot and the log."""
     if (check := edit_check_of(executor.machines)) is None:
         return False
-    recorded = executor.context.schemas
+    *_, last = _recorded_capabilities(executor, log)
+    return check.may_affect_data(recorded_schemas(last))
+
+
+def may_repeat_edited_calls(executor: LogExecutor, log: Log | MemoryLog, *, has_peers: bool) -> bool:
+    """Return whether `refuse_edited_calls` could object after a rehearsal, which doubles the time of the start."""
+    if edit_check_of(executor.machines) is None or executor.applied_index >= log.last_index:
+        return False
+    lists = [*_recorded_capabilities(executor, log)]
+    if has_peers and UNSAFE_STATE_NOTE not in lists[-1]:
+        return False
+    return any(executor.context.lineages.find_edits(each) for each in lists if PAUSED_NOTE not in each)
+
+
+def _recorded_capabilities(executor: LogExecutor, log: Log | MemoryLog) -> Iterator[Sequence[Capability]]:
+    """Yield the list of the restored snapshot, and each list in the log that has schemas."""
+    yield executor.context.recorded_capabilities
     for block in _blocks_after(executor.applied_index, log):
         if block.kind == BlockKind.ITEMS and SCHEMA_PREFIX.encode() in block.body:
             for kind, *_, blob in iterate_items(block.body):
                 if kind == ItemKind.TYPES:
-                    recorded = recorded_schemas(unpack_types(blob))
-    return check.may_affect_data(recorded)
+                    yield unpack_types(blob)
 
 
-def warn_of_edited_replay(executor: LogExecutor, log: Log | MemoryLog, *, has_peers: bool) -> None:
-    """Find out whose calls the start is about to replay, and warn if their code was edited."""
-    if (check := edit_check_of(executor.machines)) is not None:
-        check.code.note_replay(_blocks_after(executor.applied_index, log))
-        check.has_warned |= has_peers and bool(check.code.edited_methods())  # `edited_class` will warn
-        if check.code.replayed_edits:
-            effect = describe_effect_on_cluster(_level_at_end(executor, log)) if has_peers else None
-            text = describe_edited_replay(check.code, effect)
-            _log.warning("%s", text, extra={"event": "edited_class"})
+def refuse_edited_calls(rehearsed: LogExecutor, *, has_peers: bool) -> None:
+    """Raise EditedClassError if the rehearsal has repeated a call with edited code, and no repair can undo that."""
+    names = rehearsed.context.lineages.edited_names
+    is_unsafe = UNSAFE_STATE_NOTE in rehearsed.context.recorded_capabilities
+    if not names or (has_peers and not is_unsafe):
+        return
+    if not repeats_edited_calls():
+        text = describe_edited_calls(names, has_peers=has_peers, has_unsafe_state=is_unsafe)
+        raise EditedClassError(f"{text}. This start has changed no data")
+    _log.warning(
+        "%s is set, so this start repeats calls with edited code (%s). The data may differ from what callers were told",
+        REPEAT_EDITED_ENV_VAR,
+        _join_names(names),
+        extra={"event": "edited_class"},
+    )
 
 
-def _level_at_end(executor: LogExecutor, log: Log | MemoryLog) -> int:
-    """Return the feature level after the replay. The restored snapshot may be older than that level."""
-    level = executor.context.level
-    for block in _blocks_after(executor.applied_index, log):
-        if block.kind == BlockKind.ITEMS and CORE_LEVEL_NAME.encode() in block.body:
-            for kind, *_, blob in iterate_items(block.body):
-                if kind == ItemKind.LEVEL:
-                    level = max(level, dict(unpack_types(blob)).get(CORE_LEVEL_NAME, level))
-    return level
+def describe_edited_calls(names: Collection[str], *, has_peers: bool, has_unsafe_state: bool = False) -> str:
+    """Say why edited calls keep a member from serving, and what to do."""
+    edits = f" ({_join_names(names)})" if names else ""
+    problem = f"edited code{edits} repeats calls that are in no snapshot, and may change what their callers were told"
+    override = f"{REPEAT_EDITED_ENV_VAR}=1 until the member has taken a snapshot"
+    if has_unsafe_state:
+        return f"{problem}. No snapshot can hold the state of the earlier code. To accept this edit, set {override}"
+    if has_peers:
+        steps = "Start the member that led last with the earlier code, so that it passes on its state"
+    else:
+        steps = (
+            "The earlier code was killed. Start it once more, close it, and then start this code. "
+            "Under uvicorn, a Location with resources= is closed only by a Supervisor in the lifespan"
+        )
+    return f"{problem}. {steps}. If the edit changes no result, you can instead set {override}"
+
+
+def _join_names(names: Collection[str]) -> str:
+    more = len(names) - _NAMED_EDITS_MAX
+    return ", ".join(sorted(names)[:_NAMED_EDITS_MAX]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def describe_effect_on_cluster(level: int) -> str:
@@ -111,43 +144,11 @@ def describe_effect_on_cluster(level: int) -> str:
     return f"{effect}. Until all members have the same code, shut them down only gracefully"
 
 
-def describe_edited_replay(code: CodeCheck, effect_on_cluster: str | None = None) -> str:
-    """Say which edited code the start has replayed. A sole member passes no `effect_on_cluster`."""
-    effect = effect_on_cluster or f"their data has changed. {describe_way_back()}"
-    return (
-        f"the code of {', '.join(code.replayed_edits)} was edited, and repeats calls that are in no snapshot: if it "
-        f"computes something else, {effect}"
-    )
-
-
-def describe_way_back() -> str:
-    """Say how a sole member can undo a start with an edited class, and until when that is possible."""
-    text = (
-        "To go back, first install the earlier code. Then end all processes that use this directory with SIGKILL, "
-        "because a graceful shutdown takes a snapshot, and start them again. That restores the data, and repeats the "
-        "calls made since with the earlier code, whatever their callers were told. It works until the next snapshot: "
-        "after an hour by default, after many writes, or with a backup"
-    )
-    if accepts_edits():
-        text += f". Keep {ACCEPT_EDITS_ENV_VAR} set until that snapshot. With it, a shared directory takes one at once"
-    return text
-
-
-def warn_of_way_back(rehearsed: LogExecutor, *, has_peers: bool) -> bool:
-    """Return whether a rehearsal has warned of an edit or accepted it. If so, tell a sole member how to undo it."""
-    check = edit_check_of(rehearsed.machines)
-    has_warned = check is not None and (check.has_warned or accepts_edits() or bool(check.pickled_misreadings()))
-    if has_warned and not has_peers:  # members that went back would differ, because their snapshots do
-        _log.warning("no early snapshot follows this edit. %s", describe_way_back())
-    return has_warned
-
-
 def may_be_undone(machines: Machines) -> bool:
     """Return whether the user may want to undo this start, which a snapshot would make permanent."""
     if (check := edit_check_of(machines)) is None:
         return False
-    has_edited_declarations = check.has_warned or bool(check.past_misreadings or check.pickled_misreadings())
-    return has_edited_declarations or bool(check.code.replayed_edits) or check.code.replays_unrecorded_code
+    return check.has_warned or bool(check.past_misreadings or check.pickled_misreadings())
 
 
 def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
