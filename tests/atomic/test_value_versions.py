@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from copycat import REMOVE
 from copycat.atomic import DistributedAtomicValue
 from copycat.errors import ConfigurationError, SerializationError
 from copycat.resource import ConsistencyLevel, Entry, PersistenceMode
@@ -56,11 +57,11 @@ async def test_update_applies_function_to_current_value(value: DistributedAtomic
     assert await value.update(lambda n: (n or 0) + 1) == 1
     assert await value.update(lambda n: (n or 0) + 1) == 2
     assert await value.get() == 2
-    assert await value.update(lambda n: None, ttl=5, mode=PersistenceMode.EPHEMERAL) is None
+    assert await value.update(lambda n: REMOVE, ttl=5, mode=PersistenceMode.EPHEMERAL) is None
     assert await value.get() is None
 
     before = len(client(value).calls)
-    assert await value.update(lambda n: None) is None
+    assert await value.update(lambda n: REMOVE) is None
     assert len(client(value).calls) == before + 1  # it was read, and there was nothing to write
 
 
@@ -88,7 +89,7 @@ async def test_update_retries_after_conflicting_write(
         if not shown:
             _ = value.set(meanwhile)  # calls take effect in their order: this one before the writing of the update
         shown.append(found)
-        return after
+        return REMOVE if after is None else after
 
     assert await value.update(function) == after
     assert shown == seen

@@ -71,7 +71,7 @@ async def test_chunks_of_large_value_are_removed_with_their_reference_entry(repl
     elif end == "remove":
         await values.remove("large")
     else:
-        assert await (values.put if end == "put" else values.replace)("large", b"small")
+        assert await (values.put if end == "put" else values.replace)("large", b"small", keep_ttl=False)
 
     assert set(await values.keys()) - {"large"} == {"other"}
     assert not await values.replace("missing", b"x")

@@ -293,7 +293,7 @@ async def test_transaction_changes_lifetimes_of_elements_as_plain_calls_do(is_ol
         t.use(names).remove("renewed")
         t.use(names).add("renewed", ttl=9)
         t.use(names).add("expiring", ttl=1)
-        t.use(names).add("expiring")
+        t.use(names).add("expiring", keep_ttl=True)
 
     await in_transaction(cc, write)
     replicas.advance(1)

@@ -109,8 +109,9 @@ async def test_get_many_returns_present_keys_and_rejects_invalid_key_lists(hits:
     assert await hits.get_many(key for key in ()) == {}
     with pytest.raises(ConfigurationError, match="several keys, such as a list of them, not 'ann'"):
         hits.get_many("ann")
+    untyped = await (await connect(Replicas(DistributedMap))).create("hits", DistributedMap)
     with pytest.raises(ConfigurationError, match="some of these keys would collide"):
-        hits.get_many([1, True])
+        untyped.get_many([1, True])
 
 
 async def test_add_touch_and_get_many_are_unsupported_on_older_release() -> None:

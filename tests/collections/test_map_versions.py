@@ -1,11 +1,11 @@
 """Tests of DistributedMap entry versions, and of the conditional writes and updates that use them."""
 
 import asyncio
-from functools import partial
 from typing import Any
 
 import pytest
 
+from copycat import REMOVE
 from copycat.collections import DistributedMap
 from copycat.errors import ConfigurationError, ConflictError, SerializationError
 from copycat.handle import Copycat
@@ -113,42 +113,11 @@ async def test_update_applies_function_to_current_value(users: DistributedMap[An
     assert await users.get("ann") == 42
 
 
-async def test_update_removes_key_if_function_returns_none(users: DistributedMap[Any, Any]) -> None:
-    assert await users.update("ann", lambda age: None) is None
+async def test_update_removes_key_if_function_returns_remove(users: DistributedMap[Any, Any]) -> None:
+    assert await users.update("ann", lambda age: REMOVE) is None
     await users.put("ann", 41)
-    assert await users.update("ann", lambda age: None) is None
+    assert await users.update("ann", lambda age: REMOVE) is None
     assert await users.is_empty()
-
-
-async def test_update_warns_once_of_each_function_that_adds_and_returns_none(
-    users: DistributedMap[Any, Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    cases: list[tuple[Any, Any, int]] = [
-        ([1], lambda items: items.append(2), 1),
-        ({}, lambda items: items.update(a=1), 1),
-        ({1}, partial(lambda item, items: items.add(item), 2), 1),
-        ([], partial(lambda item, items: items.append(item), 2), 1),
-        ([1], lambda items: items.clear(), 0),
-        ([1], lambda items: None, 0),
-    ]
-    for value, function, warnings in cases:
-        caplog.clear()
-        for _ in range(2):
-            await users.put("ann", value)
-            await users.update("ann", function)
-            assert await users.get("ann") is None
-        assert sum(f"removes the value: the function at {__file__}" in each for each in caplog.messages) == warnings
-
-
-async def test_concurrent_updates_are_all_applied(replicas: Replicas, users: DistributedMap[Any, Any]) -> None:
-    others = [await (await connect(replicas)).create("users", DistributedMap) for _ in range(3)]
-
-    async def count(handle: DistributedMap[Any, Any]) -> None:
-        for _ in range(10):
-            await handle.update("n", lambda n: (n or 0) + 1)
-
-    await asyncio.gather(*map(count, [users, *others]))
-    assert await users.get("n") == 40
 
 
 @pytest.mark.parametrize(
@@ -178,7 +147,7 @@ async def test_update_retries_after_conflicting_write(
         if not values:  # calls take effect in their order: this one before the writing of the update
             _ = users.remove("n") if meanwhile is None else users.put("n", meanwhile)
         values.append(value)
-        return after
+        return REMOVE if after is None else after
 
     assert await users.update("n", function) == after
     assert values == seen

@@ -130,14 +130,14 @@ async def test_member_expires_exactly_at_its_ttl(users: DistributedSet[Any], rep
     assert (await users.contains("ann"), await users.size()) == (False, 0)
 
 
-async def test_plain_re_add_keeps_ttl_and_persistence_mode_of_member(
+async def test_re_add_with_keep_ttl_keeps_ttl_and_persistence_mode_of_member(
     sets: list[DistributedSet[Any]], replicas: Replicas
 ) -> None:
     await sets[0].add("stays")
     await sets[0].add("goes", ttl=30)
     await sets[0].add("mine", mode=EPHEMERAL)
     for member in ("stays", "goes", "mine"):
-        assert await sets[1].add(member) is False
+        assert await sets[1].add(member, keep_ttl=True) is False
     replicas.end(client(sets[0]).session)
     replicas.advance(30)
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from copycat import REMOVE
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import (
@@ -208,7 +209,7 @@ async def listens_to_a_map(users: DistributedMap[str, int]) -> None:
     removed = asyncio.Event()
     with await users.on_add(print), await users.on_remove(lambda change: removed.set(), key="ann"):
         await users.update("ann", lambda age: (age or 0) + 1)
-        await users.update("ann", lambda age: None)
+        await users.update("ann", lambda age: REMOVE)
         await removed.wait()
 
 

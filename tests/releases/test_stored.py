@@ -26,8 +26,9 @@ from tools.release.keep import (
 from tools.release.released import released
 
 import copycat
+from copycat.atomic import DistributedAtomicValue
 from copycat.cli.main import main
-from copycat.collections import DistributedSet
+from copycat.collections import DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock
 from copycat.errors import ConfigurationError
 from copycat.io.transport import LocalRegistry
@@ -36,7 +37,7 @@ from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
 from copycat.raft.protocol.members import STANDALONE_MEMBER
 from tests.releases import pickled, threaded
 from tests.releases.clocks import set_clock
-from tests.releases.program import MOVED, alone, read, replica
+from tests.releases.program import MOVED, VALUES, alone, read, replica
 from tests.support.stored_names import PICKLE_LOADERS
 
 
@@ -235,3 +236,16 @@ async def test_previous_release_reopens_directory_after_this_release(
     told = read_without_downtime(released(kept.commit), PROGRAM, tmp_path)
 
     assert told == {**kept.expected["alone"], "set": []}
+
+
+@pytest.mark.long
+async def test_stored_values_match_in_conditional_writes(kept: ReleaseArchive, tmp_path: Path) -> None:
+    async with alone(kept.copy(tmp_path, "alone")) as cc:
+        values = await cc.get("values", DistributedMap[int, Any])
+        stored = await values.items()
+        assert len(stored) == len(VALUES)
+        for key, value in stored:
+            assert await values.contains_value(value), key
+            assert await values.remove(key, value), key
+        # The release has written an int.
+        assert await (await cc.get("value", DistributedAtomicValue[float])).compare_and_set(2.0, 3.0)

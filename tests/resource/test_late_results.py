@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from copycat import blocking
+from copycat import REMOVE, blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue
@@ -45,7 +45,7 @@ def test_operation_tells_whether_the_call_has_written(call: str, before: Any, af
 
         def change(_found: object) -> object:
             cut_off(cluster)
-            return after
+            return REMOVE if after is None else after
 
         async def transact(t: Any) -> object:
             view = t.use(own)

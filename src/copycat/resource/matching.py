@@ -236,4 +236,4 @@ class ValueMatcher:
         if not reads:
             return new
         merged = serializer._preserve_unknown_fields(self._kind, reads, serializer.decode_value(new, self._kind))
-        return serializer.stored_encoder(self._kind)(merged) if isinstance(merged, PreEncodedValue) else new
+        return serializer._enforce_max_size(merged.data) if isinstance(merged, PreEncodedValue) else new
