@@ -94,7 +94,7 @@ CHANGES: dict[str, tuple[tuple[Any, Any], Any, Callable[[Any], Any], Any]] = {
     "a record goes": (USERS, ANN, lambda user: replace(user, home=None), replace(ANN, home=None)),
     "a list is turned": (LISTS, [ROME, OSLO, LIMA], lambda places: places[::-1], [LIMA, OSLO, ROME]),
     "a list moves on": (LISTS, [ROME, OSLO], lambda places: [places[1], OldPlace("Bern")], [OSLO, NewPlace("Bern")]),
-    "a list is shorter": (LISTS, [ROME, OSLO], lambda _: [OldPlace("Bern")], [NewPlace("Bern")]),
+    "a list is shorter": (LISTS, [ROME, OSLO], lambda _: [OldPlace("Oslo")], [OSLO]),
     "equal members": (LISTS, [ROME, NewPlace("Rome", 2)], lambda places: places, [ROME, NewPlace("Rome", 2)]),
     "many members": (LISTS, [ROME, OSLO] * 20, lambda places: places[:-1], ([ROME, OSLO] * 20)[:-1]),
     "a tuple": (
@@ -112,7 +112,7 @@ CHANGES: dict[str, tuple[tuple[Any, Any], Any, Callable[[Any], Any], Any]] = {
     "a row": ((OldRow, NewRow), NewRow(ROME, 5), lambda row: OldRow(row.place), NewRow(ROME, 5)),
     "the same tag": (CATS, NewCat("Tom", 5), lambda _: OldCat("Tim"), NewCat("Tim", 5)),
     "another tag": (CATS, NewCat("Tom", 5), lambda _: OldDog("Rex"), Dog("Rex")),
-    "registered": ((Any, Any), [ROME], lambda places: [replace(places[0], city="Bern")], [NewPlace("Bern", 1)]),
+    "registered": ((Any, Any), {1: ROME}, lambda old: {1: replace(old[1], city="Bern")}, {1: NewPlace("Bern", 1)}),
 }
 """The types of the two releases, what the newer stores, what the older makes of that, and what the newer finds."""
 

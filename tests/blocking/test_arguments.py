@@ -33,15 +33,15 @@ class Account:
     def __init__(self, name: str = "") -> None:
         self.name = name
         self.lock = threading.Lock()
-        self.thread: int | None = threading.get_ident()
+        self._thread: int | None = threading.get_ident()
 
     def write_object(self, buffer: Any, serializer: Any) -> None:
-        assert self.thread in (None, threading.get_ident())
+        assert self._thread in (None, threading.get_ident())
         serializer.write_object(self.name, buffer)
 
     def read_object(self, buffer: Any, serializer: Any) -> None:
         self.name = serializer.read_object(buffer)
-        self.thread = None
+        self._thread = None
 
 
 @dataclass(frozen=True)
@@ -85,7 +85,7 @@ class BlockingShelf(DistributedMap[str, Any], of=Shelf):
 @pytest.fixture
 def shelf() -> Iterator[BlockingShelf]:
     with blocking.open() as cc:
-        cc.serializer.register(Account, id=1)
+        cc.serializer.register(Account, id=1).register(Order, id=3).register(Invoice, id=4)
         yield cc.create("shelf", BlockingShelf)
 
 
@@ -274,13 +274,14 @@ def test_started_custom_method_stores_what_an_extra_field_was(shelf: BlockingShe
     class Form(pydantic.BaseModel, extra="allow"):
         pass
 
+    shelf.serializer.register(Form, id=2)
     form = Form(answers=[1])
     with event_loop_paused(shelf):
         started = shelf.start.put("form", form)
         form.answers.clear()
     started.join()
 
-    assert shelf.get("form") == {"answers": [1]}
+    assert shelf.get("form") == Form(answers=[1])
 
 
 def test_waiting_custom_method_gets_the_callers_own_objects(shelf: BlockingShelf) -> None:

@@ -12,7 +12,6 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pytest
 
-from copycat.io.msgpack import warn_time_zone_lost
 from tests.function_cache.support import Cat, Colour, returning, warnings_in
 
 NIGHT = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Oslo"))
@@ -64,7 +63,6 @@ def having(value, name, attribute):
     ],
 )
 async def test_hit_in_another_worker_keeps_enums_and_time_zones(memoize, annotation, result, caplog):
-    warn_time_zone_lost.cache_clear()
     calls = []
     for _ in range(2):
         assert repr(await returning(memoize, annotation, result, calls)()) == repr(result)

@@ -13,7 +13,6 @@ from fractions import Fraction
 from functools import partial
 from typing import Annotated, Any, Literal, NewType, TypeVar
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -23,7 +22,6 @@ from hypothesis import strategies as st
 from copycat.errors import DecodeError, RegistrationError, SerializationError, TooLargeError
 from copycat.io.buffer import Buffer, BufferReader, BufferWriter
 from copycat.io.keys import key_sort_order
-from copycat.io.msgpack import warn_time_zone_lost
 from copycat.io.resolvers import StdlibTypeResolver
 from copycat.io.serializer import TYPE_CACHE_ENTRIES_MAX, Serializer, decode_key, decode_value, encode_key, encode_value
 
@@ -931,15 +929,13 @@ class Page:
 
 
 LESS: dict[str, tuple[Any, Any, str]] = {
-    "a subclass": (Event, Paid("a", 5), "objects of Paid are stored where Event is read, and come back as Event"),
-    "a subclass in a list": (list[Event], [Event("a"), Paid("a")], "objects of Paid"),
-    "many of a subclass": (list[Event], [Paid("a")] * 20, "objects of Paid"),
-    "a subclass in a field": (Page, Page([Paid("a")]), "objects of Paid"),
-    "a dataclass where anything is read": (Any, Event("a"), "and come back as dict"),
-    "a dataclass in a list of anything": (list, [Event("a")] * 20, "objects of Event"),
-    "a dataclass in a field of anything": (Page, Page([], more=User("Ann")), "objects of User"),
-    "a zone": (datetime, datetime(2026, 10, 24, 9, tzinfo=ZoneInfo("Europe/Rome")), "a datetime with a ZoneInfo"),
-    "a time with a zone": (Any, [time(9, tzinfo=ZoneInfo("Europe/Rome"))], "a datetime with a ZoneInfo"),
+    "a subclass": (Event, Paid("a", 5), "Paid at `.` would come back as Event"),
+    "a subclass in a list": (list[Event], [Event("a"), Paid("a")], r"register\(Paid"),
+    "many of a subclass": (list[Event], [Paid("a")] * 20, r"register\(Paid"),
+    "a subclass in a field": (Page, Page([Paid("a")]), r"register\(Paid"),
+    "a dataclass where anything is read": (Any, Event("a"), "would come back as dict"),
+    "a dataclass in a list of anything": (list, [Event("a")] * 20, "name Event"),
+    "a dataclass in a field of anything": (Page, Page([], more=User("Ann")), "name User"),
 }
 AS_IT_WAS: dict[str, tuple[Any, Any]] = {
     "a dataclass": (Event, Event("a")),
@@ -950,13 +946,13 @@ AS_IT_WAS: dict[str, tuple[Any, Any]] = {
 
 
 @pytest.mark.parametrize("what", LESS)
-def test_lossy_value_logs_one_warning_per_type(what: str, caplog: pytest.LogCaptureFixture) -> None:
-    warn_time_zone_lost.cache_clear()
+def test_lossy_value_is_refused_each_time(what: str) -> None:
     kind, value, message = LESS[what]
     store = Serializer().stored_encoder(kind)
 
-    assert store(value) == store(value) == Serializer().encode_value(value)
-    assert [message in line for line in caplog.messages] == [True]
+    for _ in range(2):
+        with pytest.raises(SerializationError, match=message):
+            store(value)
 
 
 @pytest.mark.parametrize("what", AS_IT_WAS)

@@ -1,7 +1,7 @@
 """Sends generated values through each kind of resource, and counts how they come back.
 
 `python -m tests.io.value_campaign 20000` sends that many values. The oracle is `describe`, which shares no code with
-the comparison that decides on warnings.
+the comparison that decides on refusals.
 """
 
 import asyncio
@@ -9,15 +9,16 @@ import logging
 import sys
 from collections import Counter, defaultdict, deque
 from contextlib import contextmanager
-from functools import partial
+from datetime import datetime, time
+from enum import Enum
 from random import Random
+from zoneinfo import ZoneInfo
 
 from copycat import FunctionCache
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedCache, DistributedMap
 from copycat.coordination import DistributedLocks, DistributedQueue, DistributedTopic
 from copycat.errors import DecodeError, SerializationError
-from copycat.io.msgpack import warn_time_zone_lost
 from copycat.testing import Replicas, connect
 from tests.machines.generator import Types, loaded
 
@@ -25,29 +26,30 @@ VALUES_PER_TYPE = 5
 RESOURCES = DistributedMap, DistributedCache, DistributedAtomicValue, DistributedQueue, DistributedTopic
 
 
-def describe(value, converted=(), *, keeps_unset=True):
-    """Return all that a program can observe of a value. The classes in `converted` count as their first member.
-
-    Without `keeps_unset`, only a model for partial updates, which has no required field, shows which fields were set.
-    """
+def describe(value, *, converts=False):
+    """Return all that a program can observe of a value. With `converts`, leave out what conversions may change."""
+    if converts and isinstance(value, Enum):
+        value = value.value
     cls = type(value)
-    for classes in converted:
-        cls = classes[0] if cls in classes else cls
-    if cls is float and float(value) == value:
+    name = cls.__name__
+    if converts and cls is int and abs(value) < 2**1000 and float(value) == value:
         return repr(float(value))
+    if converts and cls in (datetime, time):
+        return f"{value.isoformat()} {value.tzinfo if isinstance(value.tzinfo, ZoneInfo) else ''}"
     if isinstance(value, dict):
         parts = [*value.items(), getattr(value, "default_factory", None)]
     elif isinstance(value, list | tuple | set | frozenset | deque):
         parts = [*value, getattr(value, "maxlen", None)]
-    elif cls.__name__.startswith(("Record", "Special", "Key")):
-        names = {name for base in cls.__mro__ if base.__module__ == cls.__module__ for name in base.__annotations__}
-        parts = [(name, getattr(value, name)) for name in sorted({*names, *getattr(value, "__dict__", ())})]
-        if keeps_unset or not any(each.is_required() for each in getattr(cls, "model_fields", {}).values()):
-            parts.append(getattr(value, "model_fields_set", None))
+        name = {"tuple": "list", "frozenset": "set"}.get(name, name) if converts else name
+    elif name.startswith(("Record", "Special", "Key")):
+        fields = {each for base in cls.__mro__ if base.__module__ == cls.__module__ for each in base.__annotations__}
+        others = [each for each in getattr(value, "__dict__", ()) if not (converts and each.startswith("_"))]
+        parts = [(each, getattr(value, each)) for each in sorted({*fields, *others})]
+        parts.append(getattr(value, "model_fields_set", None))
     else:
         return repr(value)
-    texts = [describe(each, converted, keeps_unset=keeps_unset) for each in parts]
-    return f"{cls.__name__}({', '.join(sorted(texts) if isinstance(value, set | frozenset) else texts)})"
+    texts = [describe(each, converts=converts) for each in parts]
+    return f"{name}({', '.join(sorted(texts) if isinstance(value, set | frozenset) else texts)})"
 
 
 @contextmanager
@@ -94,27 +96,30 @@ async def send_through_function(cc, hint, value):
 
 
 async def find_outcome(cc, kind, hint, value):
-    # Each value must cause its own warning.
-    cc.serializer._type_cache.clear()
-    warn_time_zone_lost.cache_clear()
     is_function = kind is FunctionCache
-    observe = partial(describe, keeps_unset=is_function)
-    expected = observe(value)
+    expected = describe(value)
     with recorded_warnings() as warnings:
         try:
             copy = await (
                 send_through_function(cc, hint, value) if is_function else send_through_resource(cc, kind, hint, value)
             )
         except DecodeError:
-            return "warned" if warnings else "SILENT"
+            return "UNREADABLE"
         except SerializationError:
-            return "refused"
-    if observe(copy) == expected:
-        return "exact" if not warnings else "uncached" if is_function else "FALSE ALARM"
-    if warnings and not is_function:
-        return "warned"
-    conversions = [(float, int), *[(tuple, list)] * is_function]
-    return "converted" if observe(copy, conversions) == observe(value, conversions) else "SILENT"
+            return "REFUSED NEEDLESSLY" if comes_back_from_plain_encoding(cc.serializer, hint, value) else "refused"
+    if warnings:
+        return "uncached" if is_function and describe(copy) == expected else "WARNED"
+    if describe(copy) == expected:
+        return "exact"
+    return "converted" if describe(copy, converts=True) == describe(value, converts=True) else "CHANGED"
+
+
+def comes_back_from_plain_encoding(serializer, hint, value):
+    try:
+        copy = serializer.decode_value(serializer.value_encoder(hint)(value), hint)
+    except SerializationError:
+        return False
+    return describe(copy, converts=True) == describe(value, converts=True)
 
 
 async def run_campaign(seeds):

@@ -7,6 +7,7 @@ written as an object with a single member, whose name is a type tag that starts 
     {"$bytes": base64}   {"$int": digits, beyond 64 bits}   {"$float": "nan", "inf" or "-inf"}
     {"$tuple": [...]}    {"$set": [...]}    {"$frozenset": [...]}    {"$dict": [[key, value], ...]}
     {"$decimal": text}   {"$uuid": text}    {"$datetime": ISO 8601}  {"$date": ...}  {"$time": ...}
+    {"$datetime": "2027-03-27T09:00:00+01:00[Europe/Rome]"}   with the key of a time zone, which a "$time" may have too
     {"$timedelta": [days, seconds, microseconds]}
     {"$registered": [id, fields, the name of an Enum's member, or {"$bytes"} of its own serializer]}
     {"$enum": [id, name]}   as a key
@@ -211,7 +212,10 @@ def _pack_tagged(tag: str, body: JsonValue) -> _Encodable:
         if tag in _CLASS_AND_PARSER_BY_TAG:
             kind, read = _CLASS_AND_PARSER_BY_TAG[tag]
             code, write = EXTENSION_ENCODERS[kind]
-            return Ext(code, write(read(_require_str(body))))
+            text, suffix = (
+                _split_zone(_require_str(body)) if tag in ("$datetime", "$time") else (_require_str(body), "")
+            )
+            return Ext(code, write(read(text)) + suffix.encode())
         return _PACKER_BY_TAG[tag](body)
     except KeyError:
         raise DecodeError(f"{tag!r} is not a type tag that this release supports") from None
@@ -219,6 +223,17 @@ def _pack_tagged(tag: str, body: JsonValue) -> _Encodable:
         raise
     except (msgspec.MsgspecError, ValueError, TypeError, ArithmeticError) as error:
         raise DecodeError(f"{tag!r} has an invalid value: {error}") from None
+
+
+def _split_zone(text: str) -> tuple[str, str]:
+    """Split off a suffix such as `[Europe/Rome]`. The zone is not looked up, because this host may lack it."""
+    moment, bracket, rest = text.partition("[")
+    return (moment, bracket + rest) if rest.endswith("]") else (text, "")
+
+
+def _format_datetime(text: str) -> str:
+    moment, suffix = _split_zone(text)
+    return f"{datetime.fromisoformat(moment)}{suffix}"
 
 
 def _require_str(body: JsonValue) -> str:
@@ -364,7 +379,7 @@ _READABLE_FORM_BY_TAG: Final[dict[str, Callable[[Any], JsonValue]]] = {
     "$bytes": lambda body: {"bytes": b64decode(body).hex()},
     "$int": int,
     "$dict": lambda body: {"pairs": _remove_tags(body)},
-    "$datetime": lambda body: str(datetime.fromisoformat(body)),
+    "$datetime": _format_datetime,
     "$timedelta": lambda body: str(timedelta(*body)),
 }
 

@@ -6,7 +6,8 @@ Types that MessagePack cannot distinguish are encoded as extensions:
     4 Decimal                     its text
     5 int beyond 64 bits          two's complement, big-endian
     6 UUID                        16 bytes
-    7 datetime, 8 date, 9 time    ISO 8601; a time zone is stored as its offset, and `fold` is lost
+    7 datetime, 8 date, 9 time    ISO 8601, with a time zone's offset and without `fold`; a value that a handle stores
+                                  may end with the key of its ZoneInfo, as in RFC 9557: [Europe/Rome]
     10 timedelta                  days, seconds, microseconds, 4 bytes each
     11 a registered type          an array of the id or name, and the body: a map of fields, an Enum member's name,
                                   or the bytes that the type's own serializer wrote
@@ -16,14 +17,12 @@ Header bytes and lengths follow the MessagePack specification.
 Source: protocol §7.1.
 """
 
-import logging
 import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from functools import cache
 from operator import eq
 from typing import Any, Final
 from uuid import UUID
@@ -31,6 +30,7 @@ from uuid import UUID
 import msgspec
 
 from copycat.util.typedefs import Decoder, Encoder
+from copycat.util.zones import has_met_varying_zone, has_varying_offset
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
 DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -53,28 +53,54 @@ INT_MAX = 2**64 - 1
 SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float})  # each has its own MessagePack type
 SCALAR_OR_NONE_TYPES: Final = frozenset({*SCALAR_TYPES, type(None)})
 
-_log = logging.getLogger(__name__)
+keeps_details: Final = ContextVar("copycat_keeps_details", default=False)
+"""Whether encoders also write the key of each ZoneInfo, and the unset fields of each model.
 
-keeps_zone_names: Final = ContextVar("copycat_keeps_zone_names", default=False)
-"""Whether the caller of the encoder stores the name of each ZoneInfo itself, so that a warning would be wrong."""
+Handles do so from `Level.RELEASE_1_0` on. The encodings of state machines and of keys never have these details. A
+context variable carries the choice, because custom serializers encode the parts of their objects with public methods.
+"""
 
 
 def _encode_iso_with_offset(moment: datetime | time) -> bytes:
-    zone = moment.tzinfo.__class__
-    is_fixed = moment.tzinfo is None or zone is timezone or zone.__name__ == "TzInfo"  # pydantic's fixed offset
-    if not (is_fixed or (zone.__name__ == "ZoneInfo" and keeps_zone_names.get())):
-        warn_time_zone_lost(zone.__name__)
+    zone = moment.tzinfo
+    if zone is not None and zone.__class__ is not timezone:
+        key = zone_key(moment)
+        if key and keeps_details.get():
+            return f"{moment.isoformat()}[{key}]".encode()
+        if key or not has_fixed_offset(moment):
+            has_met_varying_zone.set(True)
     return moment.isoformat().encode()
 
 
-@cache
-def warn_time_zone_lost(class_name: str) -> None:
-    """Warn, once per `tzinfo` class, that only the UTC offset of a datetime is stored and its time zone is lost."""
-    _log.warning(
-        "a datetime with a %s is stored with only its current UTC offset, and loses its time zone: for date "
-        "arithmetic, store the name of the zone as well",
-        class_name,
-    )
+def zone_key(moment: datetime | time) -> str | None:
+    """Return the key of the ZoneInfo of `moment`, or None if it has no such zone."""
+    from zoneinfo import ZoneInfo  # most programs never need it
+
+    return moment.tzinfo.key if isinstance(moment.tzinfo, ZoneInfo) else None
+
+
+def has_fixed_offset(moment: datetime | time) -> bool:
+    """Return whether the `tzinfo` of `moment`, which may have any class, has the same offset all year, or is None."""
+    if has_varying_offset(moment.tzinfo):
+        return False
+    # Some classes give their standard offset if they are asked without a date.
+    seasons = [moment.replace(month=month, day=1) for month in (1, 7)] if isinstance(moment, datetime) else []
+    return all(each.utcoffset() == moment.utcoffset() for each in seasons)
+
+
+def _attach_zone(moment: Any, key: str) -> Any:
+    """Return `moment` in the zone `key`, or unchanged if this host lacks the zone. Its offset decides the `fold`."""
+    from zoneinfo import ZoneInfo
+
+    try:
+        zone = ZoneInfo(key)
+        for fold in (0, 1):  # unlike `astimezone`, this also keeps a local time that the clocks skip
+            if (local := moment.replace(tzinfo=zone, fold=fold)).utcoffset() == moment.utcoffset():
+                return local
+        # The rules of the zone have changed, or differ on this host.
+        return moment.astimezone(zone) if isinstance(moment, datetime) and moment.tzinfo else moment
+    except (LookupError, ValueError, OSError, OverflowError):
+        return moment
 
 
 def unwrap_freezegun_class(cls: Any) -> Any:
@@ -85,9 +111,18 @@ def unwrap_freezegun_class(cls: Any) -> Any:
     return cls.__base__ if cls.__module__ == "freezegun.api" else cls
 
 
-def _make_iso_decoder(cls: type[date | time]) -> Callable[[bytes], date | time]:
-    read = unwrap_freezegun_class(cls).fromisoformat
-    return lambda data: read(data.decode())
+def _make_iso_decoder(cls: type[date | time], allows_zone: Callable[[], bool]) -> Callable[[bytes], date | time]:
+    read: Callable[[str], date | time] = unwrap_freezegun_class(cls).fromisoformat
+
+    def decode(data: bytes) -> date | time:
+        text = data.decode()
+        if "[" not in text or not allows_zone():
+            return read(text)
+        text, _, key = text.removesuffix("]").partition("[")
+        moment: date | time = _attach_zone(read(text), key)
+        return moment
+
+    return decode
 
 
 _TIMEDELTA_FORMAT: Final = struct.Struct(">iii")
@@ -103,10 +138,16 @@ EXTENSION_DECODERS: Final[dict[int, Decoder]] = {
     DECIMAL: lambda data: Decimal(data.decode()),
     BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
     UUID_BYTES: lambda data: UUID(bytes=data),
-    DATETIME: _make_iso_decoder(datetime),
-    DATE: _make_iso_decoder(date),
-    TIME: _make_iso_decoder(time),
+    DATETIME: _make_iso_decoder(datetime, keeps_details.get),
+    DATE: _make_iso_decoder(date, lambda: False),
+    TIME: _make_iso_decoder(time, keeps_details.get),
     TIMEDELTA: lambda data: timedelta(*_TIMEDELTA_FORMAT.unpack(data)),
+}
+"""In a state machine, these decoders refuse the key of a zone, as members of release 0.18 do."""
+
+STORED_EXTENSION_DECODERS: Final[dict[int, Decoder]] = EXTENSION_DECODERS | {
+    DATETIME: _make_iso_decoder(datetime, lambda: True),
+    TIME: _make_iso_decoder(time, lambda: True),
 }
 NATIVELY_ENCODED_TYPES: Final = frozenset(
     {*SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, list, tuple, dict, set, frozenset, object}

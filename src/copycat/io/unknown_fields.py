@@ -4,33 +4,37 @@ Another release of the program has written such fields. Each record of the new v
 
 1. itself, if it is an object that the program has read, wherever it has moved;
 2. otherwise, in a list, an equal item that has left that list;
-3. otherwise, the record that was in its place. In a list, that is a guess, and is logged.
+3. otherwise, outside lists, the record that was in its place.
+
+In a list, a new object at the position of a removed item may be an edited copy of that item, or a newcomer. If the item
+has unknown fields, either guess may be wrong, so the write is refused. So is an edited copy that has moved.
 
 The first rule needs the identities of the decoded objects, so a read records them before the program can move them.
 """
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
 from types import NoneType, UnionType
 from typing import Any, Final, Literal, Union, get_args, get_origin, get_type_hints, is_typeddict
 
 import msgspec
 
+from copycat.errors import SerializationError
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES
 from copycat.io.records import field_types, is_pydantic_class, is_record, is_root_model, unwrap_alias
 from copycat.io.registry import type_name
-from copycat.io.values import ValueEncoding
+from copycat.io.unset_fields import ENCODED_UNSET_KEY, UNSET_KEY
+from copycat.io.values import ValueEncoding, encode_plain
 from copycat.util.typedefs import TypeHint
-
-_log = logging.getLogger("copycat.io.values")  # the name by which programs filter warnings about values
 
 _Trees = dict[Any, "ValueTree"]
 
 FindMoved = Callable[["ValueTree"], _Trees]
 """Takes a new value, and returns the trees of the objects in it that were read elsewhere, by the objects' ids."""
+
+_SEQUENCES: Final = (list, tuple)
 
 _READS_PER_KEY_MAX: Final = 8
 """How many recent reads of one key `ReadObjects` keeps, so that a loop of reads does not fill the memory."""
@@ -60,41 +64,76 @@ class ValueTree:
             yield from child
 
     def merge(self, earlier: list["ValueTree"], find_moved: FindMoved | None) -> bytes:
-        """Return the encoding with the unknown fields of the `earlier` value that it comes from, or of the last one."""
+        """Return the encoding with the unknown fields of the `earlier` value that it comes from, or of the last one.
+
+        Raises:
+            SerializationError: If a new object may stand for a list's removed item that has unknown fields.
+        """
         source = earlier[-1] if earlier else None
         if len(earlier) > 1:  # a transaction has read or written the key several times
             source = max(reversed(earlier), key=lambda tree: len(tree._object_ids & self._object_ids))
         moved = find_moved(self) if find_moved else {}
-        return self._merge(source, moved | {id(part._value): part for tree in earlier for part in tree})
+        received = moved | {id(part._value): part for tree in earlier for part in tree}
+        return self._merge(source, received, {id(part._value) for part in self})
 
-    def _merge(self, old: "ValueTree | None", received: _Trees) -> bytes:
+    def _merge(self, old: "ValueTree | None", received: _Trees, kept: set[int]) -> bytes:
         """Return the encoding with unknown fields.
 
         Args:
             old: The part of the earlier value that this part replaces, if any.
             received: All parts of the earlier values, by the id of their object.
+            kept: The ids of all objects in the new value.
         """
         old = received.get(id(self._value), old)
         origins: _Trees = {}
         unknown: dict[Any, bytes] = {}
-        if old is not None and type(old._value) is type(self._value):
-            origins = self._match_items(old, received) if type(self._value) in (list, tuple) else old._children
+        if old is not None and type(old._value) in _SEQUENCES and type(self._value) in _SEQUENCES:
+            origins = self._match_items(old, received, kept)
+        elif old is not None and type(old._value) is type(self._value):
+            origins = old._children
             unknown = {name: data for name, data in old.unknown.items() if name not in self._encoded}
-        merged = {name: child._merge(origins.get(name), received) for name, child in self._children.items()} | unknown
+            if still_unset := [name for name in old._unset_names if encode_plain(name) in unknown]:
+                unknown[ENCODED_UNSET_KEY] = encode_plain(self._unset_names + still_unset)
+        merged = {name: each._merge(origins.get(name), received, kept) for name, each in self._children.items()}
+        merged |= unknown
         return self._encoding.join_value(self._data, self._encoded | merged) if merged else self._data
 
-    def _match_items(self, old: "ValueTree", received: _Trees) -> _Trees:
-        """Return, by position, the removed item of the `old` list that each new object in this list stands for."""
+    def _match_items(self, old: "ValueTree", received: _Trees, kept: set[int]) -> _Trees:
+        """Return, by position, the removed item of the `old` list that each new object in this list is equal to."""
         present = {id(item._value) for item in self._children.values()}
         added = {at: item for at, item in self._children.items() if id(item._value) not in received}
         removed = {at: item for at, item in old._children.items() if id(item._value) not in present}
         origins = _take_equal_items(added, removed)
-        if added and removed:
-            for cls in {type(part._value) for item in removed.values() for part in item if part.unknown}:
-                _warn_of_guess(type_name(cls))
-        if len(self._parts) >= len(old._parts):  # in a shorter list, the positions have probably shifted
-            origins |= {at: removed[at] for at in added.keys() & removed.keys()}
+        new_parts = {id(each) for item in added.values() for part in item for each in part._parts.values()}
+        for at, item in removed.items():
+            for part in item:
+                if part.unknown and id(part._value) not in kept and (at in added or part._has_text_in(new_parts)):
+                    raise SerializationError(
+                        f"a new object replaces a stored {type_name(type(part._value))} at position {at} of a list. "
+                        "That record has fields that only another release of this program knows, and it is unclear "
+                        "whether the new object should get them: change the item in place, or remove it in one update "
+                        "and add the new one in another. To drop all such fields, write replace(key, value, "
+                        "version=entry.version)"
+                    )
         return origins
+
+    def _has_text_in(self, object_ids: set[int]) -> bool:
+        """Return whether a text that was decoded for this record is one of some objects, as it is in an edited copy."""
+        return any(
+            type(part) is str
+            and id(part) in object_ids
+            # Unrelated records share single characters, defaults and the values of a Literal.
+            and len(part) > 1
+            and name in self._encoded
+            and repr(part) not in repr(field_types(type(self._value)))
+            for name, part in self._parts.items()
+        )
+
+    @property
+    def _unset_names(self) -> list[str]:
+        data = self._encoded.get(ENCODED_UNSET_KEY)
+        names = None if data is None else self._encoding.decode(data)
+        return names if isinstance(names, list) else []
 
     @cached_property
     def _fields(self) -> frozenset[tuple[Any, object]]:
@@ -204,6 +243,8 @@ class UnknownFieldFinder:
         for attribute, name in layout.fields:
             # A converter may turn an untyped field into a record.
             parts[name] = NoneType if hints[attribute] is Any else self._outline(hints[attribute], enclosing)
+        if not layout.is_array:
+            parts[UNSET_KEY] = msgspec.Raw
         names = {f"field_{number}": name for number, name in enumerate(parts)}  # a stored name may be no identifier
         fields = [(attribute, parts[name], None) for attribute, name in names.items()]
         return msgspec.defstruct(
@@ -222,12 +263,3 @@ def _take_equal_items(added: _Trees, removed: _Trees) -> _Trees:
             origins[at] = removed.pop(found.pop())
             del added[at]
     return origins
-
-
-@lru_cache(maxsize=1024)
-def _warn_of_guess(class_name: str) -> None:
-    _log.warning(
-        "a write replaces a stored %s in a list with a new object, so Copycat must guess whether to give it the fields "
-        "that only another release knows: change items in place, and remove and add items in separate updates",
-        class_name,
-    )
