@@ -1,4 +1,4 @@
-"""A snapshot that would lose data fails, so that the log is kept. One that loses only a lock or a cache succeeds."""
+"""A snapshot that would lose data fails, so that the log is kept. One that loses only a lock or a logger succeeds."""
 
 import decimal
 import difflib
@@ -10,9 +10,9 @@ import threading
 from copy import copy
 from dataclasses import dataclass, make_dataclass
 from enum import Enum, StrEnum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
@@ -57,7 +57,7 @@ HELPERS = {
     "steps": lambda: [Step()],
     "aloof": Aloof,
     "namespace": lambda: SimpleNamespace(winner=None),
-    "tally": lambda: after(Tally(), lambda each: vars(each).update(_sum=None, winner=None, token=random.random())),
+    "tally": lambda: after(Tally(), lambda each: vars(each).update(_sum=None, winner=None)),
 }
 
 
@@ -121,7 +121,14 @@ def filled(make):
 LOSSY = {
     "changed object of a hook": lambda: after(Sheet(), lambda sheet: sheet.tally.marks.append(2)),
     "last of many": lambda: after([Sheet() for _ in range(1100)], lambda sheets: sheets[-1].tally.marks.clear()),
-    "data beside what proves nothing": lambda: [Desk("signer"), used("tally", lambda each: each.marks.append(1))],
+    "helper that hides its contents": lambda: Desk("signer"),
+    "helper with a part that hides its contents": lambda: Desk("decoder"),
+    "helper that refuses a comparison": lambda: Desk("aloof"),
+    "helper that differs in each restore": lambda: used("jitter", lambda each: each.random()),
+    "result that a library remembers": lambda: used("matcher", lambda each: each.ratio()),
+    "private attribute that was None": lambda: used("tally", lambda each: setattr(each, "_sum", 0)),
+    "object with the name of a cache": lambda: noted(_price_cache=Tally(1)),
+    "data beside a harmless helper": lambda: [Desk("context"), used("tally", lambda each: each.marks.append(1))],
     "public attribute that was None": lambda: used("tally", lambda each: setattr(each, "winner", "ann")),
     "namespace": lambda: used("namespace", lambda each: setattr(each, "winner", "ann")),
     "callable object in a table": lambda: used("steps", lambda steps: steps[0]()),
@@ -137,16 +144,11 @@ LOSSY = {
 }
 HARMLESS = {
     "object that a hook rebuilds": lambda: [Sheet(1), Sheet(2)],
-    "helpers that hide their contents": lambda: [Desk("signer"), Desk("decoder")],
-    "helper that refuses a comparison": lambda: Desk("aloof"),
-    "helper that differs in each restore": lambda: used("jitter", lambda each: each.random()),
-    "helper of two records": lambda: [desk := Desk("signer"), copy(desk)],
-    "result that a library remembers": lambda: used("matcher", lambda each: each.ratio()),
-    "result in a private attribute": lambda: used("tally", lambda each: setattr(each, "_sum", 0)),
+    "helper of two records": lambda: [desk := Desk("tally"), copy(desk)],
     "flags of a decimal context": lambda: used("context", lambda each: each.divide(1, 3)),
     "lock and logger": lambda: noted(guard=threading.RLock(), log=logging.getLogger("notes")),
-    "caches": lambda: noted(_price_cache=Tally(1), lookup=lru_cache(abs)),
-    "all of them": lambda: [Sheet(), noted(guard=threading.Lock(), memo=Tally(1))],
+    "cached function": lambda: noted(lookup=lru_cache(abs)),
+    "all of them": lambda: [Sheet(), noted(guard=threading.Lock())],
     "enum that equals its value": lambda: StrEnum("Mood", "CALM").CALM,
 }
 
@@ -185,7 +187,26 @@ def test_snapshot_only_warns_if_the_loss_is_accepted(name, monkeypatch):
 
 def test_error_names_the_lost_attribute_and_not_a_harmless_helper():
     with pytest.raises(SnapshotError, match=r"Sheet\.tally is reset.*`Sheet\.tally\.marks` would come back with other"):
-        filled(lambda: [Desk("signer"), LOSSY["changed object of a hook"]()]).members[0].snapshot()
+        filled(lambda: [Desk("matcher"), LOSSY["changed object of a hook"]()]).members[0].snapshot()
+
+
+@dataclass
+class Signed:
+    key: bytes = b"key"
+
+    @cached_property
+    def signer(self):
+        return hmac.new(self.key, digestmod="sha256")
+
+
+def test_helper_that_follows_the_advice_keeps_its_snapshots():
+    with pytest.raises(SnapshotError, match=r"make it a cached_property.*`Desk\.helper.*hides its contents"):
+        filled(lambda: Desk("signer")).members[0].snapshot()
+    cluster = filled(lambda: after(Signed(), lambda each: each.signer))
+
+    cluster.restart(1, snapshots=True)
+
+    assert len({each.content.signer.digest() for each in cluster.machines}) == 1
 
 
 def test_class_whose_restore_rebuilds_the_rest_takes_snapshots():
@@ -211,11 +232,12 @@ def test_class_whose_first_state_is_lossy_is_accepted_as_before(caplog):
     assert "no snapshot can be taken while there is a 'Deck'" in caplog.text
 
 
-@pytest.mark.parametrize("name", ["_takings", "seen", "tickets"])
-def test_container_of_the_class_stops_snapshots_only_if_it_is_read_as_data(name):
+@pytest.mark.parametrize("name", ["_takings", "seen", "tickets", "rate_cache", "_squares"])
+def test_container_of_the_class_stops_snapshots_only_if_it_is_read(name):
     class Tills(StateMachine):
         _takings, seen, tickets = [], set(), [1]
         rate_cache, _squares, stats, recent = {}, {}, {}, []
+        declared: ClassVar = {}
 
         @command
         def browse(self, amount: int) -> int:
@@ -223,12 +245,16 @@ def test_container_of_the_class_stops_snapshots_only_if_it_is_read_as_data(name)
             Tills.recent.append(amount)
             if len(self.recent) > 9:
                 del self.recent[0]
-            return self.rate_cache.setdefault(amount, 1) * self._squares.setdefault(amount, amount**2)
+            return self.declared.setdefault(amount, amount**2)
 
         @command
         def change(self, name: str) -> int:
             if name == "_takings":
                 self._takings.append(5)
+            if name == "rate_cache":
+                return self.rate_cache.setdefault(3, 1)
+            if name == "_squares":
+                return self._squares.setdefault(3, 9)
             if name == "seen" and name not in self.seen:
                 self.seen.add(name)
                 return 1

@@ -142,7 +142,7 @@ def chained(leaves):
 @pytest.mark.long
 @pytest.mark.parametrize(
     "arrange",
-    [list, Folder, Indexed, with_links_back, chained, lambda leaves: [leaves, dict(enumerate(leaves))]],
+    [list, Folder, with_links_back, chained, lambda leaves: [leaves, dict(enumerate(leaves))]],
 )
 def test_no_step_restores_more_than_a_slice(arrange):
     content = arrange([*map(Leaf, range(2500))])
@@ -152,6 +152,17 @@ def test_no_step_restores_more_than_a_slice(arrange):
 
     assert max(map(int.__sub__, counts[1:], counts)) <= 2 * trial.SLICE_OBJECTS
     assert 2500 <= Helper.built < 3 * 2500
+
+
+@pytest.mark.slow
+def test_helper_that_a_hook_builds_from_more_than_a_slice_is_compared(monkeypatch):
+    monkeypatch.setattr(trial, "RECORD_OBJECTS_MAX", 20)
+    content = Indexed([*map(Leaf, range(50))])
+    list(capture(content))
+
+    content.index.items[0] += 1
+    with pytest.raises(SnapshotError, match=r"`Indexed\.index\.items`"):
+        list(capture(content))
 
 
 @pytest.mark.slow

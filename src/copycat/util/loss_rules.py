@@ -1,17 +1,16 @@
 """The rules by which the loss guard tells data from what a snapshot may omit.
 
-A snapshot that provably loses data fails, so that the log is kept. But a needless failure stops all compaction and
-backups of a program that works, so a loss that these rules exempt causes only a warning. `copycat.io.exact.trial`
-applies the rules to the attributes of records, and `copycat.raft.machine.class_values` to the values in a class body.
+A snapshot that loses data fails, so that the log is kept. These rules exempt only objects that hold no data.
+`copycat.io.exact.trial` applies them to the attributes of records, and `copycat.raft.machine.class_values` to the
+values in a class body.
 
-Add no rule. Each rule can hide a real loss, and users can say what they mean with `cached_property`, `ClassVar`,
-`pickle=True` or COPYCAT_LOSSY_SNAPSHOTS.
+Add no rule, and guess no cache. Each guess can hide a real loss, and users can say what they mean with
+`cached_property`, `ClassVar`, `pickle=True` or COPYCAT_LOSSY_SNAPSHOTS.
 
 Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
-import re
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from decimal import Context, Rounded
 from enum import IntEnum
 from typing import Any, Final
@@ -63,14 +62,6 @@ def restores_itself(machine: Any) -> bool:
     return bool(machine._overrides_hook("snapshot") or machine._overrides_hook("restore"))
 
 
-def is_cache_name(name: str) -> bool:
-    """Return whether an attribute is named like a cache. Only its name distinguishes a cache from data.
-
-    Example: `self._price_cache = LRUCache(100)`.
-    """
-    return re.search(r"cache|memoi[sz]|(\b|_)(memo|lru)(\b|_)", name.lower()) is not None
-
-
 def is_decimal_bookkeeping(value: object) -> bool:
     """Return whether a value is a decimal context, or the list in which it notes that it has rounded a result.
 
@@ -106,24 +97,13 @@ def is_lock_or_logger(cls: type) -> bool:
     return cls.__module__ in ("_thread", "logging") and cls.__name__ in ("lock", "RLock", "Logger", "RootLogger")
 
 
-def is_disposable(name: str, cls: type) -> bool:
-    """Return whether an attribute with this name and class is a lock, a logger or a cache, whoever has assigned it.
+def is_disposable(cls: type) -> bool:
+    """Return whether an attribute of this class is a lock, a logger or an `lru_cache`, whoever has assigned it.
 
     Example: `order.log = logging.getLogger("orders")` in a command.
     """
-    return (
-        is_cache_name(name)
-        or cls.__name__ == "_lru_cache_wrapper"
-        or any(each.__module__.lstrip("_") in _MODULES_WITHOUT_DATA for each in cls.__mro__)
-    )
-
-
-def may_be_computed_on_first_use(name: str, *, is_of_library: bool) -> bool:
-    """Return whether an attribute that a restore leaves None or unset may be a lazily computed value.
-
-    Example: `self._parsed = self._parsed or parse(self.text)`.
-    """
-    return name.startswith("_") or is_of_library
+    is_without_data = any(each.__module__.lstrip("_") in _MODULES_WITHOUT_DATA for each in cls.__mro__)
+    return is_without_data or cls.__name__ == "_lru_cache_wrapper"
 
 
 def equals_its_copy(original: object, copy: object) -> bool:
@@ -132,14 +112,6 @@ def equals_its_copy(original: object, copy: object) -> bool:
     Example: a member of a `StrEnum` that no annotation names, which comes back as its string.
     """
     return (original == copy) is True
-
-
-def differs_in_each_restore(place: tuple[object, ...], places_that_differ: Container[object]) -> bool:
-    """Return whether even two restores differ in an attribute, so that a command need not be the cause.
-
-    Example: `self.jitter = random.Random()` in `__post_init__`.
-    """
-    return bool(place) and place in places_that_differ
 
 
 # -- the values in the body of a state machine's class -----------------------------------------------------------------
@@ -153,7 +125,7 @@ def is_declared_as_data(name: str, cls: type, *, is_annotated: bool, pickles: bo
     Example: `graph: DiGraph = DiGraph()`. An unannotated object counts only if it is a record, or with `pickle=True`.
     """
     is_record = hasattr(cls, "__match_args__")
-    return not is_cache_name(name) and (is_annotated or pickles or (is_record and not name.isupper()))
+    return is_annotated or pickles or (is_record and not name.isupper())
 
 
 def may_hold_data(cls: type, *, is_users: bool) -> bool:
@@ -162,11 +134,3 @@ def may_hold_data(cls: type, *, is_users: bool) -> bool:
     Example: `graph = DiGraph()`, but not `matcher = SequenceMatcher()`, which changes with mere use.
     """
     return is_users or hasattr(cls, "__len__") or hasattr(cls, "__next__")
-
-
-def is_read_as_data(name: str, *, is_changed_by_reader: bool) -> bool:
-    """Return whether a method that reads a value uses it as data, so that its result depends on earlier changes.
-
-    Example: `return len(self.votes)` does. `return self._squares.setdefault(n, n * n)` only uses a private cache.
-    """
-    return not is_cache_name(name) and not (name.startswith("_") and is_changed_by_reader)

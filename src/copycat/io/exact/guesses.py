@@ -59,8 +59,6 @@ _Omitted = list[tuple[RecordClass, dict[str, list[Any]], list[Any]]]
 class StrictTrial(TrialRestore):
     """A trial restore that tolerates no difference. An attribute that differs is pickled instead."""
 
-    _excuses_unsteady_values = False
-
     def find_wrong_guesses(
         self, attributes: Sequence[Attribute], writer: ExactWriter
     ) -> Generator[None, None, set[str]]:
@@ -116,7 +114,8 @@ class StrictTrial(TrialRestore):
         return True
 
     def _is_loss(self, found: Difference) -> bool:
-        return found.change is not Mismatch.TIME_ZONE and not isinstance(found.copy, CopyFactory)
+        # Pickle cannot store an object with hidden contents either, so the loss guard decides about it.
+        return found.change not in (Mismatch.TIME_ZONE, Mismatch.HIDDEN) and not isinstance(found.copy, CopyFactory)
 
 
 def _share_objects(

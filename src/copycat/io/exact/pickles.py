@@ -53,10 +53,10 @@ from copycat.io.exact.pickled_edits import (
     private_defaults,
 )
 from copycat.io.exact.pickled_records import FIELDS_SET, RecordLoader, RecordState, StateReader, make_state_reader
-from copycat.io.exact.reader import ExactReader, Strictness, _can_hold, _default
+from copycat.io.exact.reader import ExactReader, Strictness, _default
 from copycat.io.exact.schema import decode_schema, describe_classes
 from copycat.io.exact.shapes import SHARED_PART, _is_typed_dict
-from copycat.io.exact.stored_names import warn_of_dropped_fields
+from copycat.io.exact.stored_names import digests_of_defaults, note_dropped_value, warn_of_dropped_fields
 from copycat.io.exact.writer import (
     PIECE_BYTES,
     Attribute,
@@ -67,7 +67,7 @@ from copycat.io.exact.writer import (
 )
 from copycat.io.msgpack import DECODE_ERRORS, SCALAR_OR_NONE_TYPES
 from copycat.io.values import encode_plain
-from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, Effect, Finding
+from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, PICKLE_PART, DroppedValues, Effect, Finding
 from copycat.util.collector import paused_collector
 from copycat.util.interruptions import is_interruption
 from copycat.util.long_steps import LongStep, StepTimer, StepTooLongError
@@ -200,7 +200,7 @@ class PickleFallback:
                 trial = yield from self._start_trial(part, pickled)
             else:  # an operation may see these bytes, so they omit what release 0.13 does not write
                 part = msgspec.structs.replace(
-                    part, fields={}, optional={}, private={}, defaulted=None, enums=[], schema=""
+                    part, fields={}, optional={}, private={}, defaulted=None, enums=[], schema="", defaults=[]
                 )
             if must_finish_trial:
                 yield from trial
@@ -272,6 +272,7 @@ class PickleFallback:
             defaulted=defaulted,
             enums=enums,
             schema=describe_classes(tuple(lacking_schema)),
+            defaults=sorted(chain.from_iterable(map(digests_of_defaults, filter(has_fields, lacking_schema)))),
             data=output.getvalue(),
         )
 
@@ -284,14 +285,21 @@ class PickleFallback:
                 yield str(error)
 
     def restore(
-        self, data: bytes, has_varying_default: Callable[[type, str], bool] | None, *, accepts_edits: bool
+        self,
+        data: bytes,
+        has_varying_default: Callable[[type, str], bool] | None,
+        note_dropped: Callable[[DroppedValues], set[str]],
+        *,
+        accepts_edits: bool,
     ) -> Iterator[tuple[str, bool, Any]]:
         unpickler = self._unpickler(msgspec.msgpack.decode(data, type=_Part), self._machine)
         del data  # the part has a copy
         yield from self._load(unpickler)
         undeclared = {name for name, is_declared in unpickler.part.attributes.items() if not is_declared}
         unused = find_unused_attributes(self._machine, undeclared, unpickler.part.optional.get("self"))
-        for each in chain(unused if undeclared else (), unpickler.find_edits(has_varying_default)):
+        dropped = {fact: each.difference(unpickler.part.defaults) for fact, each in unpickler.reader.dropped.items()}
+        edits = unpickler.find_edits(has_varying_default, note_dropped(dropped))
+        for each in chain(unused if undeclared else (), edits):
             if each.effect is Effect.UNREADABLE and not accepts_edits:
                 raise SnapshotError(
                     f"{self._owner} cannot be unpickled: {each.text}. {ACCEPT_EDITS_ENV_VAR}=1 loads them as they are"
@@ -467,6 +475,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
         defaulted: The `defaulted_names` of each plain class that has any. It is None before 0.15.
         enums: The user's classes that are Enums. Since 0.15.
         schema: Of the other records and the Enums that only the pickle reaches. Release 0.13 ignores it, too.
+        defaults: The `digests_of_defaults` of those records. Since 1.0.
         exact: The parts that an import reads instead of `data`. They exist only for a state that release 0.13 does not
             pickle, and can therefore import.
     """
@@ -480,6 +489,7 @@ class _Part(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     defaulted: dict[str, list[str]] | None = None
     enums: list[str] = []
     schema: str = ""
+    defaults: list[str] = []
     exact: dict[str, bytes] = {}
     data: bytes
 
@@ -659,6 +669,7 @@ class _Unpickler(pickle.Unpickler):
     def __init__(self, part: _Part, named: Mapping[str, Any], reader: ExactReader, timer: StepTimer) -> None:
         super().__init__(_Input(part.data, timer))
         self.part = part
+        self.reader = reader
         self._machine: Any = type(named["self"])
         self._home = sys.modules.get(self._machine.__module__)
         self.classes: dict[str, type] = {}  # the loaded classes, by their keys in the part
@@ -669,8 +680,8 @@ class _Unpickler(pickle.Unpickler):
             _load_fields.__name__: (self._records, reader),
         }
 
-    def find_edits(self, has_varying_default: Callable[[type, str], bool] | None) -> Iterator[Finding]:
-        """Say how the present classes misread the objects that were loaded."""
+    def find_edits(self, has_varying_default: Callable[[type, str], bool] | None, facts: set[str]) -> Iterator[Finding]:
+        """Say how the present classes misread the objects that were loaded. `facts` show the data that was dropped."""
         for key, cls in self.classes.items():
             # Pickle stores a member as a call with its value, which the constructor of any other class may accept.
             is_former_enum = key in self.part.enums and not issubclass(cls, enum.Enum)
@@ -682,7 +693,7 @@ class _Unpickler(pickle.Unpickler):
         if schema := self.part.schema:
             with suppress(Exception):  # users' annotations may raise anything, which must not fail a restore
                 classes = tuple(self.classes[each] for each in decode_schema(schema).attributes)
-                yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default)
+                yield from find_class_edits(schema, classes, self._loaded_objects(classes), has_varying_default, facts)
 
     def former_plain_classes(self) -> list[type]:
         """Return the record classes that were found so far, and were plain classes when their objects were stored."""
@@ -998,8 +1009,9 @@ def _load_fields(loaded: dict[type, RecordLoader], reader: ExactReader, record: 
         fields.clear()
         return
     kind = record_class(type(record))
-    warn_of_dropped_fields(kind, tuple(fields))
-    attributes = {name: each for name, each in others.items() if _can_hold(record, name)} if others else {}
+    for key in warn_of_dropped_fields(kind, tuple(fields)):
+        note_dropped_value(reader.dropped, kind.cls, key, fields[key])
+    attributes = reader.kept_attributes(record, kind, others) if others else {}
     for name in kind.stored_names:
         if (key := kind.key_in(fields, name)) in fields:
             attributes[name] = fields[key]

@@ -3,19 +3,24 @@
 import enum
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import lru_cache
 from itertools import cycle
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 from copycat.io.exact.objects import RecordClass, has_fields, record_class
 from copycat.io.exact.shapes import ANY, Shape, shape_of
-from copycat.io.records import has_renames, is_pydantic_class, is_root_model
+from copycat.io.records import has_renames, is_pydantic_class, is_record, is_root_model
 from copycat.io.registry import type_name
+from copycat.util.class_edits import DroppedValues
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames
 from copycat.util.typedefs import TypeHint
 
 _log = logging.getLogger(__name__)
+
+_DROPPED_DIGESTS_MAX: Final = 3  # a default has at most two forms, so three values prove a loss
 
 
 class Misfit(NamedTuple):
@@ -47,25 +52,66 @@ def with_stored_names(value: Any, hint: TypeHint) -> Any:
     return _map_records(value, shape_of(hint), lambda kind, form: _rekey(form, kind.stored_names))
 
 
-def warn_of_unknown_fields(value: Any, hint: TypeHint) -> None:
-    """Log the fields that a value, which was decoded without a type, loses when it is converted to `hint`."""
+def find_unknown_fields(value: Any, hint: TypeHint) -> DroppedValues:
+    """Log and return the fields that a value, which was decoded without a type, loses in a conversion to `hint`."""
+    dropped: DroppedValues = {}
 
-    def warn(kind: RecordClass, form: dict[Any, Any]) -> None:
+    def note(kind: RecordClass, form: dict[Any, Any]) -> None:
         keeps_unknown_fields = kind.is_model and kind.cls.model_config.get("extra") == "allow"
         if not keeps_unknown_fields:
-            warn_of_dropped_fields(kind, tuple(form))
+            for key in warn_of_dropped_fields(kind, tuple(form)):
+                note_dropped_value(dropped, kind.cls, key, form[key])
 
-    _map_records(value, shape_of(hint), warn)
+    _map_records(value, shape_of(hint), note)
+    return dropped
+
+
+def note_dropped_value(dropped: DroppedValues, cls: type, key: str, form: object) -> None:
+    """Add the stored form of a value that a record class does not read to `dropped`."""
+    fact = field_fact(cls.__name__, key)
+    digests = dropped.setdefault(fact, set())
+    if len(digests) < _DROPPED_DIGESTS_MAX:
+        try:
+            digests.add(_digest_of(fact, form))
+        except Exception as error:  # the `__repr__` of an unpickled object may raise anything
+            if is_interruption(error):
+                raise
+            digests.add("")
+
+
+def digests_of_defaults(cls: type, form_of: Callable[[str, Any], object] = lambda _name, value: value) -> set[str]:
+    """Return the digests that `note_dropped_value` would compute for the constant defaults of a record class.
+
+    Args:
+        form_of: Returns the stored form of the default of a field. A pickle or a call holds the object itself.
+    """
+    kind = record_class(cls)
+    found = set()
+    for name, default in kind.constant_defaults.items():
+        with suppress(Exception):  # the default need not be storable
+            form = form_of(name, default)
+            if not is_record(type(form)):  # the text of a record may omit a field
+                found.add(_digest_of(field_fact(cls.__name__, kind.stored_names[name]), form))
+    return found
+
+
+def field_fact(class_name: str, key: str) -> str:
+    """Return the evidence that a record holds data under a stored name. See `Finding.evidence`."""
+    return f"field {class_name}.{key}"
+
+
+def _digest_of(fact: str, form: object) -> str:
+    return f"{crc32(ascii((fact, form)).encode()):08x}"
 
 
 @lru_cache(maxsize=1024)
-def warn_of_dropped_fields(kind: RecordClass, keys: tuple[str, ...]) -> None:
-    """Log, once, the keys of a stored record that its class does not read.
+def warn_of_dropped_fields(kind: RecordClass, keys: tuple[str, ...]) -> list[str]:
+    """Return the keys of a stored record that its class does not read, and log them once.
 
     A start reads the data before it decides to refuse an edit, so the warning must not say that anything is lost.
     """
     if not (unread := unknown_keys(kind, keys)):
-        return
+        return []
     has_unstored_field = any(kind.key_in(keys, name) not in keys for name in kind.stored_names)
     if declared_renames(kind.cls).keys() >= {*unread}:
         advice = "The class declares their removal"
@@ -75,6 +121,7 @@ def warn_of_dropped_fields(kind: RecordClass, keys: tuple[str, ...]) -> None:
         advice = "If a newer release has added the field, deploy that release here before you set the field"
     names = " or ".join(map(repr, unread))
     _log.warning("%s has no field %s, so it does not read those values. %s", type_name(kind.cls), names, advice)
+    return unread
 
 
 def unknown_keys(kind: RecordClass, keys: Collection[str]) -> list[str]:

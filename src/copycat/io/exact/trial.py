@@ -12,9 +12,7 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 """
 
 from collections import ChainMap, defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from types import FunctionType
 from typing import Any, Final, NamedTuple
@@ -37,7 +35,6 @@ from copycat.io.values import ValueEncoding
 from copycat.util import loss_rules
 from copycat.util.loss_rules import FindHookEffect, HookEffect
 from copycat.util.typedefs import TypeHint
-from copycat.util.users_code import is_in_site_packages, is_users_module
 
 SLICE_OBJECTS: Final = 200  # records and items of containers; about 5 ms
 RECORD_OBJECTS_MAX: Final = 2000  # in a record with hooks, which may read all of its contents
@@ -78,8 +75,6 @@ class TrialRestore:
         machine: The class of the state machine.
         with_advice: Completes the report of a loss.
     """
-
-    _excuses_unsteady_values = True
 
     def __init__(
         self,
@@ -135,10 +130,9 @@ class TrialRestore:
             left = (each for each in column.values if id(each) not in progress.compared)
             count = 1  # the size of the values is not known yet
             while values := [*islice(left, count)]:
-                writer = _SliceWriter(self, progress, CUT_ITEMS, is_below_hooks=column.is_below_hooks)
-                second = _SliceWriter(self, progress, CUT_ITEMS // 2, is_below_hooks=column.is_below_hooks)
+                writer = _SliceWriter(self, progress, is_below_hooks=column.is_below_hooks)
                 hint: Any = list[column.shape.hint]  # type: ignore[name-defined]  # built at run time
-                loss = self._find_loss([Attribute(attribute.name, values, hint)], attribute.name, writer, second)
+                loss = self._find_loss([Attribute(attribute.name, values, hint)], attribute.name, writer)
                 if writer.drops:
                     raise self._failure(attribute, writer.drops[attribute.name])
                 if loss is not None:
@@ -162,16 +156,14 @@ class TrialRestore:
         if other_hooks_may_matter and loss.place not in self._proven_places:
             # This restore pauses commands, so each place is proven only once.
             whole = [Attribute(*each) for each in attributes] if self._shared_ids else [attribute]
-            writers = [ExactWriter(self._encoding, self._classes, self._factories, keeps_identity=True) for _ in "12"]
-            if (proven := self._find_loss(whole, attribute.name, *writers)) is None:
+            whole_writer = ExactWriter(self._encoding, self._classes, self._factories, keeps_identity=True)
+            if (proven := self._find_loss(whole, attribute.name, whole_writer)) is None:
                 return
             loss = proven
             self._proven_places.add(loss.place)
         raise self._failure(attribute, loss.text, loss.evidence)
 
-    def _find_loss(
-        self, attributes: list[Attribute], name: str, writer: ExactWriter, second_writer: ExactWriter
-    ) -> _Loss | None:
+    def _find_loss(self, attributes: list[Attribute], name: str, writer: ExactWriter) -> _Loss | None:
         """Restore the attributes in one step, and return the first loss of data in the attribute `name`."""
         try:
             parts = writer.encode_parts(attributes)
@@ -181,29 +173,16 @@ class TrialRestore:
             # must never replace a record in an index, because later commands would then change that copy.
             effect_max = HookEffect.CHANGES_GLOBAL if name in writer.doubts else HookEffect.NONE
             copy = self._restore(attributes, parts, effect_max)[name]
+            original = next(each.value for each in attributes if each.name == name)
+            differing = differences(original, copy, with_closures=self._machine._pickles, with_hidden_contents=True)
+            found = [*filter(self._is_loss, differing)]
         except _SkippedHookError:
             return None
-        except Exception as error:  # users' hooks may raise anything
+        except Exception as error:  # users' hooks and their `__eq__` may raise anything
             return _Loss((), f"{writer.doubts.get(name, 'it has changed')}. A trial restore has failed: {error!r}")
-        original = next(each.value for each in attributes if each.name == name)
-        compare = partial(differences, with_closures=self._machine._pickles)
-        with suppress(Exception):  # so may their `__eq__`, which proves nothing
-            found = [*filter(self._is_loss, compare(original, copy))]
-            if isinstance(writer, _SliceWriter):
-                found = [*writer.discount_cuts(found)]
-            if found and not self._excuses_unsteady_values:
-                return _describe_loss(found[0], writer, self._doubts_of(writer)[name])
-            if name not in writer.doubts:  # release 0.13 runs no trial for a guess, so only a certain loss counts
-                found = [each for each in found if not _may_be_harmless_change_of_helper(each, self._machine)]
-            if found:
-                # If even two restores differ in a place, the cause is a hook, and not a command. The second writer of
-                # a slice cuts elsewhere, so this also excuses the values that hooks build from a cut container.
-                second_copy = self._restore(attributes, second_writer.encode_parts(attributes), effect_max)[name]
-                unsteady = {*map(_place_of, compare(copy, second_copy))}
-                for each in found:
-                    if not loss_rules.differs_in_each_restore(_place_of(each), unsteady):
-                        return _describe_loss(each, writer, self._doubts_of(writer)[name])
-        return None
+        if isinstance(writer, _SliceWriter):
+            found = [*writer.discount_cuts(found)]
+        return _describe_loss(found[0], writer, self._doubts_of(writer)[name]) if found else None
 
     def _is_loss(self, found: Difference) -> bool:
         return _loses_data(found, self._machine)
@@ -252,14 +231,13 @@ class _SliceWriter(ExactWriter):
 
     Args:
         earlier: The progress of the earlier slices.
-        kept_items: How many items of a cut container are written, and how many links to shared records are followed.
 
     Attributes:
         cut_columns: What later slices must try.
         hides_objects_from_hooks: Whether a cut separates a record with hooks from some of its contents.
     """
 
-    def __init__(self, trial: TrialRestore, earlier: _Progress, kept_items: int, *, is_below_hooks: bool) -> None:
+    def __init__(self, trial: TrialRestore, earlier: _Progress, *, is_below_hooks: bool) -> None:
         super().__init__(trial._encoding, trial._classes, trial._factories, keeps_identity=True)
         self.shared_ids = trial._shared_ids  # a search would go through the whole state
         self.progress = _Progress({}, {})
@@ -269,7 +247,6 @@ class _SliceWriter(ExactWriter):
         self.link_count = 0
         self._earlier = earlier
         self._omitted_by_snapshot = trial._omitted_columns
-        self._kept_items = kept_items
         self._is_in_hooked_record = False
 
     def discount_cuts(self, found: Iterable[Difference]) -> Iterator[Difference]:
@@ -292,9 +269,7 @@ class _SliceWriter(ExactWriter):
             new_ids = {*map(id, column)}.difference(self._numbers)
             is_link = not new_ids.isdisjoint(self.shared_ids or ())  # it may lead to the whole state
             self.link_count += is_link
-            if (is_link and self.link_count > self._kept_items) or (
-                new_ids and not self._has_room(len(self._uncaptured))
-            ):
+            if (is_link and self.link_count > CUT_ITEMS) or (new_ids and not self._has_room(len(self._uncaptured))):
                 self._postpone([*filter(self._cut, column)], shape)
                 return [None] * len(column)
         return (yield from super()._capture_class(column, cls, shape, depth))
@@ -340,9 +315,9 @@ class _SliceWriter(ExactWriter):
             self._postpone(container, shapes[0])
             self._postpone(container.values() if cls in MAPPINGS else (), shapes[-1])
         if cls not in MAPPINGS:
-            items = islice(container, self._kept_items)
+            items = islice(container, CUT_ITEMS)
             return deque(items, container.maxlen) if cls is deque else cls(items)
-        entries = dict(islice(container.items(), self._kept_items))
+        entries = dict(islice(container.items(), CUT_ITEMS))
         return defaultdict(container.default_factory, entries) if cls is defaultdict else cls(entries)
 
     def _cut(self, value: object) -> bool:
@@ -368,48 +343,16 @@ def _loses_data(found: Difference, machine: Any) -> bool:
         return bool(machine._pickles) and is_special_container
     if loss_rules.is_decimal_bookkeeping(found.original):
         return False
-    place = _place_of(found)
-    for cls, name in place:
-        is_cached_hash = has_fields(cls) and name in record_class(cls).cached_hash_names
-        if is_cached_hash or loss_rules.is_disposable(name, type(found.original)):
-            return False
-    return not (place and _may_be_rebuilt_on_use(found, place, machine))
-
-
-def _may_be_rebuilt_on_use(found: Difference, place: _Place, machine: Any) -> bool:
-    """Return whether an attribute that is None or missing after a restore may be a lazily computed cache."""
-    cls, name = place[-1]
-    value = found.original
-    is_unset_in_helper = len(place) > 1 and found.change is Mismatch.LOST_ATTRIBUTE
-    if found.copy is not None and not is_unset_in_helper:
-        return False
-    # Release 0.13 takes an installed application for a library, so its snapshots must not fail.
-    is_installed = is_in_site_packages(cls.__module__) or not is_users_module(cls.__module__, machine)
-    is_private = loss_rules.may_be_computed_on_first_use(name, is_of_library=is_installed and not has_fields(cls))
-    is_function = machine._pickles and found.copy is None and loss_rules.is_stateless(value)
-    if not is_function and not (is_private and found.path.endswith(name)):
-        return False
-    if not machine._pickles:
-        return True
-    has_items = len(value) > 0 if isinstance(value, Sized) else isinstance(value, Iterator)
-    return not (has_items and _holds_data(place, machine))
-
-
-def _may_be_harmless_change_of_helper(found: Difference, machine: Any) -> bool:
-    """Return whether a record's function or `threading` object may differ after a restore without a loss of data."""
     if not (place := _place_of(found)):
+        return found.change is not Mismatch.HIDDEN  # a field is stored, so that object has a serializer of its own
+    if found.change is Mismatch.HIDDEN and loss_rules.is_stateless(found.original):
         return False
-    if any(loss_rules.is_disposable("", cls) for cls, _ in place[1:]):  # such as a value in a `threading.local`
-        return True
-    if _is_same_function_defined_twice(found.original, found.copy) or _is_assigned_before_each_use(place, machine):
-        return True
-    helper = getattr(found.owner, place[-1][1], None)
-    has_grown = found.change is Mismatch.ITEMS and len(found.copy) < len(found.original)
-    if helper is not found.original:  # `partial(parse, {})` may memoize its results
-        return has_grown and callable(helper) and isinstance(found.original, dict)
-    # A function, or an entry in a table of functions, may be compiled on first use.
-    is_new = has_grown or found.change is Mismatch.LOST_ATTRIBUTE
-    return is_new and not _holds_data(place, machine)
+    if any(has_fields(cls) and name in record_class(cls).cached_hash_names for cls, name in place):
+        return False
+    # The owners count, too, because the attributes of a `threading` object belong to the threads of one process.
+    if any(map(loss_rules.is_disposable, (type(found.original), *(cls for cls, _ in place[1:])))):
+        return False
+    return not _is_same_function_defined_twice(found.original, found.copy)
 
 
 def _is_same_function_defined_twice(first: object, second: object) -> bool:
@@ -424,19 +367,6 @@ def _is_same_function_defined_twice(first: object, second: object) -> bool:
         _code, module, _name, *variables = outline_of_function(function)
         outlines.append([function.__code__.replace(co_firstlineno=1, co_linetable=b""), module, variables])
     return outlines[0] == outlines[1]
-
-
-def _holds_data(place: _Place, machine: Any) -> bool:
-    from copycat.io.exact.first_use import holds_data  # only classes that ask for pickle load it
-
-    cls, name = place[0]
-    return len(place) == 1 and has_fields(cls) and holds_data(cls, name, machine)
-
-
-def _is_assigned_before_each_use(place: _Place, machine: Any) -> bool:
-    from copycat.io.exact.first_use import is_assigned_before_each_use
-
-    return is_assigned_before_each_use(*place[0], machine)
 
 
 def _place_of(found: Difference) -> _Place:
