@@ -114,7 +114,7 @@ MISTAKES = {
 }
 
 CORRECT = [
-    "command def a(self, STOCK): STOCK[SOLD] = price_cache[1] = next(iter(STOCK))",
+    "command def a(self, STOCK): STOCK[SOLD] = next(iter(STOCK))",
     "command def a(self): STOCK['tea'] = 1  # copycat: ignore",
     "query def a(self): STOCK['tea'] = 1",
     "prices = {'tea': 1}\nrows = ({'a': 1},)\nlimit = 3\ncommand def a(self): return self.prices['tea']",
@@ -237,7 +237,7 @@ async def test_changed_value_of_the_class_is_unsafe_state_and_stops_snapshots(sh
     cls = shop(
         "votes = {}\nprices = defaultdict(int, tea=float('nan'), pot=Plain())",
         "command def read(self): return self.prices['soup']",
-        "command def vote(self): self.votes['soup'] = 1",
+        "command def vote(self): self.votes['soup'] = 1  # copycat: ignore",
         "query def count(self): return len(self.votes)",
     ).Shop
     members = f"a=127.0.0.1:{free_ports(1)[0]}"
@@ -256,10 +256,13 @@ async def test_changed_value_of_the_class_is_unsafe_state_and_stops_snapshots(sh
 
 
 @pytest.mark.long
-async def test_short_programs_keep_the_log_that_holds_the_changes_to_a_value_of_the_class(shop, tmp_path):
+async def test_short_programs_keep_the_log_that_holds_the_changes_to_a_value_of_the_class(shop, tmp_path, monkeypatch):
+    monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")  # no snapshot can precede the correction
     counts = []
     for votes in ["votes = []"] * 3 + ["votes: list = []"]:
-        cls = shop(votes, "command def vote(self): self.votes.append(1); return len(self.votes)").Shop
+        cls = shop(
+            votes, "command def vote(self): self.votes.append(1); return len(self.votes)  # copycat: ignore"
+        ).Shop
         async with copycat.open(tmp_path / "data", shared=True, resources=[cls]) as cc:
             counts.append(await (await cc.create("shop", cls)).vote())
         del sys.modules[cls.__module__]  # as if the process had ended
@@ -268,13 +271,13 @@ async def test_short_programs_keep_the_log_that_holds_the_changes_to_a_value_of_
 
 
 @pytest.mark.parametrize("argument", ["Order()", "{'a': [Order()]}", "Model(name='a', id=UUID(int=1))"])
-def test_record_for_an_unannotated_timer_parameter_is_warned_of_once(shop, caplog, argument):
+def test_record_for_an_unannotated_timer_parameter_is_warned_of_once_at_level_34(shop, caplog, argument):
     cls = shop(
         "def deliver(self, order): pass\ndef typed(self, order: Order, more): pass",
         "command def fine(self): self.executor.schedule(1, self.typed, Order(), {'a': [Decimal(1)]})",
         f"command def buy(self): self.executor.schedule(1, self.deliver, {argument})",
     ).Shop
-    cluster = Members(cls, cls)
+    cluster = Members(cls, cls, level=34)
     for call in (cls.fine(), cls.buy(), cls.buy()):
         cluster.call(call)
 

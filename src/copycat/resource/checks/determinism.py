@@ -1,8 +1,15 @@
 """Searches the source of a user's state machine for lines that break the rules of replication.
 
 The search starts at the commands and hooks, and follows the user's own methods, functions and record classes. It runs
-none of them. It can miss a mistake, or suspect a harmless line, so no class is refused because of its findings. Only
-one kind of edit is refused: a new field whose default reads the clock or a random number.
+none of them. It can miss a mistake, or suspect a harmless line, so most findings only warn. These are *certain*, unless
+the search has guessed the class of an object on its way to them:
+
+- a clock or a random value that is returned, assigned to `self`, or the default of a field;
+- a change of a global, or of a class attribute that is no ClassVar;
+- an augmented assignment to the state in a query;
+- an iterator in a class that commands instantiate.
+
+One kind of edit is refused, too: a new field whose default reads the clock or a random number.
 """
 
 import ast
@@ -12,17 +19,29 @@ import linecache
 import logging
 import re
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from enum import IntEnum
+from functools import lru_cache, partial
+from gc import get_referents
+from io import IOBase
 from itertools import chain
 from pathlib import Path
-from types import BuiltinFunctionType, ClassMethodDescriptorType, FunctionType, MethodType, ModuleType
+from types import (
+    BuiltinFunctionType,
+    ClassMethodDescriptorType,
+    FunctionType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+)
 from typing import Any, Final, NamedTuple
 
 from copycat.errors import CopycatError, SnapshotError
+from copycat.io.exact.objects import _assigned_names, _methods_called_from
 from copycat.io.exact.shapes import classes_in
 from copycat.io.exact.writer import describe_unsupported
+from copycat.io.records import default_factory_of, field_names, is_record
 from copycat.raft.machine.class_values import (
     CONTAINERS,
     has_mutable_object,
@@ -35,7 +54,7 @@ from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, Query, operation_methods
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
-from copycat.util.loss_rules import is_cache_name, is_read_as_data, may_hold_data
+from copycat.util.loss_rules import may_hold_data
 from copycat.util.users_code import is_users_module
 
 _log = logging.getLogger("copycat.resource.determinism")
@@ -74,6 +93,14 @@ _AttributeClasses = tuple[tuple[str, type], ...]
 """The name of each attribute of a new state machine, and the class of its value."""
 
 
+class _Reach(IntEnum):
+    """How much is known about the way from a command to some code."""
+
+    GUESSED = 0  # the code belongs to one of several classes that an object may have
+    RUN = 1  # it runs, but its value may only be logged
+    KEPT = 2  # its value also gets into a result or into the state
+
+
 class Suspect(NamedTuple):
     """A line that may make members differ, or lose data.
 
@@ -82,6 +109,7 @@ class Suspect(NamedTuple):
         stored_class: A class whose object the line puts into the state. That is harmless if it can be stored.
         class_attribute: The attribute of the class, instead of the resource, that the line changes.
         is_ignored: Whether the line has IGNORE_COMMENT, which silences the report, but not the loss guard.
+        is_certain: Whether the finding refuses `create` and `get`.
     """
 
     finding: str
@@ -89,6 +117,7 @@ class Suspect(NamedTuple):
     stored_class: type | None = None
     class_attribute: str = ""
     is_ignored: bool = False
+    is_certain: bool = False
 
     def __str__(self) -> str:
         return f"{self.finding}: {self.advice}"
@@ -97,6 +126,19 @@ class Suspect(NamedTuple):
 def find_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
     """Return the lines of a new state machine's class that may not do the same on every member and in every replay."""
     return tuple(each for each in _all_suspects(machine) if not each.is_ignored)
+
+
+@lru_cache(maxsize=1024)
+def find_certain_mistakes(cls: Any) -> tuple[Suspect, ...]:
+    """Return the certain findings in a state machine's class."""
+    # `__init__` may need what only members have, so a client runs it only to confirm a finding. Only the object shows
+    # whether an attribute is `Derived`.
+    assigned = _assigned_names(_methods_called_from(cls, ["__init__"]))
+    found = _search(cls, tuple((name, object) for name in sorted(assigned)))
+    if any(each.is_certain and not each.is_ignored for each in found):
+        with suppress(Exception):  # the members report an error of `__init__`
+            found = _all_suspects(cls())
+    return tuple(each for each in found if each.is_certain and not each.is_ignored)
 
 
 def _all_suspects(machine: StateMachine) -> tuple[Suspect, ...]:
@@ -109,7 +151,7 @@ def find_class_data(machine: StateMachine) -> tuple[list[str], list[str]]:
     """Return the names of the values in the class body that `ClassValues.watch` must watch.
 
     The first list has the mutable objects that commands use. The second list has the values in which commands keep
-    data. Both lists omit the values that no operation or hook reads as data.
+    data. Both lists omit the values that no operation or hook reads.
     """
     cls: Any = type(machine)
     if not machine._infers_state:
@@ -144,22 +186,22 @@ def has_varying_default(machine: type, record: type, field: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def _is_read(machine: type[StateMachine], name: str) -> bool:
-    """Return whether an operation or hook reads an attribute, other than as a cache."""
+    """Return whether an operation or hook reads an attribute."""
+    sources = []
     with logging_search_errors(machine):
-        for source in _Search(machine, ()).reachable_sources(operation_methods(machine)):
-            is_changed = any(name == each for *_, each in _changes(source))
-            if _reads(source.tree, name) and is_read_as_data(name, is_changed_by_reader=is_changed):
-                return True
-    return False
+        sources = _Search(machine, ()).reachable_sources(operation_methods(machine))
+    return any(_reads(each.tree, name) for each in sources)
 
 
 @lru_cache(maxsize=1024)
 def _search(machine: type[StateMachine], initial: _AttributeClasses) -> tuple[Suspect, ...]:
-    found: dict[Suspect, None] = {}
+    found: dict[Suspect, Suspect] = {}  # a line may be reached in several ways, of which the most certain counts
     with logging_search_errors(machine):
         for each in _Search(machine, initial).run():
-            found[each] = None
-    return tuple(found)
+            key = each._replace(is_certain=False)
+            if each.is_certain or key not in found:
+                found[key] = each
+    return tuple(found.values())
 
 
 @contextmanager
@@ -219,10 +261,17 @@ class _Source:
         return any(IGNORE_COMMENT in each for each in self._lines[first - 1 : last])
 
     def suspect(
-        self, node: ast.expr, what: str, advice: str, stored_class: type | None = None, class_attribute: str = ""
+        self,
+        node: ast.expr,
+        what: str,
+        advice: str,
+        stored_class: type | None = None,
+        class_attribute: str = "",
+        *,
+        is_certain: bool = False,
     ) -> Iterator[Suspect]:
         finding = f"{Path(self._file).name}:{node.lineno} {what}"
-        yield Suspect(finding, advice, stored_class, class_attribute, self.is_ignored(node))
+        yield Suspect(finding, advice, stored_class, class_attribute, self.is_ignored(node), is_certain)
 
 
 class _Search:
@@ -245,11 +294,13 @@ class _Search:
             for name, hint in hints.items()
             if name not in INJECTED_ATTRIBUTES and not issubclass(dict(initial).get(name, object), Derived)
         }
+        self._derived = {name for name, each in initial if issubclass(each, Derived)}
         self._caches_by_use = {f"self.{name}" for name, each in initial if _CACHE_BY_USE.search(each.__name__)}
         self._methods = {_function_of(each) for base in machine.__mro__ for each in vars(base).values()}
         classes = [machine, *classes_in(annotations_and_modules(machine)[0])]
         self._classes = [base for each in classes for base in each.__mro__ if self._is_users(base)]
         self._visited = set[object]()
+        self._reaches: dict[object, _Reach] = {}  # of the functions and constructors that commands run
 
     def run(self) -> Iterator[Suspect]:
         for method in operation_methods(self._machine):
@@ -258,18 +309,18 @@ class _Search:
                 if method._options.get("_is_cached"):
                     yield from self._in_cached_query(method)
             else:
-                yield from self._in_function(method.function)
-                yield from self._in_function(method.precheck)
+                yield from self._in_function(method.function, _Reach.KEPT)
+                yield from self._in_function(method.precheck, _Reach.RUN)
         for name in _HOOKS:
             if not isinstance(hook := getattr(self._machine, name), Method):
-                yield from self._in_function(hook)
+                yield from self._in_function(hook, _Reach.RUN)
         # Search the machine's own `__init__` and defaults, as for a call without arguments.
-        yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []))
+        yield from self._in_constructor(self._machine, ast.Call(ast.Name(""), [], []), _Reach.KEPT)
 
     def reachable_sources(self, further: Iterable[Method]) -> list[_Source]:
         """Return the functions that the commands, the hooks and `further` operations may run."""
-        list(chain(self.run(), *map(self._in_function, further)))  # only to fill `_visited`
-        return [_Source(each) for each in self._visited if type(each) is FunctionType]
+        list(chain(self.run(), *(self._in_function(each, _Reach.RUN) for each in further)))  # only to fill `_reaches`
+        return [_Source(each) for each in self._reaches if type(each) is FunctionType]
 
     def in_default(self, record: type, field: str) -> Iterator[Suspect]:
         """Search the default of a field, and the values that the record's hooks assign to that field."""
@@ -280,46 +331,94 @@ class _Search:
                     match node:
                         case ast.AnnAssign(target, value=ast.expr() as value) | ast.Assign([target], value):
                             if ast.unparse(target).removeprefix("self.") == field:
-                                yield from self._in_code(source, value)
+                                yield from self._in_code(source, value, _Reach.GUESSED)
             if any(getattr(getattr(each, "target", None), "id", "") == field for each in source.tree.body):
                 return  # this class overrides the defaults of its bases
 
     def _is_users(self, code: Any) -> bool:
         return code is not StateMachine and is_users_module(code.__module__, self._machine)
 
-    def _in_function(self, function: object) -> Iterator[Suspect]:
+    def _is_new(self, code: object, reach: _Reach) -> bool:
+        """Note a visit, and return whether no earlier visit has been as certain."""
+        is_new = reach > self._reaches.get(code, -1)
+        if is_new:
+            self._reaches[code] = reach
+        return is_new
+
+    def _in_function(self, function: object, reach: _Reach) -> Iterator[Suspect]:
         function = _function_of(function)
-        if function is not None and function not in self._visited and self._is_users(function):
-            self._visited.add(function)
+        if function is not None and self._is_users(function) and self._is_new(function, reach):
             source = _Source(function)
+            is_own = function in self._methods
+            kept = self._kept_nodes(source, reach, is_own=is_own)
             for statement in [source.tree] if isinstance(source.tree, ast.Lambda) else source.tree.body:
-                yield from self._in_code(source, statement)
+                yield from self._in_code(source, statement, min(reach, _Reach.RUN), kept, is_own=is_own)
             yield from self._set_iterations(source)
-            yield from self._changed_globals(source)
-            if function in self._methods and function.__name__ != "__init__":
-                yield from self._lost_changes(source)
+            yield from self._changed_globals(source, reach)
+            if is_own and function.__name__ != "__init__":
+                yield from self._lost_changes(source, reach)
                 yield from self._stored_objects(source)
 
-    def _in_code(self, source: _Source, code: ast.AST) -> Iterator[Suspect]:
+    def _kept_nodes(self, source: _Source, reach: _Reach, *, is_own: bool) -> set[ast.AST]:
+        """Return the code in a function's results and changes of `self`, and in the local variables that these name."""
+        changes = set[ast.AST]()
+        for changed, owner, name in _changes(source):
+            is_state = name not in self._derived and not _is_class_variable(self._machine, name)
+            if owner == "self" and (is_state and reach >= _Reach.RUN if is_own else reach is _Reach.KEPT):
+                changes.add(changed)
+        kept = set[ast.AST]()
+        assignments: dict[ast.AST, list[ast.AST]] = {}  # with their targets
+        for node in ast.walk(source.tree):
+            match node:
+                case ast.Return() if reach is _Reach.KEPT:
+                    kept.update(ast.walk(node))
+                case ast.Call(function, arguments) if changes & {getattr(function, "value", None), *arguments[:1]}:
+                    kept.update(ast.walk(node))
+                case ast.Assign() | ast.AnnAssign() | ast.AugAssign():
+                    parts = ast.walk(node)
+                    assignments[node] = [each for each in parts if type(getattr(each, "ctx", None)) is ast.Store]
+                    if not changes.isdisjoint(assignments[node]):
+                        kept.update(ast.walk(node))
+        named = {each.id for each in kept if isinstance(each, ast.Name)}
+        for node, targets in assignments.items():
+            if any(isinstance(each, ast.Name) and each.id in named for each in targets):
+                kept.update(ast.walk(node))
+        return kept
+
+    def _in_code(
+        self, source: _Source, code: ast.AST, reach: _Reach, kept: Container[ast.AST] = (), *, is_own: bool = False
+    ) -> Iterator[Suspect]:
+        """Search a statement or an expression.
+
+        Args:
+            kept: The nodes whose reach is KEPT instead of `reach`.
+            is_own: Whether `self` is the state machine.
+        """
         for node in ast.walk(code):
+            inner = _Reach.KEPT if node in kept else reach
             if isinstance(node, ast.Call):
-                yield from self._in_call(source, node)
+                yield from self._in_call(source, node, inner)
             elif isinstance(node, ast.Name | ast.Attribute):
                 target = source.resolve(node)
                 if advice := _advice_for(target):
                     # `time.time()`, or `default_factory=uuid4`
-                    yield from source.suspect(node, f"calls {ast.unparse(node)}()", advice)
-                elif target is None and isinstance(node, ast.Attribute):  # the object's class is unknown: try them all
-                    for each in self._classes:
-                        yield from self._in_function(vars(each).get(node.attr))
+                    is_certain = inner is _Reach.KEPT and advice in (_CLOCK_ADVICE, _RANDOM_ADVICE)
+                    yield from source.suspect(node, f"calls {ast.unparse(node)}()", advice, is_certain=is_certain)
+                elif target is None and isinstance(node, ast.Attribute):
+                    if is_own and ast.unparse(node.value) == "self":
+                        yield from self._in_function(inspect.getattr_static(self._machine, node.attr, None), inner)
+                    for each in self._classes:  # the object's class may be unknown: try them all
+                        yield from self._in_function(vars(each).get(node.attr), _Reach.GUESSED)
                 else:
-                    yield from self._in_function(target)
+                    yield from self._in_function(target, inner)
 
-    def _in_call(self, source: _Source, call: ast.Call) -> Iterator[Suspect]:
+    def _in_call(self, source: _Source, call: ast.Call, reach: _Reach) -> Iterator[Suspect]:
         target = source.resolve(call.func)
         name = ast.unparse(call.func)
         if issubclass(type(target), type):
-            yield from self._in_constructor(target, call)
+            yield from self._in_constructor(target, call, reach)
+            if reach >= _Reach.RUN:
+                yield from self._iterators_in(target, source, call)
         elif issubclass(type(target), Method) and [*map(ast.unparse, call.args[:1])] == ["self"]:
             # `Base.add(self, item)`, if `add` is an operation
             yield from source.suspect(call, f"does not run {name}", f"write `super().{target.name}(...)`")
@@ -328,28 +427,50 @@ class _Search:
             and (target.__name__, len(call.args)) in _CLOCK_CALLS
             and target.__module__ == "time"
         ):
-            yield from source.suspect(call, f"calls {name}()", _CLOCK_ADVICE)
+            yield from source.suspect(call, f"calls {name}()", _CLOCK_ADVICE, is_certain=reach is _Reach.KEPT)
 
-    def _in_constructor(self, cls: type, call: ast.Call) -> Iterator[Suspect]:
+    def _in_constructor(self, cls: type, call: ast.Call, reach: _Reach) -> Iterator[Suspect]:
         """Search a class's hooks, and the defaults of the fields that `call` omits."""
         given = frozenset(each.arg for each in call.keywords)
-        if not self._is_users(cls) or (cls, given, len(call.args)) in self._visited:
+        if not self._is_users(cls):
             return
-        self._visited.add((cls, given, len(call.args)))
+        if reach is _Reach.RUN and is_record(cls):  # a record is data, but a plain object may be a stopwatch
+            reach = _Reach.KEPT
+        if not self._is_new((cls, given, len(call.args)), reach):
+            return
         for name in ("__init__", "__post_init__", "__attrs_post_init__", "model_post_init"):
-            yield from self._in_function(getattr(cls, name, None))
+            yield from self._in_function(getattr(cls, name, None), reach)
+        for source, default in self._used_defaults(cls, call).values():
+            yield from self._in_code(source, default, reach)
+
+    def _used_defaults(self, cls: type, call: ast.Call) -> dict[str, tuple[_Source, ast.expr]]:
+        """Return the default of each field that a call of the class omits."""
+        given = {each.arg for each in call.keywords}
         # With `**options` or `*values` in the call, it is unknown which fields get their defaults.
         if None in given or any(isinstance(each, ast.Starred) for each in call.args):
-            return
+            return {}
         sources = [_Source(base) for base in reversed(cls.__mro__) if self._is_users(base)]
         fields = {}  # in the order of the constructor's parameters: the fields of the base classes come first
         for source in sources:
             for each in source.tree.body:
                 if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation):
                     fields[ast.unparse(each.target)] = source, each.value
-        for name, (source, default) in [*fields.items()][len(call.args) :]:
-            if name not in given and default is not None:
-                yield from self._in_code(source, default)
+        omitted = [*fields.items()][len(call.args) :]
+        return {name: (source, default) for name, (source, default) in omitted if default and name not in given}
+
+    def _iterators_in(self, cls: type, source: _Source, call: ast.Call) -> Iterator[Suspect]:
+        """Find `_ids = count(1)` in a class body, or `default_factory=count(1).__next__` for an omitted field."""
+        if not self._is_users(cls):
+            return
+        values = {name: each for base in filter(self._is_users, cls.__mro__) for name, each in vars(base).items()}
+        names = [name for name, each in values.items() if _is_iterator(each)]
+        if is_record(cls):
+            fields = [name for name in self._used_defaults(cls, call) if name in field_names(cls)]
+            names += [name for name in fields if _draws_from_iterator(default_factory_of(cls, name))]
+        for name in names:
+            what = f"creates an object with the iterator in {cls.__name__}.{name}, which starts again in a restart"
+            advice = f"count in an attribute of {self._machine.__name__}, and pass the number to {cls.__name__}"
+            yield from source.suspect(call, what, advice, is_certain=True)
 
     def _set_iterations(self, source: _Source) -> Iterator[Suspect]:
         """Find `for tag in self.tags` or `list(self.tags)` on a set, but not `sorted(self.tags)`."""
@@ -382,11 +503,14 @@ class _Search:
             return
         self._visited.add((Query, function))
         source = _Source(function)
+        augmented = {each.target for each in ast.walk(source.tree) if isinstance(each, ast.AugAssign)}
         for changed, owner, name in _changes(source):
             hint = self._state.get(f"{owner}.{name}")
             is_state = hint and not (isinstance(hint, type) and issubclass(hint, StatePart))
             if is_state or self._is_undeclared(changed):
-                yield from source.suspect(changed, f"changes self.{name} in a query", "make it a @command")
+                is_certain = bool(is_state) and changed in augmented
+                what = f"changes self.{name} in a query"
+                yield from source.suspect(changed, what, "make it a @command", is_certain=is_certain)
         for node in ast.walk(source.tree):
             yield from self._changing_read(source, node)
             match node:
@@ -421,7 +545,7 @@ class _Search:
                 if name.rpartition(".")[0] == "self" or not issubclass(type(each), Method):
                     yield from self._in_cached_query(each)
 
-    def _lost_changes(self, source: _Source) -> Iterator[Suspect]:
+    def _lost_changes(self, source: _Source, reach: _Reach) -> Iterator[Suspect]:
         """Search a method for changes to attributes that no snapshot holds."""
         classes = {"cls", "type(self)", "self.__class__", *(base.__name__ for base in self._machine.__mro__)}
         for changed, owner, name in _changes(source):
@@ -429,6 +553,7 @@ class _Search:
             if issubclass(type(shared), Derived | StatePart):
                 continue
             is_own = name in self._assigned or f"self.{name}" in self._state or _assigned_attribute(changed)
+            is_certain = reach >= _Reach.RUN and not _is_class_variable(self._machine, name)
             if self._is_undeclared(changed) and not self._machine._pickles:
                 # `self.total = 0`, if neither `__init__` nor an annotation declares `total`
                 if shared is None:
@@ -441,13 +566,17 @@ class _Search:
             elif owner in classes:
                 # `Shop.total += 1`
                 advice = f"write `self.{name} = ...` in __init__, and change self.{name}"
-                yield from source.suspect(changed, f"changes {owner}.{name}, which is not stored", advice, None, name)
+                is_local_variable = owner == "cls" and "cls" not in [each.arg for each in source.tree.args.args[:1]]
+                what = f"changes {owner}.{name}, which is not stored"
+                is_certain = is_certain and not is_local_variable
+                yield from source.suspect(changed, what, advice, None, name, is_certain=is_certain)
             elif owner == "self" and not is_own and issubclass(type(shared), CONTAINERS):
                 # `self.items.append(item)`, if only the body of the class has `items = []`
                 advice = own_value_advice(self._machine, name, shared)
-                yield from source.suspect(changed, f"changes self.{name}, which is not stored", advice, None, name)
+                what = f"changes self.{name}, which is not stored"
+                yield from source.suspect(changed, what, advice, None, name, is_certain=is_certain)
 
-    def _changed_globals(self, source: _Source) -> Iterator[Suspect]:
+    def _changed_globals(self, source: _Source, reach: _Reach = _Reach.RUN) -> Iterator[Suspect]:
         """Search a function for changes to variables of modules, which a replay repeats, but no snapshot holds."""
         nodes = [*ast.walk(source.tree)]
         declared = {name for each in nodes if isinstance(each, ast.Global) for name in each.names}
@@ -470,9 +599,11 @@ class _Search:
             if assigns_global_attribute or changes_global_container:
                 found.append(changed)
         for each in found:
-            if not is_cache_name(name := ast.unparse(each)):
-                what = f"changes the global {name} in {getattr(source.tree, 'name', 'a lambda')}, which is not stored"
-                yield from source.suspect(each, what, f"keep it in an attribute of {self._machine.__name__}")
+            function = getattr(source.tree, "name", "a lambda")
+            what = f"changes the global {ast.unparse(each)} in {function}, which is not stored"
+            advice = f"keep it in an attribute of {self._machine.__name__}"
+            is_declared = isinstance(each, ast.Attribute) and _is_class_variable(source.resolve(each.value), each.attr)
+            yield from source.suspect(each, what, advice, is_certain=reach >= _Reach.RUN and not is_declared)
 
     def _is_undeclared(self, changed: ast.expr) -> bool:
         """Return whether a target is an attribute of the machine whose assignment would make snapshots fail."""
@@ -528,6 +659,31 @@ def is_ignored(cls: type, member: str) -> bool:
             if member in names and source.is_ignored(node):
                 return True
     return False
+
+
+def _is_class_variable(owner: Any, name: str) -> bool:
+    """Return whether `owner` is a class that annotates an attribute with ClassVar."""
+    bases = owner.__mro__ if issubclass(type(owner), type) else ()
+    return any("ClassVar" in str(getattr(base, "__annotations__", {}).get(name)) for base in bases)
+
+
+def _is_iterator(value: Any) -> bool:
+    """Return whether a value is an iterator other than a file, or the `__next__` of such an iterator."""
+    if type(value) is MethodWrapperType:
+        value = value.__self__
+    return hasattr(type(value), "__next__") and not issubclass(type(value), IOBase)
+
+
+def _draws_from_iterator(factory: Any) -> bool:
+    """Return whether a function is like `ids.__next__`, `partial(next, ids)` or `lambda: next(ids)`."""
+    used = [factory]
+    if type(factory) is partial:
+        used += factory.args
+    elif type(factory) is FunctionType:
+        used += get_referents(*factory.__closure__ or ())
+        used += factory.__defaults__ or ()
+        used += map(factory.__globals__.get, factory.__code__.co_names)
+    return any(map(_is_iterator, used))
 
 
 def _first_line(node: ast.expr | ast.stmt) -> int:

@@ -1,7 +1,7 @@
 """Finds common mistakes in a user's state machine class when the class is registered.
 
 The findings are logged as one report. If the class is refused for another reason, they are added to that error.
-Release 0.18 runs classes with most of these mistakes, so a finding of this module never refuses a class.
+A finding never stops a member, which may already have data of the class. Certain findings refuse `create` and `get`.
 """
 
 import dataclasses
@@ -27,9 +27,15 @@ from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
 from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
-from copycat.resource.checks.determinism import IGNORE_COMMENT, find_suspects, is_ignored, logging_search_errors
+from copycat.resource.checks.determinism import (
+    IGNORE_COMMENT,
+    find_certain_mistakes,
+    find_suspects,
+    is_ignored,
+    logging_search_errors,
+)
 from copycat.resource.methods import changed_decimal_settings
-from copycat.util.loss_rules import is_cache_name, may_hold_data, with_pickle_advice
+from copycat.util.loss_rules import may_hold_data, with_pickle_advice
 
 _log = logging.getLogger("copycat.resource.pitfalls")
 
@@ -73,6 +79,16 @@ def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[
     others = [each for each in others if not _is_silenced(type(machine), each)]
     if problems := tuple(dict.fromkeys([*others, *find_pitfalls(machine, codec)])):
         _warn_once(type(machine), problems)  # type: ignore[arg-type]  # a class is hashable
+
+
+def refuse_certain_mistakes(cls: type[StateMachine]) -> None:
+    """Raise ConfigurationError if a restart would certainly change the results of a class, or lose its data."""
+    if found := [each for each in map(str, find_certain_mistakes(cls)) if not _is_silenced(cls, each)]:
+        lines = "".join(f"\n- {each}" for each in found)
+        raise ConfigurationError(
+            f"{cls.__name__} would lose data in a restart, or differ between members:{lines}\nAnnotate a cache or a "
+            f"metric in the body of a class with ClassVar. End any other harmless line with `{IGNORE_COMMENT}`"
+        )
 
 
 def refusal(reason: str, machine: StateMachine, codec: ValueCodec) -> ConfigurationError:
@@ -151,7 +167,7 @@ def _may_be_state(name: str, value: Any, *, is_annotated: bool) -> bool:
         return not value or (is_annotated and not name.isupper())
     looks_like_data = is_annotated or may_hold_data(kind, is_users=False)  # a constant helper deserves no warning
     if looks_like_data and is_mutable_object(value) and not is_record(kind):  # such as `graph = DiGraph()`
-        return not (name.isupper() or is_cache_name(name))
+        return not name.isupper()
     # Only records and annotated tuples remain. They count as constants if they are hashed by value.
     if name.isupper() or not (is_record(kind) or (is_annotated and issubclass(kind, tuple))):
         return False
