@@ -10,7 +10,7 @@ from copycat.etcd import Etcd
 from copycat.etcd.machine import LEASE_RESTART_DELAY_MS, EtcdMachine
 from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.etcd.store import EtcdStore
-from copycat.raft.protocol.entries import BlockKind
+from copycat.raft.protocol.entries import BlockKind, ItemKind
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level
 from copycat.testing import simulate
 from copycat.testing.replicas import Block
@@ -132,6 +132,34 @@ def test_each_outage_restarts_a_lease_that_was_not_renewed_since_the_previous_ou
         assert TTL < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
 
     simulate(scenario, resources=[EtcdStore])
+
+
+@pytest.mark.parametrize("members", [1, 3])
+def test_each_stop_of_all_members_restarts_a_lease_beside_a_longer_lease(members):
+    async def scenario(cluster):
+        store = await store_with_lease(cluster)
+        await store.grant_lease(2, 3600)
+        await lose_power(cluster)
+        await cluster.elected()
+        await asyncio.sleep(TTL / 2)
+        await lose_power(cluster)
+        assert TTL < await seconds_until_expiry(cluster, store) < RESTARTED_TTL + 0.5
+
+    simulate(scenario, members, resources=[EtcdStore])
+
+
+@pytest.mark.parametrize(("level", "count"), [(Level.RELEASE_1_0 - 1, 0), (Level.RELEASE_1_0, 1)])
+async def test_downtime_restarts_leases_only_from_its_level_on(level, count):
+    replicas = Replicas(EtcdStore, levels={CORE_LEVEL_NAME: level, "copycat.etcd": 2})
+    (store,) = await handles(replicas, EtcdStore, 1)
+    await store.grant_lease(1, TTL)
+    await store.put(PutRequest(b"lock", b"", 1))
+    replicas.advance(TTL - 2)
+
+    replicas.append(ItemKind.DOWNTIME, 0, 0, 3000, 1, b"")
+    replicas.advance(3)
+
+    assert (await store.range(RangeRequest(b"lock"))).count == count
 
 
 def test_members_that_restore_a_snapshot_agree_with_members_that_replay_the_log():
