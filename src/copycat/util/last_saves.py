@@ -74,6 +74,7 @@ def run_last_saves() -> None:
     for save in [*_saves]:
         save()
     log_queue.flush(LOG_FLUSH_SECONDS)
+    _stop_watching_signals()
 
 
 # -- signals -----------------------------------------------------------------------------------------------------------
