@@ -16,6 +16,7 @@ from copycat.errors import CommandTimeoutError, ConflictError, IndeterminateErro
 from copycat.resource import StateMachine, command
 from copycat.testing import LinkRule, SimulatedCluster, simulate
 from copycat.testing.processes import free_ports
+from tests.support.rivals import as_rival
 
 FAST = LinkRule(latency=(0.001, 0.001))
 
@@ -207,7 +208,7 @@ def test_blocking_operation_tells_whether_the_call_has_written(cc: Any, call: st
 
     def change(_found: object) -> str:
         if has_conflict:
-            data.put("key", True)
+            as_rival(data.put, "key", True)
         pressing.start()
         assert Brake.is_pressed.wait(60)
         return "new"
