@@ -13,7 +13,9 @@ Source: protocol §7.1.
 
 import enum
 import struct
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
+from itertools import product
+from math import prod
 from types import UnionType
 from typing import Annotated, Any, Final, Literal, TypeAlias, TypeVar, Union, get_args, get_origin
 from uuid import UUID
@@ -26,6 +28,8 @@ Key: TypeAlias = str | bytes | int | UUID | enum.Enum | tuple["Key", ...]
 
 KEY_SIZE_BYTES_MAX: Final = 4096
 KEY_DEPTH_MAX: Final = 16
+
+_SHAPES_MAX: Final = 256  # the combinations of the unions in a tuple type grow exponentially
 
 _UINT16: Final = struct.Struct(">H")
 _UINT32: Final = struct.Struct(">I")
@@ -122,6 +126,33 @@ def matches_type(key: Any, annotation: Any) -> bool:
     if arguments[1:] == (...,):
         arguments = arguments[:1] * len(key)
     return len(key) == len(arguments) and all(map(matches_type, key, arguments))
+
+
+def type_matcher(annotation: Any) -> Callable[[Any], bool]:
+    """Return a function like `matches_type`, which accepts the usual keys without examining the annotation again."""
+    shapes = _matching_shapes(annotation)
+
+    def matches(key: Any) -> bool:
+        shape = tuple(map(type, key)) if key.__class__ is tuple else key.__class__
+        return shape in shapes or matches_type(key, annotation)
+
+    return matches
+
+
+def _matching_shapes(annotation: Any) -> set[Any]:
+    """Return classes, and tuples of the classes of a flat tuple's elements, of which every key matches."""
+    if (named := getattr(annotation, "__supertype__", None)) is not None:
+        return _matching_shapes(named)
+    origin = get_origin(annotation)
+    arguments = get_args(annotation)
+    if origin is Union or origin is UnionType:
+        return set().union(*map(_matching_shapes, arguments))
+    if origin is Annotated:
+        return _matching_shapes(arguments[0])
+    if origin is tuple:
+        elements = list(map(_matching_shapes, arguments))
+        return set(product(*elements)) if prod(map(len, elements)) <= _SHAPES_MAX else set()
+    return {annotation} if origin is None and isinstance(annotation, type) else set()
 
 
 def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
