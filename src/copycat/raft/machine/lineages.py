@@ -73,8 +73,8 @@ class Lineages:
             del self.by_type[name]
         self.note_call(machine, CREATION, index)
 
-    def note_call(self, machine: StateMachine, method: int | str, index: int) -> None:
-        """Add a call to the lineage of its type, if an edit may affect it."""
+    def note_call(self, machine: StateMachine, method: int | str, index: int, operation: Sequence[object] = ()) -> None:
+        """Add a call to the lineage of its type, if an edit may affect it. A command passes its `operation`."""
         is_command = not isinstance(method, str) or method == CREATION
         if is_command:  # a leader of release 0.18 records nothing if its code is that of the log
             self._count_early_calls()
@@ -84,7 +84,7 @@ class Lineages:
         if edited is None:
             return
         if is_command or (self._early_calls is None and not self._is_leader_paused):
-            self._count_if_edited(machine, method, index)
+            self._count_if_edited(machine, method, index, operation)
         # The digest of `configure` covers the handlers that it registers, which have no digests of their own.
         runs_edited_code = method == CREATION or method in edited.methods or "configure" in edited.methods
         # An attribute such as `fee: int = 10` is neither stored nor hashed until a command assigns it.
@@ -100,9 +100,11 @@ class Lineages:
             for (_, method), (machine, index) in () if self._is_leader_paused else calls.items():
                 self._count_if_edited(machine, method, index)
 
-    def _count_if_edited(self, machine: StateMachine, method: int | str, index: int) -> None:
+    def _count_if_edited(
+        self, machine: StateMachine, method: int | str, index: int, operation: Sequence[object] = ()
+    ) -> None:
         edited = self.edits.get((machine.type_name, machine.type_version))
-        if edited is not None and not self.is_term_ended and (name := edited.name_edit(machine, method)):
+        if edited is not None and not self.is_term_ended and (name := edited.name_edit(machine, method, operation)):
             self.edited_names[name] = None
             if self.has_leaders_digests:
                 self.edited_index = max(self.edited_index, index)
@@ -119,18 +121,27 @@ class EditedCalls(Struct, frozen=True, kw_only=True):
         checksum: Identifies this process's code.
         methods: The names of the edited methods: of commands by operation id, and of hooks and timers by stored name.
         attributes: The names of the edited initial values, by attribute.
+        parameter_counts: The numbers of parameters of the commands in which only defaults are edited, by operation id.
+        count_arguments: Returns the number of encoded arguments.
         decorated_ids: The operation ids of the `@command` methods. The other commands have no digests of their own.
     """
 
     checksum: int
     methods: Mapping[int | str, str]
     attributes: Mapping[str, str]
+    parameter_counts: Mapping[int, int]
+    count_arguments: Callable[[bytes], int]
     decorated_ids: frozenset[int]
 
-    def name_edit(self, machine: StateMachine, method: int | str) -> str:
+    def name_edit(self, machine: StateMachine, method: int | str, operation: Sequence[object]) -> str:
         """Return the name of an edit that may change a call, or "" if there is none."""
         if method == CREATION:
             return self.methods.get("configure") or next(iter(self.attributes.values()), "")
+        unassigned = next((text for name, text in self.attributes.items() if name not in vars(machine)), "")
+        if isinstance(method, int) and method in self.parameter_counts:
+            # Only a client whose class lacks a parameter leaves its argument out.
+            data = operation[3] if len(operation) > 3 else None
+            if isinstance(data, bytes) and self.count_arguments(data) >= self.parameter_counts[method]:
+                return unassigned
         is_registered = not isinstance(method, str) and method not in self.decorated_ids
-        unassigned = (text for name, text in self.attributes.items() if name not in vars(machine))
-        return self.methods.get("configure" if is_registered else method) or next(unassigned, "")
+        return self.methods.get("configure" if is_registered else method) or unassigned

@@ -1,17 +1,21 @@
 """What a member does before it stops, so that no other code repeats a call that it has acknowledged.
 
 The next process may run edited classes, and would replay the end of the log with them. A member therefore passes its
-state to a successor, hands over the leadership, and takes a last snapshot.
+state to a successor, hands over the leadership, and takes a last snapshot. From then on, it answers no command and does
+not campaign, so that the snapshot of the last leader has all results.
 """
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import cast
 
 from copycat.errors import ClosedError, CopycatError, SnapshotError
+from copycat.raft.core.events import LeadershipTransferRequested
 from copycat.raft.server.checks.state_checks import StateChecks
 from copycat.raft.server.checks.state_handover import StateHandover
+from copycat.raft.server.clients import ClientRequests
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.incoming import NetworkComponents
@@ -26,7 +30,8 @@ _NO_FINAL_SNAPSHOT = "%s stops without a new snapshot, and will replay its log: 
 
 CLOSE_SECONDS = 5.0
 BLOCKED_EXIT_SECONDS = 10.0  # how long an exit waits for a blocked event loop, as behind a query that never returns
-FINAL_SNAPSHOT_SECONDS = 3.0
+FINAL_SNAPSHOT_SECONDS = 3.0  # unless this member may be the only one that has the results
+SUCCESSOR_POLL_SECONDS = 1.0
 SHORT_PROGRAM_MS = 60_000
 """A sole member that closes within this time counts as a short program, such as a cron job."""
 
@@ -62,17 +67,17 @@ class Shutdown:
 
     async def save_within(self, seconds: float) -> None:
         """Save the results, and give each step at most `seconds`."""
-        await self._save_for_close(seconds, min(seconds, FINAL_SNAPSHOT_SECONDS))
+        await self._save_for_close(seconds, min(seconds, self._final_snapshot_seconds or seconds))
 
     async def save_all_results(self) -> None:
-        """Save the results. The last snapshot has no time limit if nothing else can preserve them."""
-        await self._save_for_close(CLOSE_SECONDS, self._final_snapshot_seconds)
+        """Save the results. No step has a time limit if nothing else can preserve them."""
+        await self._save_for_close(None, self._final_snapshot_seconds)
 
     async def save_with_program(self) -> None:
         """Like `save_all_results`, but a short program also waits for its snapshots without a time limit."""
-        await self._save_for_close(CLOSE_SECONDS, None if self._is_short_program else self._final_snapshot_seconds)
+        await self._save_for_close(None, None if self._is_short_program else self._final_snapshot_seconds)
 
-    async def _save_for_close(self, transfer_seconds: float, snapshot_seconds: float | None) -> None:
+    async def _save_for_close(self, transfer_seconds: float | None, snapshot_seconds: float | None) -> None:
         self._is_closing = True
         try:
             await self._save_results(transfer_seconds, snapshot_seconds)
@@ -85,8 +90,8 @@ class Shutdown:
 
     @property
     def _final_snapshot_seconds(self) -> float | None:
-        """The time limit of the closing snapshot. A sole voter with users' resources has no limit."""
-        return None if not self._driver.raft.other_voters and self._has_users_resources else FINAL_SNAPSHOT_SECONDS
+        """The time limit of the closing snapshot. With users' resources, only a successor can end the wait."""
+        return None if self._has_users_resources else FINAL_SNAPSHOT_SECONDS
 
     @property
     def _is_short_program(self) -> bool:
@@ -119,7 +124,7 @@ class Shutdown:
         async def save() -> None:
             nonlocal is_done
             try:
-                await self._save_results(CLOSE_SECONDS, self._final_snapshot_seconds)
+                await self._save_results(None, self._final_snapshot_seconds)
             finally:
                 is_done = True
 
@@ -150,22 +155,72 @@ class Shutdown:
                 return
             pauses.sleep_blocking()
 
-    async def _save_results(self, transfer_seconds: float, snapshot_seconds: float | None) -> None:
+    async def _save_results(self, transfer_seconds: float | None, snapshot_seconds: float | None) -> None:
         """Hand over the leadership and take a last snapshot, so that no other code repeats an acknowledged call."""
         driver = self._driver
-        if not self._is_open() or self._has_failed() or transfer_seconds <= 0:
+        if not self._is_open() or self._has_failed() or (transfer_seconds is not None and transfer_seconds <= 0):
             return
-        admission = driver.requests.admission
         successor = None
-        if admission is not None and self._has_users_resources and driver.raft.other_voters:
-            handover = StateHandover(driver, admission, self._checks, self._links.peers.is_up)
-            successor = await handover.find_successor(transfer_seconds, self._health.check_user_state(driver))
-        # A further snapshot would only add the successor's calls, as this member's outdated code computes them.
+        if self._has_users_resources:
+            self._checks.is_stopping = driver.raft.is_stopping = True
+            await self._handover.cancel()
+            if (admission := driver.requests.admission) is not None and driver.raft.other_voters:
+                unsafe_state = self._health.check_user_state(driver)
+                successor = await self._handover.find_successor(admission, transfer_seconds, unsafe_state)
+        seconds = min(transfer_seconds or CLOSE_SECONDS, 2 * driver.raft.config.election_timeout_ms / 1000)
         is_saved = successor is not None and not self._needs_final_snapshot
-        seconds = min(transfer_seconds, 2 * driver.raft.config.election_timeout_ms / 1000)
-        await self._links.own_membership.transfer_leadership(successor, seconds)
-        if not is_saved:
+        has_stepped_down = await self._links.own_membership.transfer_leadership(successor, seconds)
+        # A further snapshot would only add the successor's calls, as this member's outdated code computes them.
+        if not (is_saved and has_stepped_down):
             await self._snapshot_before_stopping(snapshot_seconds)
+
+    @property
+    def _handover(self) -> StateHandover:
+        return cast("ClientRequests", self._driver.requests).handover
+
+    @property
+    def _has_successor(self) -> bool:
+        """Whether another member leads and has the results. A marked leader appends nothing after its first entry."""
+        raft = self._driver.raft
+        is_led = raft.leader is not None and self._links.peers.is_up(raft.leader)
+        return is_led and raft.log.term_at(raft.log.last_index - 1) == raft.term
+
+    @asynccontextmanager
+    async def _limit_snapshot(self, seconds: float | None) -> AsyncIterator[None]:
+        """Raise TimeoutError after `seconds`, or after `FINAL_SNAPSHOT_SECONDS` once there is a successor."""
+        loop = asyncio.get_running_loop()
+
+        def poll() -> None:
+            nonlocal timer
+            if self._has_successor and not limit.expired():
+                limit.reschedule(loop.time())
+                return
+            if self._driver.raft.is_leader and self._driver.raft.other_voters:  # commands wait while this member leads
+                self._driver.post(LeadershipTransferRequested(None))
+            timer = loop.call_later(SUCCESSOR_POLL_SECONDS, poll)
+
+        async with asyncio.timeout(seconds) as limit:
+            timer = loop.call_later(FINAL_SNAPSHOT_SECONDS, poll)
+            try:
+                yield
+            finally:
+                timer.cancel()
+
+    async def _stop_serving(self) -> None:
+        """Apply all commands that this member will answer, and tell the snapshot of any others in its log."""
+        driver = self._driver
+        raft = driver.raft
+        pauses = Backoff(0.001, 0.01)
+        while driver.is_running and raft.is_leader and raft.other_voters and not raft.is_ready_leader:
+            await pauses.pause()  # the previous leader may rely on this snapshot
+        if (admission := driver.requests.admission) is not None:
+            await self._handover.finish_commands(admission)
+        # A leader that has lost its quorum could not log its pause. Its last entries may be committed after a restart.
+        term = self._checks.marks.served_term
+        applied = driver.executor.applied_index
+        has_unanswered_entries = raft.log.term_at(applied) == raft.log.term_at(applied + 1) == term
+        if has_unanswered_entries and raft.leader is None and self._checks.edits.has_marks:
+            driver.snapshots.taker.ended_term = term
 
     async def _snapshot_before_stopping(self, seconds: float | None) -> None:
         """Try to cover the commands of users' state machines with a snapshot, so that no new code replays them.
@@ -176,11 +231,9 @@ class Shutdown:
         driver.forks.is_closing = True  # a child shortens the pause, but lengthens the snapshot
         driver.long_steps.close()  # closing waits for a step in any case, so it must not use up the time limit
         try:
-            async with asyncio.timeout(seconds):
-                if self._has_users_resources and not driver.raft.other_voters:
-                    self._checks.is_stopping = True
-                    if (admission := driver.requests.admission) is not None:
-                        await StateHandover(driver, admission, self._checks, self._links.peers.is_up).finish_commands()
+            async with self._limit_snapshot(seconds):
+                if self._has_users_resources:
+                    await self._stop_serving()
                 if self._is_short_program:
                     await wait_for_due_snapshots(driver)
                 # A snapshot in progress may cover all commands, such as that of a `close` which the exit has cancelled.
@@ -196,7 +249,7 @@ class Shutdown:
         except ClosedError:
             pass  # another call of `close` has finished first
         except (CopycatError, TimeoutError) as error:
-            reason = str(error) or f"it took more than {seconds:g} s"
+            reason = str(error) or "it took too long"
             _log.warning(_NO_FINAL_SNAPSHOT, driver.raft.member_id, reason)
 
 

@@ -51,6 +51,7 @@ from copycat.raft.protocol.wire import (
     encode_msgpack,
 )
 from copycat.raft.server.checks.code_edits import CodeEdits
+from copycat.raft.server.checks.marks import Marks
 from copycat.raft.server.checks.state_comparison import (
     Comparison,
     choose_winners,
@@ -91,7 +92,7 @@ A check can pause all commands, so with a larger state, only a restart with edit
 
 REPAIR_PAUSE_MS_MAX = 60_000  # the longest pause between extra checks, unless the regular interval is longer
 RESTART_MS_MAX = 30_000  # for how long a difference after an edit may lack a winner before it is a problem
-STOPPING_CHECK_MS = 200  # the time between checks while a leader that stops waits for a successor
+HANDOVER_CHECK_MS = 200  # the time between checks while a leader waits for a successor
 PAUSE_PER_HASHING_TIME = 3  # keeps urgent checks of a large state from following each other without a break
 
 ADVICE_SEPARATOR = ". Advice: "
@@ -114,8 +115,8 @@ class StateChecks:
 
     Args:
         allows_repairs: If false, a difference in users' state is treated like any other difference.
-        interval_ms: The time between checks while this member is the leader. With 0, this member neither starts nor
-            answers checks.
+        interval_ms: The time between checks while this member is the leader. With 0, this member starts and answers
+            only the checks that a mark needs.
         mark_diverged: Returns a disk job that durably records the index at which this member's state diverged, and
             the advice for the operator.
         has_unsafe_state: Returns whether a snapshot would lose some of a user's state.
@@ -125,6 +126,7 @@ class StateChecks:
         problem: A human-readable message while states differ and it is not yet known which is correct, or else None.
         undecided_index: The latest check that had no winner, although all connected voters had reported.
         is_stopping: If set, this member plans no checks, and admits no commands in a later term.
+        is_handing_over: Whether this leader has paused the commands to pass on its state.
     """
 
     def __init__(
@@ -145,9 +147,11 @@ class StateChecks:
         self.problem: str | None = None
         self.undecided_index = 0
         self.is_stopping = False
+        self.is_handing_over = False
         self.edits = CodeEdits(driver, identity)
         self.repairs = FollowerRepairs(driver, peers, snapshots, worker, memory)
-        self.leader_repairs = LeaderRepairs(driver, peers, self._check_soon)
+        self.leader_repairs = LeaderRepairs(driver, peers, self._check_soon, self._on_follower_marked)
+        self.marks = Marks(driver, peers, self.leader_repairs)
         self._identity = identity
         self._allows_repairs = allows_repairs
         self._driver = driver
@@ -167,7 +171,8 @@ class StateChecks:
         self._differing_index = 0  # the latest check that has led to a repair, until the connected members agree
         self._installed_index = 0  # hashes below this index describe a state that was replaced
         self._installed_term = self._installed_level = 0
-        self._stopping_index = 0  # covers the last commands of this leader, once it stops
+        self._handover_index = 0  # covers the last commands of this leader, once it hands over
+        self._is_confirmation_due = False  # whether a follower with this leader's code has reported a mark
         self._last_check_index = 0  # the last CHECK entry that was applied
         self._is_capturing = False  # true while the state is scanned, before hashing starts
         self._hasher: StateHasher | None = None
@@ -205,6 +210,7 @@ class StateChecks:
         if self.edits.edited_types() or self._driver.snapshots.newest_snapshot_bytes <= UNEDITED_CHECK_BYTES_MAX:
             self._plan_check_after_restarts()
         self.repairs.poll()
+        self.marks.poll()
 
     def _plan_check_after_restarts(self) -> None:
         restarts = {name: start.number for name, start in self._identity.starts.items() if start.number > 1}
@@ -220,20 +226,35 @@ class StateChecks:
         self._expect_repair(self._driver.executor.applied_index)
         self._extra_check_ms = min(self._extra_check_ms, EXTRA_CHECK_MS + PAUSE_PER_HASHING_TIME * self._hashing_ms)
 
+    def _on_follower_marked(self, member: str) -> None:
+        # A follower with other code would be marked again by the next call. It is checked in the handover.
+        if self.edits.runs_same_code(member):
+            self._is_confirmation_due = True
+            self._check_soon()
+
     def suspects_difference(self) -> bool:
         """Return whether the members' states may differ, so that a stopping leader should first pass on its state."""
+        if self.edits.has_marks:
+            return bool(self.edits.edited_types() or self.leader_repairs.marked_members)
         return bool(self._interval_ms and self._can_repair and (self.edits.edited_types() or self._differing_index))
 
-    def check_before_stopping(self, admission: Admission, index: int) -> None:
-        """Start a check beyond `index`, for a leader that is stopping.
+    @property
+    def check_duration_ms(self) -> int:
+        """A generous estimate of the time that the other members need for a check."""
+        elapsed_ms = self._driver.now_ms() - self._hashing_since_ms if self._is_hashing else 0
+        return PAUSE_PER_HASHING_TIME * max(self._hashing_ms, elapsed_ms)
+
+    def check_for_handover(self, admission: Admission, index: int) -> None:
+        """Start a check beyond `index`, for a leader that passes on its state.
 
         A busy member skips a check, so further calls repeat the check after a pause, unless a repair is in progress.
         """
         now = self._driver.now_ms()
-        is_first = self._stopping_index != index
-        is_overdue = now >= self._waiting_since_ms + STOPPING_CHECK_MS + PAUSE_PER_HASHING_TIME * self._hashing_ms
+        is_first = self._handover_index != index
+        pause_ms = HANDOVER_CHECK_MS + self.check_duration_ms
+        is_overdue = now >= max(self._waiting_since_ms, self.leader_repairs.last_step_ms) + pause_ms
         if not self._is_hashing and (is_first or (is_overdue and not self.leader_repairs.waiting_members)):
-            self._stopping_index = index
+            self._handover_index = index
             self._waiting_since_ms = now
             admission.add(ItemKind.CHECK)
             self._driver.wake()
@@ -263,15 +284,19 @@ class StateChecks:
         applied = self._driver.executor.applied_index
         self.repairs.saved_path = ""
         self.leader_repairs.serve_requests()
-        if not self._interval_ms or self._is_hashing or self.is_stopping:
+        is_enabled = self._interval_ms or self._is_confirmation_due
+        if not is_enabled or self._is_hashing or self.is_stopping or self.is_handing_over:
             return
         pause_ms = self._extra_check_ms or self._interval_ms
-        if not self._differing_index:  # otherwise a short interval would repeat repairs without a pause
+        if (
+            self._interval_ms and not self._differing_index
+        ):  # otherwise a short interval would repeat repairs without a pause
             pause_ms = min(pause_ms, self._interval_ms)
         # The pause follows the latest repair, or a follower with a large state would hardly ever serve its clients.
         if now_ms < max(self._waiting_since_ms, self.leader_repairs.last_step_ms) + pause_ms:
             return
         self._waiting_since_ms = now_ms
+        self._is_confirmation_due = False
         is_needed = applied > self._last_check_index or applied <= self._extra_check_index
         self._extra_check_ms = min(2 * self._extra_check_ms, max(self._interval_ms, REPAIR_PAUSE_MS_MAX))
         if len(raft.membership.members) > 1 and is_needed:
@@ -282,7 +307,8 @@ class StateChecks:
         previous_index = self._last_check_index
         self._last_check_index = self._driver.executor.applied_index
         self._waiting_since_ms = self._driver.now_ms()
-        if self._interval_ms and not self._is_hashing:
+        is_enabled = self._interval_ms or self.marks.is_marked or self.leader_repairs.marked_members
+        if is_enabled and not self._is_hashing:
             self._hashing_since_ms = self._waiting_since_ms
             self._is_capturing = True
             self._driver.start_scan(self._capture_state(previous_index))
@@ -346,7 +372,6 @@ class StateChecks:
         raft = self._driver.raft
         if raft.leader is not None:
             self._unchecked_leaders[raft.leader] = raft.term
-            self.edits.on_leader_known(raft.leader)
         if not raft.is_leader:
             self._peer_reports.clear()  # another leader may repair these members
             self.leader_repairs.stop_leading()
@@ -385,11 +410,16 @@ class StateChecks:
         if verdict.finding == StateCheckResult.NO_SNAPSHOT:
             self.repairs.give_up(f"{member} cannot take a snapshot: {verdict.detail}")
             return
+        if verdict.finding == StateCheckResult.ASKS_FOR_MARK:
+            self.marks.answer(member, verdict, is_stopping=self.is_stopping)
+            return
         own = self._own_hashes(verdict.index)
         if not own or not self._driver.is_running:
             return
         if verdict.finding == StateCheckResult.EQUAL:
             self._record_agreement(verdict.index, is_complete=not verdict.hashes)
+        elif verdict.finding == StateCheckResult.CONFIRMED:
+            self.marks.confirm(verdict.index)
         elif verdict.finding in (StateCheckResult.REPAIR, StateCheckResult.REPAIR_AFTER_EDIT):
             self._expect_repair(verdict.index)
             # If this member has already installed this leader's state and runs the same code, no edit can explain the
@@ -431,8 +461,9 @@ class StateChecks:
         if self._can_repair and self._is_hashing and index == self._last_check_index:
             return  # wait for the leader's own report, because its state may win against a quorum
         known = self._comparable_reports(index)
-        reports = self._hashes_to_compare(known)
-        if not reports:
+        reports = comparable_hashes(known)
+        # A marked leader serves nothing, and so judges nobody.
+        if not reports or self.marks.is_marked or self._own_member_id in self._marked_members(known):
             return
         # A member that was down, or that installed a snapshot, reports nothing for the indices that it did not apply.
         # The other members do not wait for it.
@@ -440,7 +471,7 @@ class StateChecks:
         if self._may_compare_lineages(known, reports, verdict):
             # A learner cannot win, and with other code, it would differ again after each repair.
             exempt = [each for each in raft.peers if each not in raft.voters and not self.edits.runs_same_code(each)]
-            reports = self._hashes_to_compare(with_lineages(known, self._own_member_id, exempt))
+            reports = comparable_hashes(with_lineages(known, self._own_member_id, exempt))
             verdict = compare_state_hashes(reports, raft.voters)
         first, *others = [known[group[0]] for group in verdict.member_groups_by_state]
         detail = (
@@ -448,9 +479,11 @@ class StateChecks:
             if others
             else ""
         )
-        for group in verdict.member_groups_by_state:
-            if self._own_member_id in group:
-                self.leader_repairs.on_states_equal(group, index)
+        equal = next((group for group in verdict.member_groups_by_state if self._own_member_id in group), ())
+        is_winner = bool(equal) and (not others or self._own_member_id in self._winners(known, verdict))
+        if is_winner:
+            equal = self._settle_marks(known, reports, equal)
+        self.leader_repairs.on_states_equal(equal, index)
         # A user's class can cause a difference in any section except the permissions: its commands decide whether their
         # transactions are applied, and its timers renumber all later timers. The user's resource itself may be equal on
         # all members, or may have been deleted.
@@ -506,36 +539,55 @@ class StateChecks:
         if len(comparison.member_groups_by_state) == 1:
             return True
         halts_member = Section.ACCESS in differing_sections(reports)
-        return not halts_member and self._own_member_id in self._winners(known, reports, comparison)
+        return not halts_member and self._own_member_id in self._winners(known, comparison)
 
-    def _hashes_to_compare(self, known: Mapping[str, StateReport]) -> dict[str, SectionHashes]:
-        if self._must_pass_on_skipped_resources():
-            return {name: each.hashes for name, each in known.items()}
-        return comparable_hashes(known)
-
-    def _winners(
-        self, known: Mapping[str, StateReport], reports: Mapping[str, SectionHashes], comparison: Comparison
-    ) -> list[str]:
-        voters = self._driver.raft.voters
+    def _winners(self, known: Mapping[str, StateReport], comparison: Comparison) -> list[str]:
         return choose_winners(
             comparison,
             leader=self._own_member_id,
-            voters=voters,
-            unedited=[each for each in voters if self.edits.runs_recorded_code(each)],
-            may_outvote=is_explained_by_edit(known, reports) and self.edits.has_only_unedited_results(),
+            voters=self._driver.raft.voters,
+            unedited=self.edits.unedited_voters(),
+            marked=self._marked_members(known),
         )
 
-    def _must_pass_on_skipped_resources(self) -> bool:
-        """Return whether this is the last leader with the earlier code, and has results that no check has covered.
-
-        Resources whose fields were edited cannot be compared, so this leader treats them as different when it stops.
-        """
-        if not self._stopping_index or not self.edits.has_only_unedited_results():
-            return False
+    def _marked_members(self, known: Mapping[str, StateReport]) -> list[str]:
+        """Return the members that were marked at a check, or else those that a level with marks might have marked."""
+        if self.edits.has_marks:
+            return [name for name, each in known.items() if each.is_marked]
         hosts = self._driver.executor.context.user_defined_hosts.values()
-        voters = filter(self._peers.is_up, self._driver.raft.other_voters)
         has_new_results = any(each.changed_index > self.edits.verified_index for each in hosts)
-        return has_new_results and not any(map(self.edits.runs_same_code, voters))
+        if not has_new_results or not self.edits.runs_recorded_code(self._own_member_id):
+            return []
+        return [name for name in known if not self.edits.runs_recorded_code(name)]
+
+    def _settle_marks(
+        self, known: Mapping[str, StateReport], reports: Mapping[str, SectionHashes], equal: Sequence[str]
+    ) -> list[str]:
+        """Confirm the marked members whose hashes equal this leader's, and return `equal` without those to be repaired.
+
+        Resources whose fields were edited cannot be compared. Only a repair can then remove a mark, which is of use
+        for a successor, and for a member that has this leader's code.
+        """
+        own = known[self._own_member_id]
+        skipped = _skipped_sections(own, reports)
+        repaired = []
+        for member in self._marked_members({each: known[each] for each in equal}):
+            is_voter = member in self._driver.raft.voters
+            has_same_code = self.edits.runs_same_code(member)
+            if not skipped and self.edits.has_marks and (is_voter or has_same_code):  # else lineages were not compared
+                self._send(member, Tag.STATE_VERDICT, StateVerdict(own.index, StateCheckResult.CONFIRMED, [], ""))
+            elif skipped and self._can_repair and (has_same_code or (is_voter and self._needs_other_code)):
+                detail = ", ".join(self._section_name(each) for each, _ in skipped[:SECTIONS_NAMED_IN_ERROR_MAX])
+                self._expect_repair(own.index)
+                self._send_verdict_once(member, StateVerdict(own.index, StateCheckResult.REPAIR_AFTER_EDIT, [], detail))
+                repaired.append(member)
+        return [each for each in equal if each not in repaired]
+
+    @property
+    def _needs_other_code(self) -> bool:
+        """Whether this leader hands over, and no connected voter has its code."""
+        voters = filter(self._peers.is_up, self._driver.raft.other_voters)
+        return self.is_handing_over and not any(map(self.edits.runs_same_code, voters))
 
     def _resolve_difference(
         self,
@@ -551,9 +603,9 @@ class StateChecks:
         self._expect_repair(index)
         if own not in reports:
             return  # the next check will include this leader
-        without_lineages = self._hashes_to_compare(known)
+        without_lineages = comparable_hashes(known)
         is_explained = is_explained_by_edit(known, without_lineages)
-        winners = self._winners(known, reports, comparison)
+        winners = self._winners(known, comparison)
         if own in winners:
             self._undecided_since_ms = 0
             self.problem = None
@@ -561,8 +613,9 @@ class StateChecks:
             groups = compare_state_hashes(without_lineages, voters).member_groups_by_state
             equal = next(group for group in groups if own in group)
             # Earlier code may misread objects that edited code has migrated, and could later pass on the damage.
-            postponed = [*filter(self.edits.awaits_update, equal)]
-            self._order_repairs(known, reports, explained=[*reports] if is_explained else equal, postponed=postponed)
+            postponed = [] if self._needs_other_code else [*filter(self.edits.awaits_update, equal)]
+            explained = [*reports] if is_explained else [*equal, *self._marked_members(known)]
+            self._order_repairs(known, reports, explained=explained, postponed=postponed)
             if own in comparison.agreeing_quorum:
                 self._confirm_agreement(known[own], reports, comparison.agreeing_quorum)
             return
@@ -616,9 +669,7 @@ class StateChecks:
         self, report: StateReport, reports: Mapping[str, SectionHashes], quorum: Sequence[str]
     ) -> None:
         """Tell the members of `quorum`, one of which has sent `report`, that their states are equal."""
-        left_out = users_sections(report) & unhashed_sections(reports)
-        # A resource that cannot be hashed at all does not count, or no check would ever be complete.
-        skipped = [(each, digest) for each, digest in report.hashes if each in left_out and digest != NOT_HASHED]
+        skipped = _skipped_sections(report, reports)
         for member in quorum:
             self._send_verdict_once(member, StateVerdict(report.index, StateCheckResult.EQUAL, skipped, ""))
         if self._own_member_id in quorum:
@@ -644,7 +695,7 @@ class StateChecks:
             term = self._driver.raft.log.term_at(index) or 0
             self._unchecked_leaders = {name: led for name, led in self._unchecked_leaders.items() if led >= term}
             if is_complete:
-                self.edits.on_state_verified(index, term)
+                self.edits.verified_index = index
 
     def _record_unresolved_mismatch(self, index: int, detail: str) -> None:
         """Record that states differ, and that more members must report before the correct state is known."""
@@ -803,6 +854,13 @@ class StateChecks:
             for index, member in self._sent_verdicts
             if index in self._peer_reports or index in self._own_reports
         }
+
+
+def _skipped_sections(report: StateReport, reports: Mapping[str, SectionHashes]) -> SectionHashes:
+    """Return the hashes in `report` of the users' resources that the comparison of `reports` has left out."""
+    left_out = users_sections(report) & unhashed_sections(reports)
+    # A resource that cannot be hashed at all does not count, or no check would ever be complete.
+    return [(each, digest) for each, digest in report.hashes if each in left_out and digest != NOT_HASHED]
 
 
 def _restore_from_leader_advice(leader: str) -> str:

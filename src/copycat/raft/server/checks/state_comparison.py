@@ -39,32 +39,34 @@ class Comparison(Struct, kw_only=True):
 
 
 def choose_winners(
-    comparison: Comparison, *, leader: str, voters: Sequence[str], unedited: Collection[str], may_outvote: bool
+    comparison: Comparison, *, leader: str, voters: Sequence[str], unedited: Collection[str], marked: Collection[str]
 ) -> list[str]:
     """Choose the members whose state may replace that of the others.
 
     Args:
         comparison: A comparison that includes the leader.
-        unedited: The members that run the code which all members last had in common.
-        may_outvote: Whether an edit explains the difference, and only unedited code has computed the leader's state
-            and the callers' results since the members last agreed.
+        unedited: The members whose code is no new release, if they are a quorum.
+        marked: The members that have repeated calls with other code than their callers' results came from. The leader
+            is not among them.
 
     Returns:
         `[leader]` if the leader's state wins. Other voters if one of them must lead first, because only a leader sends
         snapshots. An empty list if more members must report.
     """
     quorum = [each for each in comparison.agreeing_quorum if each in voters]
-    if may_outvote and leader in unedited:
-        # Callers have seen the leader's results. The other members have repeated those calls with edited code.
+    groups = comparison.member_groups_by_state
+    opponents = {each for group in groups if leader not in group for each in group if each in voters}
+    if opponents and opponents <= {*marked}:
         return [leader]
     if not quorum and not comparison.is_quorum_impossible:
         return []
     # A quorum with equal states wins. If no quorum can agree, every voter that has reported is a candidate.
-    reporters = [each for group in comparison.member_groups_by_state for each in group if each in voters]
-    candidates = quorum or reporters
+    reporters = [each for group in groups for each in group if each in voters and each not in marked]
+    candidates = [each for each in quorum if each not in marked] or reporters
     # While a quorum runs unedited code, only those members may win, because edited code may be a bad release. An equal
     # hash does not prove an edited member right, because checks skip the resources whose fields were edited.
-    if _count_voters(unedited, voters) >= quorum_size(len(voters)):
+    # Marked members lack results that only the other code has.
+    if _count_voters({*unedited} - {*marked}, voters) >= quorum_size(len(voters)):
         candidates = [each for each in candidates if each in unedited]
     return [leader] if leader in candidates else candidates
 

@@ -1,11 +1,13 @@
-"""Lets a leader that stops pass its state to its successor, so that edited code changes no acknowledged result.
+"""Lets the last leader with some code pass its state to a successor, so that an edit changes no acknowledged result.
 
 Callers get their results from the leader. A follower with edited code has computed other results for the same calls,
-and its state would win if it led next. A stopping leader therefore admits no more commands, starts a state check, and
-waits until the members that differ are repaired. Keep-alives and queries continue.
+and is marked. The leader therefore admits no more commands, starts a state check, waits until a follower has been
+confirmed or repaired, and transfers the leadership to it. Keep-alives and queries continue.
 
-All commands wait during these steps, so the leader begins them only if they can finish in time. It first times a
-snapshot while it still admits commands, and gives up if the snapshot is too slow.
+A leader does that when it stops. From `Level.RELEASE_1_0` on, it also does that as soon as the handover is *due*: no
+other voter has its code, and a quorum has one other code. A deployment may then kill it.
+
+A handover may take as long as the size of the state requires. It fails only if it makes no progress.
 
 Source: protocol §8.10.
 """
@@ -13,49 +15,51 @@ Source: protocol §8.10.
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 
+from copycat.raft.core.events import LeadershipTransferRequested
+from copycat.raft.core.leader import Leader, responsive_members
 from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.server.checks.state_checks import StateChecks
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
+from copycat.util.class_edits import repeats_edited_calls
+from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 
 _log = logging.getLogger(__name__)
 
-SNAPSHOT_TIMES_PER_HANDOVER = 3
-"""How long the check, the snapshots, the transfer and the load take together, as a multiple of one snapshot."""
-
-HANDOVER_BYTES_PER_SECOND_MAX = 8_000_000  # an upper bound, even for a state that consists of a few large values
-EARLIER_REPAIR_SECONDS_MAX = 2.0  # with the other steps, a stop should fit into Docker's ten seconds
-# The duration of an earlier snapshot counts only from this size on. Below it, the duration mostly reflects the load.
-TIMED_SNAPSHOT_BYTES_MIN = 4 << 20
+CATCH_UP_SECONDS_MAX = 2.0  # for a leader that stops: with the other steps, that should fit into Docker's ten seconds
+STALL_MS_MAX = 10_000
+RETRY_MS = 10_000
+RETRY_MS_MAX = 600_000  # each attempt pauses the commands
 
 
 class _HandoverError(Exception):
-    """Raised if a stopping leader cannot confirm that a successor has its state. The message says why."""
+    """Raised if a leader cannot confirm that a successor has its state. The message says why."""
 
 
 class StateHandover:
-    """Passes the state of user-defined classes from a stopping leader to its successor.
+    """Passes the state of user-defined classes from a leader to its successor.
 
     Args:
         is_up: Returns whether a member is connected.
+        prompt_resend: Makes the clients of this leader resend their unanswered commands.
     """
 
-    def __init__(self, driver: Driver, admission: Admission, checks: StateChecks, is_up: Callable[[str], bool]) -> None:
+    def __init__(
+        self, driver: Driver, checks: StateChecks, is_up: Callable[[str], bool], prompt_resend: Callable[[], None]
+    ) -> None:
         self._driver = driver
-        self._admission = admission
         self._is_up = is_up
         self._checks = checks
-        self._pauses = Backoff(0.001, 0.02)
+        self._prompt_resend = prompt_resend
+        self._task: asyncio.Task[None] | None = None
+        self._retry_ms = self._next_attempt_ms = 0
+        self._is_last_updated = True  # until this process has seen a leader whose handover was not due
 
-    @property
-    def _is_leading(self) -> bool:
-        return self._driver.is_running and self._driver.requests.admission is self._admission
-
-    @property
-    def _can_commit(self) -> bool:
-        return self._is_leading and not self._driver.snapshots.disk_space.is_full
+    def _leads_with(self, admission: Admission) -> bool:
+        return self._driver.is_running and self._driver.requests.admission is admission
 
     def _connected_voters(self) -> list[str]:
         return [each for each in self._driver.raft.other_voters if self._is_up(each)]
@@ -63,95 +67,178 @@ class StateHandover:
     def _voters_with_same_code(self) -> list[str]:
         return [each for each in self._connected_voters() if self._checks.edits.runs_same_code(each)]
 
-    async def finish_commands(self) -> int:
-        """Admit no more commands, apply the admitted commands, and return an index that covers them all."""
-        driver = self._driver
-        self._admission.is_stopping = True
-        driver.forks.is_closing = True  # a child is slower, and helps only while commands are admitted
-        while self._can_commit and self._admission.has_pending_items:
-            await self._pauses.pause()
-        index = driver.raft.log.last_index
-        while self._can_commit and driver.executor.applied_index < index:
-            await self._pauses.pause()
-        return index
+    def why_not_ready(self) -> str | None:
+        """Return a reason on the voter whose update has made a handover due, so that a deployment waits for it."""
+        raft = self._driver.raft
+        if not self._is_last_updated or raft.leader is None or repeats_edited_calls():
+            return None
+        if raft.member_id not in self._checks.edits.due_successors(raft.leader):
+            return None
+        return f"{raft.leader} is the last voter with its code, and has not passed on its state yet"
 
-    async def find_successor(self, seconds: float, unsafe_state: str | None) -> str | None:
-        """Pass on the state if the members may differ, and return the best next leader, or None if any voter will do.
+    def poll(self, tasks: TaskOwner, is_unsafe: Callable[[], object]) -> None:
+        """Start a handover if one is due. Call this about once a second.
 
         Args:
-            seconds: The longest time for which commands wait.
+            is_unsafe: Returns whether a snapshot would lose some of a user's state, so that no repair can succeed.
+        """
+        driver = self._driver
+        edits = self._checks.edits
+        admission = driver.requests.admission
+        if driver.raft.leader is None or self._checks.is_stopping:
+            return
+        successors = edits.due_successors(driver.raft.leader)
+        if not successors:
+            self._is_last_updated &= not edits.knows_all_voters
+            self._retry_ms = self._next_attempt_ms = 0
+        is_idle = self._task is None or self._task.done()
+        if admission is None or not is_idle or driver.now_ms() < self._next_attempt_ms:
+            return
+        if any(map(self._is_up, successors)) and not driver.snapshots.problem and not is_unsafe():
+            self._task = tasks.start(self._hand_over(admission), name="handover")
+
+    async def _hand_over(self, admission: Admission) -> None:
+        """Pass on the state and the leadership, or else admit commands again."""
+        driver = self._driver
+        own = driver.raft.member_id
+        try:
+            await self._wait_for_candidates(admission)
+            if not self._checks.edits.due_successors(own):
+                return
+            successor = await self._pass_on_state(admission)
+            if successor is not None:
+                _log.info("%s is the last voter with its code, and hands over to %s", own, successor)
+                driver.post(LeadershipTransferRequested(successor))
+                deadline_ms = driver.now_ms() + 2 * driver.raft.config.election_timeout_ms
+                while self._leads_with(admission):
+                    if driver.now_ms() > deadline_ms:
+                        raise _HandoverError(f"{successor} has not taken the leadership")
+                    await asyncio.sleep(driver.raft.config.heartbeat_ms / 1000)
+        except _HandoverError as error:
+            self._retry_ms = min(max(RETRY_MS, 2 * self._retry_ms), RETRY_MS_MAX)
+            self._next_attempt_ms = driver.now_ms() + self._retry_ms
+            _log.warning("%s cannot pass on its state, because %s: it keeps serving, and tries again", own, error)
+        finally:
+            self._checks.is_handing_over = False
+            if self._leads_with(admission) and admission.is_stopping and not self._checks.is_stopping:
+                driver.forks.is_closing = False
+                driver.leader_tasks.resume_commands()
+                self._prompt_resend()
+
+    async def cancel(self) -> None:
+        """End a handover that is in progress, because this member stops. Its repairs continue."""
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    async def finish_commands(self, admission: Admission) -> int:
+        """Admit no more commands, apply the admitted commands, and return an index that covers them all."""
+        driver = self._driver
+        pauses = Backoff(0.001, 0.02)
+
+        def can_commit() -> bool:
+            return self._leads_with(admission) and not driver.snapshots.disk_space.is_full
+
+        driver.leader_tasks.pause_commands()
+        driver.forks.is_closing = True  # a child is slower, and helps only while commands are admitted
+        while can_commit() and admission.has_pending_items:
+            await pauses.pause()
+        index = driver.raft.log.last_index
+        while can_commit() and driver.executor.applied_index < index:
+            await pauses.pause()
+        return index
+
+    async def find_successor(self, admission: Admission, seconds: float | None, unsafe_state: str | None) -> str | None:
+        """Before a stop, pass on the state if members may differ. Return the best next leader, or None if any will do.
+
+        Args:
+            seconds: The longest time for which commands wait. None means no limit.
             unsafe_state: Says what a snapshot would lose, if anything.
         """
         if not self._connected_voters() or not self._checks.suspects_difference():
             return None
-        self._checks.is_stopping = True
-        clock = asyncio.get_running_loop().time
-        repairs_end = clock() + min(seconds, EARLIER_REPAIR_SECONDS_MAX)
         try:
             if unsafe_state:
                 raise _HandoverError(f"it has {unsafe_state}")
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(seconds or CATCH_UP_SECONDS_MAX, CATCH_UP_SECONDS_MAX)):
+                    await self._wait_for_candidates(admission)
             async with asyncio.timeout(seconds):
-                await self._require_quick_snapshots(seconds)
-            # A follower cannot take part in a check during a repair. Wait for such repairs before pausing the commands.
-            while any(map(self._is_up, self._checks.leader_repairs.waiting_members)) and clock() < repairs_end:
-                await self._pauses.pause()
-            async with asyncio.timeout(seconds):
-                return await self._wait_for_equal_members(await self.finish_commands())
+                return await self._pass_on_state(admission)
         except (_HandoverError, TimeoutError) as error:
             successor = next(iter(self._voters_with_same_code()), None)
             effect = "edited code may change its latest results. A new version of the class avoids that"
             if successor is not None:
                 effect = f"{successor} has the same code, and leads next"
+            elif self._checks.edits.has_marks:
+                effect = "calls may fail until this member is back"
             reason = str(error) or f"that took more than {seconds:g} s"
             _log.warning("%s cannot pass on its state, because %s: %s", self._driver.raft.member_id, reason, effect)
             return successor
 
-    async def _require_quick_snapshots(self, seconds: float) -> None:
-        """Raise as soon as the size or the duration of a snapshot shows that `seconds` will not suffice."""
-        snapshots = self._driver.snapshots
-        taker = snapshots.taker
-
-        def check_limits() -> None:
-            is_too_large = snapshots.newest_snapshot_bytes > seconds * HANDOVER_BYTES_PER_SECOND_MAX
-            if is_too_large or taker.encoding_seconds * SNAPSHOT_TIMES_PER_HANDOVER > seconds:
-                raise _HandoverError(f"commands would wait for more than {seconds:g} s")
-
-        if snapshots.newest_snapshot_bytes >= TIMED_SNAPSHOT_BYTES_MIN:
-            check_limits()
-        # The state may have grown a lot since the newest snapshot, so only a new snapshot shows that there is time.
-        snapshot = taker.request_snapshot(accepts_current=True)
-        self._driver.wake()
-        try:
-            while not snapshot.done():
-                if taker.is_snapshot_in_progress:
-                    check_limits()
-                await self._pauses.pause()
-        finally:
-            snapshot.cancel()
-        if not snapshot.cancelled() and snapshot.exception() is not None:
-            raise _HandoverError(f"it cannot take a snapshot ({snapshot.exception()})")
-        check_limits()
-
-    async def _wait_for_equal_members(self, index: int) -> str | None:
-        """Wait until enough voters have this leader's state from beyond `index`, and return one of them."""
+    async def _wait_for_candidates(self, admission: Admission) -> None:
+        """Let the followers finish their replays and earlier repairs, while commands continue."""
         checks = self._checks
-        checks.leader_repairs.failed_members.clear()  # each member gets another attempt
-        while self._is_leading:
-            # Prefer a successor with this leader's code. One such voter is enough, because a leader with unedited code
-            # wins a check even against a quorum. A successor with edited code wins only as part of a quorum. This
-            # member counts towards that quorum after its restart.
-            candidates = self._voters_with_same_code()
-            needed = 1
-            if not candidates:
-                candidates = self._connected_voters()
-                needed = quorum_size(len(self._driver.raft.voters)) - 1
-            equal = [each for each in candidates if checks.leader_repairs.equal_indices.get(each, 0) > index]
+        followers = checks.leader_repairs
+        index = self._driver.raft.commit_index
+        pauses = Backoff(0.001, 0.05)
+        while self._leads_with(admission) and (candidates := self._candidates()):
+            is_repairing = any(map(self._is_up, followers.waiting_members))
+            has_caught_up = any(followers.applied_indices.get(each, 0) >= index for each in candidates)
+            if not is_repairing and (has_caught_up or not checks.edits.has_marks):
+                return
+            if checks.edits.has_marks:
+                if {*candidates} <= followers.failed_members:
+                    return
+                checks.marks.ask_followers()
+            await pauses.pause()
+
+    def _candidates(self) -> list[str]:
+        """Return the voters that may lead next. Those with this leader's code need no repair, and come first."""
+        raft = self._driver.raft
+        responsive = responsive_members(raft, raft.role) if isinstance(raft.role, Leader) else ()
+        # A voter that is busy with a large state may miss heartbeats, but a silent voter must not displace the others.
+        same = [each for each in self._voters_with_same_code() if each in responsive]
+        return [each for each in same if each not in self._checks.leader_repairs.failed_members] or (
+            self._connected_voters()
+        )
+
+    async def _pass_on_state(self, admission: Admission) -> str | None:
+        """Pause the commands, wait until enough voters have this leader's state, and return one of them."""
+        driver = self._driver
+        checks = self._checks
+        followers = checks.leader_repairs
+        checks.is_handing_over = True
+        index = await self.finish_commands(admission)
+        followers.failed_members.clear()  # each member gets another attempt
+        pauses = Backoff(0.001, 0.02)
+        progress: object = None
+        progress_ms = 0
+        while self._leads_with(admission):
+            candidates = self._candidates()
+            if checks.edits.has_marks:
+                needed = 1  # an unmarked leader wins a check against any number of marked members
+                equal = [each for each in candidates if followers.is_unmarked(each, index)]
+                needs_check = not followers.marked_members.isdisjoint(candidates)
+                checks.marks.ask_followers()
+            else:
+                # A successor with edited code wins only as part of a quorum, which this member joins after its restart.
+                needed = 1 if self._voters_with_same_code() else quorum_size(len(driver.raft.voters)) - 1
+                equal = [each for each in candidates if followers.equal_indices.get(each, 0) > index]
+                needs_check = True
             if len(equal) >= needed:
                 return next(iter(equal), None)
-            if len({*candidates} - checks.leader_repairs.failed_members) < needed:
+            if len({*candidates} - followers.failed_members) < needed:
                 raise _HandoverError("too few voters can be repaired")
             if checks.undecided_index > index:
                 raise _HandoverError("too few voters are running to decide whose state is right")
-            checks.check_before_stopping(self._admission, index)
-            await self._pauses.pause()
+            # A repair that stalls ends by itself. Apart from that, only a replay counts, and not the repeated checks.
+            applied = [min(index, followers.applied_indices.get(each, 0)) for each in candidates]
+            if applied != progress or not followers.waiting_members.isdisjoint(candidates):
+                progress = applied
+                progress_ms = driver.now_ms()
+            elif driver.now_ms() > progress_ms + STALL_MS_MAX + checks.check_duration_ms:
+                raise _HandoverError("no voter confirms that it has that state")
+            if needs_check:
+                checks.check_for_handover(admission, index)
+            await pauses.pause()
         return None

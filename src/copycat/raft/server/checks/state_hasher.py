@@ -101,6 +101,7 @@ class StateHasher:
         self._sections_with_timers: list[int] = []
         self._lineages = dict(executor.context.lineages.by_type) if executor.context.has_level(Level.LINEAGES) else {}
         self._compiler = executor.context.lineages.compiler
+        self._is_marked = executor.context.lineages.edited_index > 0
         self._partial_sections = set[int]()
         self._detail_checksums: dict[int, int] = {}
         self._incomparable_sections = set[int]()  # their bytes may differ between members that have the same data
@@ -255,6 +256,7 @@ class StateHasher:
             partial_sections=sorted(self._partial_sections),
             compiler=self._compiler,
             detail_checksums=self._detail_checksums,
+            is_marked=self._is_marked,
         )
 
     def _end_section(self) -> None:

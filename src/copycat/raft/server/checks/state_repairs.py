@@ -235,15 +235,23 @@ class LeaderRepairs:
 
     Args:
         check_soon: Makes this leader start a state check soon.
+        on_marked: Receives the id of a follower that reports its mark.
 
     Attributes:
         equal_indices: The latest index at which each member is known to have had the leader's state.
         waiting_members: The followers whose repairs are in progress.
         last_step_ms: When a follower last reported a step of its repair, or waited for a snapshot.
         failed_members: The followers whose latest repair has failed.
+        marked_members: The followers that have last said that they are marked.
+        applied_indices: The applied index of each follower when it last said whether it is marked.
     """
 
-    def __init__(self, driver: Driver, peers: Peers, check_soon: Callable[[], None]) -> None:
+    def __init__(
+        self, driver: Driver, peers: Peers, check_soon: Callable[[], None], on_marked: Callable[[str], None]
+    ) -> None:
+        self.marked_members: set[str] = set()
+        self.applied_indices: dict[str, int] = {}
+        self._on_marked = on_marked
         self.equal_indices: dict[str, int] = {}
         self.waiting_members: set[str] = set()
         self.last_step_ms = 0
@@ -264,6 +272,9 @@ class LeaderRepairs:
         _, step, term, index = unpack(HEADER_REPAIR, frame)
         if term != self._driver.raft.term or not self._driver.raft.is_leader:
             return
+        if step in (RepairStep.MARKED, RepairStep.UNMARKED):
+            self._note_mark(member, index, is_marked=step == RepairStep.MARKED)
+            return
         self._requests.pop(member, None)
         self.waiting_members.discard(member)
         if step != RepairStep.NEEDS_CHECK:
@@ -276,8 +287,22 @@ class LeaderRepairs:
             self.on_states_equal([member], index)
         elif step == RepairStep.FAILED:
             self.failed_members.add(member)
+            self.applied_indices.pop(member, None)
         elif step == RepairStep.NEEDS_CHECK and member not in self.failed_members:  # failures keep their backoff
             self._check_soon()
+
+    def _note_mark(self, member: str, index: int, *, is_marked: bool) -> None:
+        self.applied_indices[member] = index
+        if not is_marked:
+            self.marked_members.discard(member)
+            return
+        self.marked_members.add(member)
+        if member not in self.failed_members:  # failures keep their backoff
+            self._on_marked(member)
+
+    def is_unmarked(self, member: str, index: int) -> bool:
+        """Return whether `member` has said that it is unmarked, after it had applied `index`."""
+        return member not in self.marked_members and self.applied_indices.get(member, 0) >= index
 
     def on_states_equal(self, members: Iterable[str], index: int) -> None:
         """Note that `members` had this leader's state at `index`."""
@@ -291,6 +316,8 @@ class LeaderRepairs:
         self._requests.clear()
         self.waiting_members.clear()
         self.failed_members.clear()
+        self.marked_members.clear()
+        self.applied_indices.clear()
 
     def serve_requests(self) -> None:
         """Send a snapshot to the followers that wait for one, or prepare it. Call this on every heartbeat."""

@@ -57,6 +57,7 @@ from copycat.raft.server.storage.directory import read_membership, restore_from_
 from copycat.raft.server.storage.disk import DiskSpace, DiskWorker
 from copycat.raft.server.storage.forks import ChildFailedError, Forks
 from copycat.raft.server.storage.start_check import may_be_undone
+from copycat.util.class_edits import repeats_edited_calls
 from copycat.util.long_steps import LongStep
 
 _log = logging.getLogger(__name__)
@@ -215,7 +216,7 @@ class SnapshotTaker:
         self.deferred_index = 0  # what the snapshot at the start of a shared directory would have covered
         self._early_pause_end_ms = raft.now  # see EARLY_SNAPSHOT_PAUSE_RATIO
         self._began_seconds = 0.0  # the event loop's time at the start of the latest snapshot
-        self._encoded_seconds: float | None = 0.0  # how long its encoding took, or None until that has ended
+        self.ended_term = 0  # a term of which this member, as its leader, has answered no unapplied entry, or 0
         self._step_end = 0.0  # when the current encoding step must end, or when the last one ended
         self._randomize_threshold()
         # True until a sole member has taken the snapshot that was already due when it started.
@@ -256,13 +257,6 @@ class SnapshotTaker:
     def is_awaited(self) -> bool:
         """Whether the current or the next snapshot was requested, as for a repair or a backup."""
         return bool(self._current_snapshot_waiters or self._next_snapshot_waiters)
-
-    @property
-    def encoding_seconds(self) -> float:
-        """How long the latest snapshot took without its sync, or has taken so far. It is 0 after a failure."""
-        if self._encoded_seconds is None and self.is_snapshot_in_progress:
-            return asyncio.get_running_loop().time() - self._began_seconds
-        return self._encoded_seconds or 0.0
 
     def has_unfinished_snapshot(self, applied_index: int) -> bool:
         """Return whether a snapshot is in progress, or is about to start because of the log's size.
@@ -308,10 +302,12 @@ class SnapshotTaker:
         covered = self.newest_snapshot_index
         return (
             self._storage.level is StorageLevel.DISK
+            and not _would_keep_mark(context)
             # Below this level, a restore may change the state where a replay would not.
             and context.has_level(Level.EXACT_STATE)
             and (
                 self.deferred_index > covered
+                or self.ended_term > 0
                 or context.user_deletion_index > covered  # the next release may lack the class
                 or any(each.changed_index > covered for each in context.user_defined_hosts.values())
             )
@@ -325,7 +321,12 @@ class SnapshotTaker:
 
         A member that loaded an inexact snapshot might diverge from the other members. A snapshot is postponed for at
         most `SNAPSHOT_POSTPONEMENT_MS_MAX`.
+
+        A marked member waits until its log is full, unless the snapshot was requested.
         """
+        is_optional = self.log_bytes_since_snapshot < self._threshold_bytes and not self._next_snapshot_waiters
+        if is_optional and _would_keep_mark(executor.context):
+            return True
         if self._postponed_since_ms is None:
             self._postponed_since_ms = now_ms
         if now_ms < self._postponed_since_ms + SNAPSHOT_POSTPONEMENT_MS_MAX and not is_snapshot_exact(executor):
@@ -400,7 +401,8 @@ class SnapshotTaker:
         # The store may contain a snapshot from the leader that is not installed yet.
         self.newest_snapshot_index = max([self.newest_snapshot_index, *self._files.store.last_indices])
         # An idle cluster may never apply another entry, so a damaged snapshot is rewritten at the same index.
-        must_rewrite = index == self.newest_snapshot_index and self._files.store.is_newest_damaged
+        ends_term = self.ended_term == raft.log.term_at(index) or executor.context.lineages.is_term_ended
+        must_rewrite = index == self.newest_snapshot_index and (self._files.store.is_newest_damaged or self.ended_term)
         if index <= self.newest_snapshot_index and not must_rewrite:
             if not is_only_early and raft.snapshot is not None and index == self._files.store.early_index:
                 self._count_as_regular(raft.snapshot, executor)
@@ -416,9 +418,8 @@ class SnapshotTaker:
         self._pending_snapshot_timestamp_ms = executor.context.wall_ms
         header = make_snapshot_header(executor, raft, self._files.store.cluster_id)
         self._is_capturing = True
-        self._encoded_seconds = None
         try:
-            records = yield from capture_in_steps(executor, self._capture_in_child(executor))
+            records = yield from capture_in_steps(executor, self._capture_in_child(executor), ends_term=ends_term)
             self._chunks = encode_chunks(self._with_pauses(records, executor.context, queue_step), self.chunk_bytes)
             self._writer = self._files.store.start_writing(header)
         except (SnapshotError, LogError, OSError) as error:
@@ -564,7 +565,7 @@ class SnapshotTaker:
     def _finish(self, writer: SnapshotWriter, began_ms: int) -> None:
         files: list[SnapshotFile] = []
         # This omits the sync, which uses no processor. One slow sync would delay the next early snapshot by minutes.
-        seconds = self._encoded_seconds = asyncio.get_running_loop().time() - self._began_seconds
+        seconds = asyncio.get_running_loop().time() - self._began_seconds
 
         def done(error: BaseException | None) -> None:
             if error is not None:
@@ -662,6 +663,11 @@ class SnapshotTaker:
         for future in promised:
             if not future.done():
                 future.set_result(index)
+
+
+def _would_keep_mark(context: ReplicaContext) -> bool:
+    """Return whether a snapshot would keep the earlier code from rebuilding this member's state from the log."""
+    return context.lineages.edited_index > 0 and not repeats_edited_calls()
 
 
 def make_snapshot_header(executor: LogExecutor, raft: Raft, cluster_id: bytes) -> SnapshotHeader:
