@@ -40,6 +40,7 @@ CALLS_WITHOUT_ROW = {
     """,
     "These run the code of a row: MapView.get, DistributedMap.watch, DistributedQueue.take or Copycat.backup": """
         CounterView.get SetView.contains ValueView.get EventStream.watch next_scope CopycatReplica.backup
+        CounterView.add MapView.put MapView.remove SetView.add SetView.remove
     """,
     "These are blocking forms of a row": """
         MachineHandle.__call__ MachineHandle.start MachineHandle.watch DistributedAtomicValue.start
@@ -56,7 +57,7 @@ CALLS_WITHOUT_ROW = {
     """,
     "These never wait": """
         Copycat.serializer MapWatch.version SetWatch.version Pending.done Pending.is_done RaftClient.another
-        Resource.with_timeout stored_ttl waits
+        QueueView.put Resource.with_timeout stored_ttl waits
     """,
 }
 
