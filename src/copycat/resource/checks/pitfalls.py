@@ -83,7 +83,8 @@ def warn_of_pitfalls(machine: StateMachine, codec: ValueCodec, others: Iterable[
 
 def refuse_certain_mistakes(cls: type[StateMachine]) -> None:
     """Raise ConfigurationError if a restart would certainly change the results of a class, or lose its data."""
-    if found := [each for each in map(str, find_certain_mistakes(cls)) if not _is_silenced(cls, each)]:
+    mistakes = find_certain_mistakes(cls)  # type: ignore[arg-type]  # a class is hashable
+    if found := [each for each in map(str, mistakes) if not _is_silenced(cls, each)]:
         lines = "".join(f"\n- {each}" for each in found)
         raise ConfigurationError(
             f"{cls.__name__} would lose data in a restart, or differ between members:{lines}\nAnnotate a cache or a "
