@@ -2,10 +2,9 @@
 
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from copycat.resource import ConsistencyLevel, PersistenceMode
+from copycat.resource import PersistenceMode
 from copycat.resource.entries import EntryResult
 from copycat.resource.view import ResourceView, VersionedValue, refuse_use_as_value
-from copycat.util.fences import unfenced
 from copycat.util.waiting import Duration
 
 if TYPE_CHECKING:
@@ -57,9 +56,7 @@ class ValueView(ResourceView, Generic[V]):
         self._write(_VALUE_KEY, data, ttl, mode, keep_ttl)
 
     async def _fetch_entry(self, key: bytes) -> VersionedValue:
-        answer: EntryResult | None = await unfenced(
-            self._value_handle.query, self._entry_code, consistency=ConsistencyLevel.LINEARIZABLE, what="get"
-        )
+        answer: EntryResult | None = await self._query(self._entry_code, (), "get")
         return VersionedValue(*answer) if answer is not None else VersionedValue(None, 0)
 
 

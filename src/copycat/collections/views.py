@@ -5,10 +5,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from copycat.collections import map_machine as machine
-from copycat.resource import ConsistencyLevel, PersistenceMode, encode_lifetime
+from copycat.resource import PersistenceMode, encode_lifetime
 from copycat.resource.entries import EntryResult, can_check_lifetimes
 from copycat.resource.view import BufferedWrite, ResourceView, TransactionWrites, VersionedValue, WriteResult
-from copycat.util.fences import unfenced
 from copycat.util.waiting import Duration
 
 if TYPE_CHECKING:
@@ -73,8 +72,7 @@ class MapView(ResourceView, Generic[K, V]):
         return self._decode_read(encoded, await self._read_after(earlier, encoded), self._map._value_type, decode)
 
     async def _fetch_entry(self, key: bytes) -> VersionedValue:
-        level = ConsistencyLevel.LINEARIZABLE
-        answer: EntryResult | None = await unfenced(self._map.query, machine.ENTRY, key, consistency=level, what="get")
+        answer: EntryResult | None = await self._query(machine.ENTRY, (key,), "get")
         return VersionedValue(*answer) if answer is not None else VersionedValue(None, 0)
 
 
@@ -145,6 +143,5 @@ class SetView(ResourceView, Generic[M]):
         return written
 
     async def _fetch_entry(self, key: bytes) -> VersionedValue:
-        level = ConsistencyLevel.LINEARIZABLE
-        is_member: bool = await unfenced(self._set.query, self._contains_code, key, consistency=level, what="contains")
+        is_member: bool = await self._query(self._contains_code, (key,), "contains")
         return VersionedValue(b"", 1) if is_member else VersionedValue(None, 0)
