@@ -232,7 +232,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
             return await self.changes(after)
         except EtcdError as compacted:
             try:
-                page = await self.query(
+                page: Any = await self.query(
                     machine.DISPLACED_CHANGES,
                     key,
                     range_end,
