@@ -28,6 +28,7 @@ _Pair = tuple[Any, Any, Any]
 _SETS: Final = (set, frozenset)
 _COLLECTIONS: Final = (list, tuple, deque, *_SETS)
 _DICTS: Final = (dict, OrderedDict)
+_TIMES: Final = (datetime, time)
 _BYTE_STRINGS: Final = {bytes, bytearray}
 _ABSENT: Final = object()
 _UNTIL_LEVEL: Final = "until the cluster has raised its feature level: `copycat status` says what it is waiting for"
@@ -101,7 +102,7 @@ class WholeValueCheck(LossReporter):
             return self._compare_collections(pair)
         if cls in _DICTS and other in _DICTS:
             return _compare_dicts(pair)
-        if isinstance(original, datetime | time) and isinstance(copy, datetime | time):
+        if isinstance(original, _TIMES) and isinstance(copy, _TIMES):
             return self._compare_times(pair)
         if cls is dict and is_record(other):
             return _compare_dict_with_record(pair)
@@ -122,6 +123,9 @@ class WholeValueCheck(LossReporter):
             return [(*each, (path, "[{}]", index)) for index, each in enumerate(zip(original, copy, strict=True))]
         if len(copy) < len(original) and type(original) in _SETS:
             return Difference(Mismatch.ITEMS, *pair)
+        classes = {*map(type, original), *map(type, copy)}
+        if len(classes) == 1 and classes <= SCALAR_OR_NONE_TYPES and {*original} == {*copy}:  # only for speed
+            return ()
         path = (path, "{}", "{...}")
         by_key = {_member_key(each): each for each in copy}
         pairs = []
@@ -149,7 +153,7 @@ class WholeValueCheck(LossReporter):
 
     def _compare_records(self, pair: _Pair) -> Difference | Iterable[_Pair]:
         original, copy, path = pair
-        cls = type(original)
+        cls: type = type(original)
         if is_pydantic_class(cls) and original.model_fields_set != copy.model_fields_set:
             is_partial = is_partial_update(original, copy)
             if is_partial and self._keeps_details:
@@ -170,7 +174,7 @@ class WholeValueCheck(LossReporter):
 
         The internals of an object of a library, such as a data frame, may differ from those of a faithful copy.
         """
-        cls = type(original)
+        cls: Any = type(original)
         registration = self._registry.find_for_encoding(cls)
         if registration is None or registration.wire_id in RESERVED_IDS:
             return False
@@ -196,7 +200,7 @@ def _compare_dicts(pair: _Pair) -> Difference | Iterator[_Pair]:
 
 def _compare_dict_with_record(pair: _Pair) -> Difference | Iterable[_Pair]:
     original, record, path = pair
-    cls = type(record)
+    cls: type = type(record)
     if getattr(cls, "__pydantic_root_model__", False):
         return [(original, record.root, path)]
     fields = {name: getattr(record, each) for name, each in attributes_by_stored_name(cls).items()}

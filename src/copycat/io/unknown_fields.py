@@ -125,7 +125,7 @@ class ValueTree:
             # Unrelated records share single characters, defaults and the values of a Literal.
             and len(part) > 1
             and name in self._encoded
-            and repr(part) not in repr(field_types(type(self._value)))
+            and repr(part) not in repr(field_types(self._value.__class__))
             for name, part in self._parts.items()
         )
 

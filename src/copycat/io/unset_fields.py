@@ -8,23 +8,27 @@ A *form* is a value as it is encoded or decoded without a type: each unregistere
 """
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
+from copycat.errors import DecodeError
 from copycat.io.records import field_names, is_pydantic_class, is_record, is_root_model, pydantic_fields
 from copycat.util.renames import former_names
 
 UNSET_KEY: Final = "copycat.unset"
 ENCODED_UNSET_KEY: Final = msgspec.msgpack.encode(UNSET_KEY)
-NESTING_CLASSES: Final = frozenset({dict, list, tuple})
+NESTING_CLASSES: Final[frozenset[Any]] = frozenset({dict, list, tuple})
 """The classes of the forms that can contain the map of a model."""
 
 UnsetNames = dict[int, tuple[object, list[str]]]
 """The map of each model, which keeps its id in use, and the stored names of its unset fields, by that id."""
+
+_Convert = Callable[[Any, Any], Any]
+"""Converts a form to a class."""
 
 
 def add_unset_names(model: Any, form: dict[str, Any]) -> None:
@@ -51,10 +55,11 @@ def take_unset_names(form: Any, data: bytes) -> UnsetNames:
     return found
 
 
-def restore_unset_names(value: Any, form: Any, unset: UnsetNames) -> None:
+def restore_unset_names(value: Any, form: Any, unset: UnsetNames, convert: _Convert) -> None:
     """Mark fields as unset in the models of `value`, to which `form` was converted after `take_unset_names`."""
     left = len(unset)
-    for model, each in models_with_forms(value, form):
+    is_only_model = left == 1 and id(form) in unset and is_pydantic_class(cls := type(value)) and not is_root_model(cls)
+    for model, each in [(value, form)] if is_only_model else models_with_forms(value, form, convert):
         if (found := unset.get(id(each))) is not None:
             attributes = attributes_by_stored_name(model.__class__)
             model.__pydantic_fields_set__.difference_update(map(attributes.get, found[1]))
@@ -62,7 +67,7 @@ def restore_unset_names(value: Any, form: Any, unset: UnsetNames) -> None:
                 return
 
 
-def models_with_forms(value: Any, form: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
+def models_with_forms(value: Any, form: Any, convert: _Convert) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each model in `value` with its map in `form`, breadth first. A model without a map is skipped."""
     pairs = [(value, form)]
     for part, each in pairs:
@@ -75,10 +80,10 @@ def models_with_forms(value: Any, form: Any) -> Iterator[tuple[Any, dict[str, An
                 continue
             if each.__class__ is dict:
                 yield part, each
-        pairs += _pair_parts(part, each)
+        pairs += _pair_parts(part, each, convert)
 
 
-def _pair_parts(value: Any, form: Any) -> list[tuple[Any, Any]]:
+def _pair_parts(value: Any, form: Any, convert: _Convert) -> list[tuple[Any, Any]]:
     """Return the fields or items of `value`, each with its part of `form`."""
     cls = value.__class__
     if form.__class__ is dict:
@@ -96,22 +101,20 @@ def _pair_parts(value: Any, form: Any) -> list[tuple[Any, Any]]:
     if isinstance(value, list | tuple | deque):
         return [*zip(value, form, strict=False)]
     if isinstance(value, set | frozenset):
-        return _pair_members(value, form)
+        return _pair_members(value, form, convert)
     if isinstance(value, msgspec.Struct):  # with `array_like=True`, and possibly a tag before the fields
         return [*zip(msgspec.structs.astuple(value), form[cls.__struct_config__.tag is not None :], strict=False)]
     return []
 
 
-def _pair_members(members: set[Any] | frozenset[Any], forms: list[Any]) -> list[tuple[Any, Any]]:
+def _pair_members(members: set[Any] | frozenset[Any], forms: list[Any], convert: _Convert) -> list[tuple[Any, Any]]:
     """Pair the models in a set, which has no order, with their maps, by validating each map again."""
     same = {each: each for each in members}
     pairs = []
     for cls in filter(is_pydantic_class, {*map(type, members)}):
-        from copycat.io.models import validate
-
         for form in forms:
-            with suppress(Exception):  # the map belongs to another class, whose validators may raise anything
-                pairs.append((same[validate(cls, form, "$")], form))
+            with suppress(DecodeError, KeyError):  # the map belongs to another class
+                pairs.append((same[convert(form, cls)], form))
     return pairs
 
 
