@@ -1,7 +1,9 @@
 """Edits a program between two runs on a real directory, and judges what becomes of its data.
 
-A cell is an edit, the spellings before and after it, a kind of record and a place. Each run is a forked process that
-uses only the public interface, so any release can write or read. Release 0.11 needs the pattern `/typed/`:
+A cell is an edit, the spellings before and after it, a kind of record and a place. A place is a way to stop: "snapshot"
+and "timer" close the program, "sigterm" signals it, "log" kills it, and "takeover" kills it while the edited program is
+connected. Each run is a forked process that uses only the public interface, so any release can write or read. Release
+0.11 needs the pattern `/typed/`:
 
     python tests/machines/edits/edit_grid.py write DIRECTORY [PATTERN]
     python tests/machines/edits/edit_grid.py judge DIRECTORY [PATTERN]
@@ -10,7 +12,7 @@ The good outcomes are:
 
 - right: the data means the same after the edit, and after undoing the edit.
 - refused: the start fails, and keeps the snapshots. Undoing the edit works, and so does the advice in the message.
-- warned: the edit drops or changes data on purpose, and a warning names it.
+- setting: the edit changes an attribute that nothing has assigned, so no stored value changes. A warning names it.
 - one way: a new annotation works. Undoing it is refused, and leaves the data intact.
 """
 
@@ -24,6 +26,7 @@ import logging
 import os
 import re
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -117,8 +120,9 @@ KINDS = {
     "struct": {"DECORATOR": "", "BASE": "msgspec.Struct"},
     "tuple": {"DECORATOR": "", "BASE": "NamedTuple", "(Entry):": "(NamedTuple):", "#inherited ": ""},
 }
-PLACES = ("snapshot", "log", "timer")
-GOOD = ("right", "refused", "warned", "one way")
+PLACES = ("snapshot", "log", "timer", "sigterm", "takeover")
+GOOD = ("right", "refused", "setting", "one way")
+REPEAT_REFUSAL = "Start it once more, close it"
 
 
 def in_init(text, keeps_annotations=False):
@@ -175,6 +179,9 @@ class Edit(NamedTuple):
     shows: str = EXPECTED
     kinds: tuple[str, ...] = ("dataclass",)
     otherwise: "Edit | None" = None  # the advice and remedy that apply if the message lacks `advice`
+    is_setting: bool = False
+    is_one_way: bool = False
+    unset_in: tuple[str, ...] = ()  # the places in which the earlier code has not stored what the edit drops
     retypes: tuple[str, ...] = ()  # the places whose values get another type, which must not pass in silence
 
 
@@ -206,7 +213,8 @@ EDITS = {
     "field required": Edit(
         {CENTS: f"tax: int\n    {CENTS}"}, "a default|order", {"tax: int": "", "#record": "tax: int = 0"}, kinds=ALL
     ),
-    "field removed": Edit(NO_COUNT, "order", drops="count", kinds=ALL),
+    "field removed": declaring(NO_COUNT, "#record", '"count": None', drops="count", kinds=ALL[:4]),
+    "field removed from a tuple": Edit(NO_COUNT, "order", kinds=("tuple",)),
     "field renamed": declaring({"cents": "amount"}, "#record", '"cents": "amount"', kinds=ALL),
     "field renamed, declared": Edit({"cents": "amount", "#record": '__renamed__ = {"cents": "amount"}'}, kinds=ALL),
     "field renamed, required": declaring(
@@ -224,7 +232,7 @@ EDITS = {
     "field to str": retyping("cents", "int", "str", kinds=ALL),
     "field to bytes": retyping("article", "str", "bytes", kinds=TWO),
     "field to UUID": retyping("article", "str", "UUID", kinds=TWO),
-    "field to Decimal": Edit({"cents: int": "cents: Decimal"}, drops="cents", retypes=PLACES),
+    "field to Decimal": Edit({"cents: int": "cents: Decimal"}, retypes=PLACES, is_one_way=True),
     "field to Any": Edit({"cents: int": "cents: Any"}, kinds=TWO),
     "field to optional": Edit({"cents: int": "cents: int | None"}, kinds=ALL),
     "field to list": Edit({"article: str": "article: list[str]"}, "annotation", kinds=TWO),
@@ -269,7 +277,7 @@ EDITS = {
     ),
     "attribute added": Edit({"#machine": "note: str = ''"}),
     "attribute added in init": Edit({"#machine": "tags: list[str]", "sizes = []": "sizes = []; self.tags = []"}),
-    "attribute removed": declaring(NO_PAID, "#machine", '"paid": None', drops="paid"),
+    "attribute removed": declaring(NO_PAID, "#machine", '"paid": None', drops="paid", unset_in=("timer",)),
     "attribute renamed": declaring({"paid": "income"}, "#machine", '"paid": "income"'),
     "attributes reordered": Edit({"paid: int = 0": "", "#machine": "paid: int = 0"}),
     "attribute to float": Edit({"paid: int": "paid: float"}),
@@ -278,12 +286,7 @@ EDITS = {
     "attribute to tuple": Edit({"sizes: list[int]": "sizes: tuple[int, ...]"}),
     "attribute items to str": Edit({"list[int]": "list[str]"}, r"int \| str", {"[str]": "[int | str]"}, retypes=PLACES),
     "attribute to dict": Edit({"sizes: list[int]": "sizes: dict[int, int]", "sizes = []": "sizes = {}"}, "annotation"),
-    "attribute to set": Edit(
-        {"sizes: list[int]": "sizes: set[int]", "sizes = []": "sizes = set()"},
-        "annotation",
-        drops="sizes",
-        shows=EXPECTED.replace("2]", "1]"),
-    ),
+    "attribute to set": Edit({"sizes: list[int]": "sizes: set[int]", "sizes = []": "sizes = set()"}, "annotation"),
     "attribute to constant": Edit({"paid: int = 0": "paid = 0"}, "annotation"),
     "attribute contents": Edit(
         {
@@ -294,10 +297,12 @@ EDITS = {
         drops="orders",
         shows=EXPECTED.replace("2]", "3]"),
     ),
-    "attribute default": Edit({"= 100": "= 200"}, drops="limit", shows=EXPECTED.replace("100", "200")),
+    "attribute default": Edit({"= 100": "= 200"}, drops="limit", shows=EXPECTED.replace("100", "200"), is_setting=True),
+    "body edited": Edit({"due=price": "due=price + 1"}),
+    "body rewritten": Edit({"due - off": "-off + due"}),
     "parameter added": Edit({"rebate: int": "rebate: int, tip: int = 0"}),
     "parameter required": Edit({"rebate: int": "rebate: int, tip: int"}, "a default", {"tip: int": "tip: int = 0"}),
-    "parameter to str": retyping("price", "int", "str", ("log",)),
+    "parameter to str": retyping("price", "int", "str", ("log", "takeover")),
     "parameter to float": Edit({"price: int": "price: float", "due=price": "due=int(price)"}),
     "parameter inserted": Edit({"rebate: int": "tip: int = 0, rebate: int = 0"}, "order"),
     "parameter removed": Edit({", rebate: int": "", "=rebate": "=2"}, "back"),
@@ -378,12 +383,23 @@ def load(text):
     return module
 
 
-async def use(directory, program, place):
-    async with asyncio.timeout(20), copycat.open(directory, resources=[program.Shop]) as cc:
+async def use(directory, program, place, predecessor=0):
+    options = {"shared": True, "timeout": 3} if predecessor or place == "serve" else {}
+    async with asyncio.timeout(20), copycat.open(directory, resources=[program.Shop], **options) as cc:
         shop = await cc.create("shop", program.Shop)
+        if place == "takeover":  # the call is made when the cell is judged
+            return ""
         if place:
             await (shop.later() if place == "timer" else shop.buy(*program.arguments()))
+            if place == "serve":
+                Path(directory).with_name("serving").touch()
+            if place == "sigterm":
+                os.kill(os.getpid(), signal.SIGTERM)
+            if place in ("serve", "sigterm"):
+                await asyncio.Event().wait()
             return os._exit(0) if place == "log" else ""
+        if predecessor:
+            os.kill(predecessor, signal.SIGKILL)
         while not await shop.touch():  # noqa: ASYNC110  # a command also causes a snapshot at the stop
             await asyncio.sleep(0.05)
         try:
@@ -392,14 +408,34 @@ async def use(directory, program, place):
             return repr(error)
 
 
-def run(directory, text, place=""):
+def take_over(directory, old, new):
+    """Like `run` of `new`, which first connects to a process with `old`, and kills it."""
+    if (predecessor := os.fork()) == 0:
+        try:
+            asyncio.run(use(directory, load(old), "serve"))
+        finally:
+            os._exit(1)
+    try:
+        while not directory.with_name("serving").exists():
+            assert os.waitpid(predecessor, os.WNOHANG) == (0, 0)
+            time.sleep(0.005)
+        return run(directory, new, predecessor=predecessor)
+    finally:
+        os.kill(predecessor, signal.SIGKILL)
+        os.waitpid(predecessor, 0)
+        for each in directory.rglob("*"):
+            if each.is_socket():  # it could not be copied
+                each.unlink()
+
+
+def run(directory, text, place="", predecessor=0):
     """Return what the program shows, or None if it fails, and its messages. With `place`, it stores its data there."""
     with tempfile.TemporaryFile("w+") as answer:
         if (child := os.fork()) == 0:
             logging.basicConfig(stream=(log := io.StringIO()), force=True)
             logging.getLogger("copycat.raft.server.machines").disabled = True  # failures are no warnings
             try:
-                json.dump([asyncio.run(use(directory, load(text), place)), log.getvalue()], answer)
+                json.dump([asyncio.run(use(directory, load(text), place, predecessor)), log.getvalue()], answer)
             except BaseException as error:
                 json.dump([None, f"{type(error).__name__}: {error}"], answer)
             answer.flush()
@@ -413,36 +449,53 @@ def judge(stored, edit, old, new, kind, scratch):
     directory = shutil.copytree(stored, scratch / "data")
     original = source(KINDS[kind], spelling=old)
     edited = source(edit.changes, KINDS[kind], spelling=new)
-    shown, messages = run(directory, edited)
+    is_takeover = stored.name.endswith("takeover")
+    is_killed = is_takeover or stored.name.endswith("log")
+    shown, messages = take_over(directory, original, edited) if is_takeover else run(directory, edited)
+    was_refused = shown is None and REPEAT_REFUSAL in messages
+    if was_refused:
+        if not is_killed:
+            return "NEEDLESS REFUSAL", messages
+        if run(directory, original)[0] != EXPECTED:
+            return "DAMAGED", messages
+        shown, messages = run(directory, edited)
     if shown is None:
         before, after = ([each.read_bytes() for each in sorted(d.glob("*.snapshot"))] for d in (stored, directory))
-        if before != after or run(shutil.copytree(directory, scratch / "copy"), original)[0] != EXPECTED:
+        has_new_snapshot = before != after and not (is_takeover or was_refused)  # the earlier code may take one
+        if has_new_snapshot or run(shutil.copytree(directory, scratch / "copy"), original)[0] != EXPECTED:
             return "DAMAGED", messages
         if edit.otherwise and not re.search(edit.advice, messages):
             edit = edit.otherwise
         if not re.search(edit.advice, messages):
             return "NO ADVICE", messages
         if edit.remedy is not None:
-            shown, messages = run(directory, source(edit.changes, edit.remedy, KINDS[kind], spelling=new))
+            remedied = source(edit.changes, edit.remedy, KINDS[kind], spelling=new)
+            shown, messages = run(directory, remedied)
+            if shown is None and REPEAT_REFUSAL in messages and is_killed and run(directory, original)[0] == EXPECTED:
+                shown, messages = run(directory, remedied)
             if shown != EXPECTED or not (
                 edit.drops in messages if edit.drops else run(directory, original)[0] == shown
             ):
                 return "BAD ADVICE", f"{shown} {messages}"
         return "refused", messages
-    if stored.name.endswith(edit.retypes) and not messages:
+    if stored.name.endswith(edit.retypes) and not messages and not was_refused:
         return "SILENT", shown
-    if edit.drops and edit.drops in messages and shown in (edit.shows, EXPECTED):
-        return "warned", messages
+    if edit.drops and edit.drops in messages and shown == edit.shows != EXPECTED:
+        return "setting" if edit.is_setting else "CHANGED, WARNED", messages
+    if stored.name.endswith(edit.unset_in) and shown == EXPECTED:
+        return "right", messages
     undone, later = run(directory, original)
     if undone is None and shown == EXPECTED and (advice := re.search(r'"\w+": (None|"\w+")', later)):
         declaration = {"#record" if "field" in later else "#machine": f"__renamed__ = {{{advice[0]}}}"}
         if run(directory, source(declaration, KINDS[kind], spelling=old))[0] == EXPECTED:
             return "refused", later
-    is_one_way = undone is None and old != "typed" and re.search("annotation|under that name", later)
+    is_one_way = (
+        undone is None and (old != "typed" or edit.is_one_way) and re.search("annotation|under that name", later)
+    )
     if is_one_way and shown == run(directory, edited)[0] == EXPECTED:
         return "one way", later
     if shown == undone == EXPECTED:
-        return "right", messages
+        return "refused" if was_refused else "right", messages
     outcome = "NO WAY BACK" if undone is None and shown == EXPECTED else "LOST, LOGGED" if messages else "SILENT"
     return outcome, f"{shown}; undone: {undone} {messages} {later}"
 

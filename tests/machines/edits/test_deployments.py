@@ -336,7 +336,7 @@ def test_timer_receives_annotated_classes_unless_it_was_pending_when_the_level_r
     cluster = Members(Bell, Bell, level=OLD_LEVEL)
     for expected in (
         [{"name": "a"}, "red", {"name": "b"}, 0, [{"name": "c"}]],
-        [Seat("a"), Color.RED, {"name": "b"}, 0, [Seat("c")]],
+        [Seat("a"), Color.RED, Seat("b"), 0, [Seat("c")]],
     ):
         cluster.call(Bell.start())
         cluster.raise_level(NEWEST_LEVEL)

@@ -71,7 +71,7 @@ ROWS = {
         draft={"#classes": GIFT, "return Order(": "return Gift("},
     ),
     "Rename a field": Row(EDITS["field renamed"]),
-    "Remove a field": Row(remedied("field removed", {"#record": '__renamed__ = {"count": None}'})),
+    "Remove a field": Row(EDITS["field removed"]),
     "Replace a field by another": Row(
         remedied("field replaced", {"cents=500, ": "", **EDITS["field replaced"].remedy})
     ),

@@ -1,12 +1,15 @@
-"""What happens when the body of a command is edited: early snapshots, digests, warnings, and the way back."""
+"""What happens when the body of a command is edited: early snapshots, digests, refusals and warnings."""
 
 import asyncio
+import re
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
 
 import copycat
+from copycat.raft.machine.failures import EditedClassError
 from copycat.resource.checks.code_digests import code_digest, implicit_digests, is_edited
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
@@ -69,6 +72,7 @@ class Shop(StateMachine):
 """
 HARMFUL = {"FEE = 10": "FEE = 25"}
 HARMLESS = {"+ FEE": "+ 0 + FEE"}
+DATA_SUFFIXES = (".snapshot", ".log")
 
 
 def program(changes=None, on_disk=None):
@@ -228,20 +232,42 @@ async def killed(tmp_path, no_early_snapshots):
         return copy_as_if_killed(tmp_path / "stopped", "killed")
 
 
+def stored_data(directory):
+    # A start rewrites the metadata and the lock file, and the log's last file has unused space at its end.
+    return {each.name: each.read_bytes().rstrip(b"\0") for each in directory.iterdir() if each.suffix in DATA_SUFFIXES}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("shared", [False, True])
-async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
-    async with copycat.open(killed, resources=[new := program(HARMFUL)], shared=shared) as cc:
-        await (await cc.create("shop", new)).add(100)
-        killed_again = copy_as_if_killed(killed, "killed again")
-    assert "the code of Shop.add was edited" in caplog.text
-    assert "SIGKILL" in caplog.text
-    assert "repeats the calls made since" in caplog.text
-    assert await show(killed_again, program(), shared=shared) == 420
+async def test_edited_replay_is_refused_until_the_earlier_code_has_closed(killed, shared):
+    before = stored_data(killed)
+    for _ in range(2):
+        with pytest.raises(EditedClassError, match=r"\(Shop\.add\).*Start it once more, close it.*Supervisor"):
+            await show(killed, program(HARMFUL), shared=shared)
+    assert stored_data(killed) == before != {}
 
-    caplog.clear()  # the orderly stop protects the data from the next edit
-    assert await show(killed, program({"FEE = 10": "FEE = 99"}), shared=shared) == 450
-    assert "was edited" not in caplog.text
+    assert await show(killed, program(), shared=shared) == 210
+    assert await show(killed, program(HARMFUL), shared=shared) == 210
+
+
+@pytest.mark.slow
+async def test_only_the_named_variable_lifts_the_refusal_and_is_needed_once(killed, monkeypatch, caplog):
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    with pytest.raises(EditedClassError, match="COPYCAT_REPEAT_EDITED=1"):
+        await show(killed, program(HARMFUL))
+    monkeypatch.delenv("COPYCAT_ACCEPT_EDITS")
+
+    monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")
+    with pytest.raises(EditedClassError, match="__renamed__"):
+        await show(killed.with_name("stopped"), program({"total": "income"}))
+    assert await show(killed, program(HARMFUL)) == 225
+    assert "repeats calls with edited code (Shop.add)" in caplog.text
+    monkeypatch.delenv("COPYCAT_REPEAT_EDITED")
+    assert await show(killed, program(HARMFUL)) == 225
+
+
+SECOND_VERSION = {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}
+LATER_ADD = "@command(id='add', since=2)\n    def add_more(self, cents: int) -> int | None: self.total += 1"
 
 
 @pytest.mark.slow
@@ -252,12 +278,44 @@ async def test_edited_replay_warns_and_keeps_a_way_back(killed, caplog, shared):
         ("killed", {}),
         ("killed", {'coupon: str = ""': 'coupon: str = ""; count: int = 1'}),
         ("killed", {"total -= 1": "total -= 2"}),
-        ("killed", HARMLESS | {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}),
+        ("killed", SECOND_VERSION),
+        ("killed", SECOND_VERSION | {"+ FEE": "+ (FEE if self.executor.version == 1 else 25)"}),
+        ("killed", SECOND_VERSION | {"@command\n    def add": "@command(until=2)\n    def add", "#hook": LATER_ADD}),
     ],
 )
-async def test_start_is_quiet_unless_it_replays_unversioned_edits(killed, caplog, name, changes):
+async def test_start_works_if_no_repeated_call_differs(killed, name, changes):
     assert await show(killed.with_name(name), program(changes)) == 210
-    assert "was edited" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [(SECOND_VERSION | HARMFUL, "Shop.add"), ({"total: int = 0": "total: int = 5"}, "initial value of Shop.total")],
+)
+async def test_new_version_without_a_branch_or_another_initial_value_is_refused(killed, changes, name):
+    with pytest.raises(EditedClassError, match=name):
+        await show(killed, program(changes))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_parameter", [False, True])
+async def test_edited_default_counts_only_for_a_call_that_lacks_its_argument(
+    tmp_path, no_early_snapshots, has_parameter
+):
+    def release(default):
+        parameters = f"cents: int, order: Order | None = None, tip: int = {default}"
+        return program({"cents: int) -> int | None": f"{parameters})", "+ FEE": "+ FEE + tip"})
+
+    async with copycat.open(tmp_path / "stopped", resources=[old := release(0)]) as cc:
+        shop = await cc.create("shop", old if has_parameter else program())
+        await shop.add(100, *[sys.modules[old.__module__].Order(1)] * has_parameter)
+        killed = copy_as_if_killed(tmp_path / "stopped", "killed")
+
+    if has_parameter:
+        assert await show(killed, release(5)) == 210
+    else:
+        with pytest.raises(EditedClassError, match=r"Shop\.add"):
+            await show(killed, release(5))
 
 
 @pytest.mark.slow
@@ -284,6 +342,26 @@ def run(scenario, members=1, draft=None, check_interval=600.0):
         resources=[old := program(draft)],
         options={"observer": None, "check_interval": check_interval},
     )
+
+
+async def refusal_of(cluster, cls, name="a"):
+    """Kill a member, and start it with `cls`. Return why that start is refused, or ""."""
+    cluster.releases.upgrade(name, Release.of(cls))
+    node = cluster.nodes[name]
+    if not node.is_up:
+        cluster.start(name)
+    while node.failure is None and node.server.driver is None:  # noqa: ASYNC110  # in virtual time
+        await asyncio.sleep(0.02)
+    if not isinstance(failure := node.failure, EditedClassError):
+        return ""
+    cluster.problems[:] = [each for each in cluster.problems if "EditedClassError" not in each]
+    cluster.crash(name)
+    return str(failure)
+
+
+async def assert_refused(cluster, cls, name, earlier):
+    assert f"({name}" in await refusal_of(cluster, cls)
+    assert await refusal_of(cluster, earlier) == ""
 
 
 def totals(cluster):
@@ -361,20 +439,14 @@ def test_simulation_of_a_user_takes_no_early_snapshot():
     simulate(scenario, 1, resources=[cls := program()])
 
 
-@pytest.mark.parametrize("reason", ["none", "code", "field", "accepted", "unrecorded"])
-def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch, caplog, reason):
-    changes = {
-        "code": HARMFUL,
-        "field": {'    coupon: str = ""\n': ""},
-        "accepted": {"coupon": "voucher"},
-    }.get(reason)
-    if reason == "unrecorded":
-        monkeypatch.setattr("copycat.resource.checks.edited_code.CODE_SUFFIX", " (unknown)")
+@pytest.mark.parametrize("reason", ["none", "code", "accepted"])
+def test_only_a_start_that_may_misread_takes_no_early_snapshot_before_a_regular_one(monkeypatch, reason):
+    changes = {"code": HARMFUL, "accepted": {"coupon": "voucher"}}.get(reason)
 
     async def scenario(cluster, shop):
         await shop.add(100)
-        monkeypatch.undo()
         monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1" if reason == "accepted" else "")
+        monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")
         cluster.releases.upgrade("a", Release.of(program(changes)))
         await shop.show()
         server = cluster.nodes["a"].server
@@ -385,8 +457,7 @@ def test_doubtful_start_takes_no_early_snapshot_before_a_regular_one(monkeypatch
             await asyncio.sleep(10)
             return server.driver.snapshots.taker.newest_snapshot_index > before
 
-        assert await takes_early_snapshot() == (reason == "none")
-        assert ("To go back" in caplog.text) == bool(changes)
+        assert await takes_early_snapshot() == (reason != "accepted")
         await server.take_snapshot()
         assert await takes_early_snapshot()
         assert reason == "accepted" or EDITED not in problems(cluster, "a")
@@ -423,15 +494,13 @@ def test_early_snapshots_keep_the_log_and_wait_longer_for_a_large_state():
         ({"#hook": "def register(self, _): self.total = 0"}, "a session hook"),
     ],
 )
-def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, name):
+def test_replayed_timers_and_hooks_are_refused(no_early_snapshots, changes, name):
     async def scenario(cluster, shop):
         await shop.write("")
         await cluster.nodes["a"].server.take_snapshot()
         await cluster.client()
         await asyncio.sleep(1)
-        cluster.releases.upgrade("a", Release.of(program(changes)))
-        await asyncio.sleep(3)
-        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+        await assert_refused(cluster, program(changes), name, program())
 
     run(scenario)
 
@@ -453,17 +522,15 @@ def test_replayed_timers_and_hooks_are_reported(no_early_snapshots, changes, nam
         ),
     ],
 )
-def test_code_that_no_replayed_command_names_is_reported(no_early_snapshots, draft, changes, name):
+def test_code_that_no_replayed_command_names_is_refused(no_early_snapshots, draft, changes, name):
     async def scenario(cluster, shop):
         await shop.add(100)
-        cluster.releases.upgrade("a", Release.of(program(draft | changes)))
-        await asyncio.sleep(3)
-        assert f"the code of {name} " in problems(cluster, "a")[EDITED]
+        await assert_refused(cluster, program(draft | changes), name, program(draft))
 
     run(scenario, draft=draft)
 
 
-def test_timer_that_fell_due_during_downtime_is_reported(no_early_snapshots):
+def test_timer_that_fell_due_during_downtime_is_refused(no_early_snapshots):
     draft = {"schedule(50": "schedule(60_000"}
 
     async def scenario(cluster, shop):
@@ -474,11 +541,99 @@ def test_timer_that_fell_due_during_downtime_is_reported(no_early_snapshots):
         cluster.start("a")
         await asyncio.sleep(3)
         assert totals(cluster) == {-1}
-        cluster.releases.upgrade("a", Release.of(program(draft | {"total -= 1": "total -= 2"})))
-        await asyncio.sleep(3)
-        assert "the code of Shop.ship " in problems(cluster, "a")[EDITED]
+        await assert_refused(cluster, program(draft | {"total -= 1": "total -= 2"}), "Shop.ship", program(draft))
 
     run(scenario, draft=draft)
+
+
+def test_timer_that_the_edited_code_has_fired_first_does_not_refuse_that_code(no_early_snapshots):
+    draft = {"schedule(50": "schedule(60_000"}
+    new = program(draft | {"total -= 1": "total -= 2"})
+
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await cluster.nodes["a"].server.take_snapshot()
+        cluster.crash("a")
+        await asyncio.sleep(100)
+        for _ in range(2):
+            assert await refusal_of(cluster, new) == ""
+            await asyncio.sleep(3)
+            assert totals(cluster) == {-2}
+
+    run(scenario, draft=draft)
+
+
+def test_timers_and_hooks_after_the_closing_snapshot_are_no_edited_calls(no_early_snapshots):
+    draft = {"self.ship)": "self.ship, interval_ms=50)", "#hook": "def register(self, _): self.total -= 1"}
+
+    async def scenario(cluster, shop):
+        await shop.write("")
+        server = cluster.nodes["a"].server
+        server.driver.leader_tasks.pause_commands()
+        await asyncio.sleep(0.1)
+        await server.take_snapshot()
+        (saved,) = totals(cluster)
+        await cluster.client()
+        await asyncio.sleep(1)
+        assert max(totals(cluster)) < saved - 2
+        assert await refusal_of(cluster, program(draft | {"total -= 1": "total -= 2", "= 1": "= 2"})) == ""
+
+    run(scenario, draft=draft)
+
+
+def test_commands_that_a_pause_has_deferred_are_applied_once_it_ends():
+    async def scenario(cluster, shop):
+        tasks = cluster.nodes["a"].server.driver.leader_tasks
+        tasks.pause_commands()
+        calls = asyncio.gather(*(shop.add(100) for _ in range(3)))
+        await asyncio.sleep(0.5)
+        assert totals(cluster) == {0}
+        tasks.resume_commands()
+        await asyncio.wait_for(calls, 0.1)
+        assert totals(cluster) == {630}
+
+    run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [HARMFUL, {"total: int = 0": "total: int = 5"}], ids=["code", "initial value"])
+def test_leader_logs_its_own_digests_although_a_follower_differs(changes, no_early_snapshots, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
+    async def scenario(cluster, shop):
+        old = cluster.leader()
+        await cluster.nodes[old].server.take_snapshot()
+        for name in sorted({*"abc"} - {old}):
+            await cluster.nodes[name].server.take_snapshot()
+            assert await refusal_of(cluster, program(changes), name) == ""
+            await asyncio.sleep(1)
+        await cluster.until(lambda: cluster.leader() not in (None, old), 10, "the handover")
+        await shop.show()
+        lineages = {name: node.server.driver.executor.context.lineages for name, node in cluster.nodes.items()}
+        await (await (await cluster.client()).create("other", program())).add(100)
+        await asyncio.sleep(0.2)
+        assert {name for name, each in lineages.items() if each.edited_index} == {old}
+
+    run(scenario, 3)
+
+
+@pytest.mark.slow
+def test_start_with_peers_is_refused_if_no_snapshot_can_hold_the_state(monkeypatch):
+    draft = {"self.note = f": "self.orders = [Plain()]; self.note = f", "FEE = 10": "class Plain: pass\nFEE = 10"}
+
+    async def scenario(cluster, shop):
+        await shop.write("")
+        await asyncio.sleep(4)
+        for name in sorted("abc", key=cluster.leader().__eq__):
+            (variable,) = re.findall(r"set (\w+)=1", refusal := await refusal_of(cluster, program(), name))
+            assert "Start" not in refusal
+            with monkeypatch.context() as patched:
+                patched.setenv(variable, "1")
+                assert await refusal_of(cluster, program(), name) == ""
+                await asyncio.sleep(3)
+        assert await shop.show() == -1
+
+    run(scenario, 3, draft=draft)
 
 
 @pytest.mark.slow
@@ -509,7 +664,9 @@ def test_harmful_edit_is_reported_by_the_first_member_and_can_be_undone(is_leade
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [HARMLESS, {"+ self.BONUS": "+ self.BONUS; return 1"}], ids=["same", "result"])
-def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
+def test_harmless_edit_is_deployed_and_its_problem_ends(changes, monkeypatch):
+    monkeypatch.setattr("copycat.testing.simulator.invariants.Invariants.allows_repairs", True)
+
     async def scenario(cluster, shop):
         new = Release.of(program(changes))
         for name in "abc":
@@ -523,15 +680,14 @@ def test_harmless_edit_is_deployed_and_its_problem_ends(changes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("members", [1, 3])
-def test_edited_code_is_logged_once_and_stays_in_the_status(members, caplog, no_early_snapshots):
+def test_edited_code_is_logged_once_and_stays_in_the_status(caplog, no_early_snapshots):
     async def scenario(cluster, shop):
         await shop.add(100)
         await asyncio.sleep(0.2)
-        cluster.releases.upgrade("a", Release.of(program(HARMLESS)))
+        follower = min({*"abc"} - {cluster.leader()})
+        cluster.releases.upgrade(follower, Release.of(program(HARMLESS)))
         await asyncio.sleep(5)
-        assert EDITED in problems(cluster, "a")
+        assert EDITED in problems(cluster, follower)
 
-    run(scenario, members)
-    (warning,) = [each for each in caplog.messages if "the code of Shop.add" in each]
-    assert "repeats calls" in warning
+    run(scenario, 3)
+    assert sum("the code of Shop.add differs" in each for each in caplog.messages) == 1

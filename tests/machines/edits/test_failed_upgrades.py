@@ -1,4 +1,4 @@
-"""An `upgrade` that raises on real data: `copycat replay` finds it, or else the members report it."""
+"""An `upgrade` that raises on real data: `copycat replay` finds it, or else the leader's trial does."""
 
 import asyncio
 import json
@@ -8,6 +8,8 @@ import pytest
 
 import copycat
 from copycat.cli.main import main
+from copycat.collections import DistributedMap
+from copycat.errors import NotYetSupportedError
 from copycat.io.storage.storage import Storage
 from copycat.io.transport.local import LocalTransport
 from copycat.raft.protocol.members import STANDALONE_MEMBER
@@ -15,7 +17,7 @@ from copycat.raft.server.server import RaftServer
 from tests.deploy.drill import Runbook
 from tests.machines.edits.headings import UPGRADE_HEADING
 from tests.machines.edits.loading import load
-from tests.machines.edits.releases import IMPORTS, deploy, edited, simulate_releases, wait_for_version
+from tests.machines.edits.releases import IMPORTS, WAIT_SECONDS, deploy, edited, simulate_releases, wait_for_version
 from tests.machines.edits.support import problems
 from tests.support.waiting import wait_until
 
@@ -132,87 +134,98 @@ async def test_restore_succeeds_although_a_pending_upgrade_raises(stored):
 
 
 @pytest.mark.long
-async def test_both_remedies_of_the_runbook_lead_to_correct_data(stored, capsys):
+async def test_failed_upgrade_changes_nothing_and_the_runbook_leads_to_correct_data(stored):
     runbook = Runbook(UPGRADE_HEADING)
-
-    async def surnames(place, source):
-        cls = load(source).Bank
-        async with copycat.open(stored / place, resources=[cls], level_after=0) as cc:
-            return await (await cc.create("bank", cls)).show()
-
-    broken = load(BROKEN).Bank
+    broken = load(
+        edited(BROKEN, {"in self.owners:": "in self.owners[:]:\n                self.owners.remove(owner)"})
+    ).Bank
     async with copycat.open(stored / "data", resources=[broken], level_after=0) as cc:
-        assert FAILURE in await reported_failure(cc)
-        assert await (await cc.create("bank", broken)).show() == ["Lee"]
-        for source, verdict in ((BROKEN, "an earlier upgrade has failed"), (FURTHER, "all is well")):
-            assert await run_command(source, "replay", stored / "data") == 0
-            assert verdict in capsys.readouterr().out
-        await cc.backup(stored / "new backup")
-    runbook.follow("Stop the programs")
+        assert f"version 2 of Bank has not begun, because {FAILURE}" in await reported_failure(cc)
+        bank = await cc.get("bank", broken)
+        await bank.add("Joe Day")
+        with pytest.raises(NotYetSupportedError):
+            await bank.show()
+    async with copycat.open(stored / "data", resources=[load(FIRST).Bank]):
+        pass
 
-    runbook.follow("Write a further version")
-    assert await run_command(FURTHER, "replay", stored / "new backup") == 0
-    assert await surnames("data", FURTHER) == ["Lee", "Bob", "Ray"]
-
-    runbook.follow("restore that earlier backup")
-    assert await run_command(FIRST, "restore", stored / "backup", "--data", stored / "restored") == 0
-    assert await surnames("restored", CORRECT) == ["Lee", "Bob", "Ray"]
+    runbook.follow("Correct the step")
+    assert await run_command(CORRECT, "replay", stored / "data") == 0
+    runbook.follow("Deploy")
+    async with copycat.open(stored / "data", resources=[cls := load(CORRECT).Bank], level_after=0) as cc:
+        assert await (await cc.get("bank", cls)).show() == ["Lee", "Bob", "Ray", "Day"]
+    runbook.pass_over("partly converted")
     assert runbook.steps == []
 
 
 @pytest.mark.long
-@pytest.mark.usefixtures("no_early_snapshots")  # so that a restart repeats the failure
-def test_members_report_the_failure_until_a_further_version_or_a_deletion():
+def test_leader_reports_the_failure_and_tries_again_after_the_next_deployment():
     async def scenario(cluster):
         client = await cluster.client()
         for path in ("bank", "b", "c", "d", "e"):
             await fill(client, path)
         await deploy(cluster, load(BROKEN).Bank)
+        await asyncio.sleep(WAIT_SECONDS)
+        assert problems(cluster, cluster.leader())[UPGRADE_HEADING].endswith("and 2 more")
+        await fill(client)
+        assert {*cluster.releases.in_force("Bank")} == {1}
+
+        await deploy(cluster, load(CORRECT).Bank)
         await wait_for_version(cluster, 2)
-        assert (await reported_failure(client)).endswith("and 2 more")
-
-        await client.delete("e")
-        await asyncio.sleep(2)
-        for name in "abc":
-            assert FAILURE in problems(cluster, name)[UPGRADE_HEADING]
-            assert problems(cluster, name)[UPGRADE_HEADING].endswith("and 1 more")
-
-        await deploy(cluster, load(FURTHER).Bank)
-        assert FAILURE in await reported_failure(client)
-        await wait_for_version(cluster, 3)
         await asyncio.sleep(2)
         assert [name for name in "abc" if UPGRADE_HEADING in problems(cluster, name)] == []
 
     simulate_releases(scenario, load(FIRST).Bank)
 
 
-@pytest.mark.long
-def test_member_still_reports_the_failure_after_it_installs_a_snapshot():
-    async def scenario(cluster):
-        await fill(await cluster.client())
-        cluster.invariants.allows_repairs = True
-        await deploy(cluster, load(BROKEN).Bank, check_interval=1.0)
-        await wait_for_version(cluster, 2)
-        follower = min({*"abc"} - {cluster.leader()})
-        driver = cluster.nodes[follower].server.driver
-        before = driver.executor
-        (host,) = before.context.user_defined_hosts.values()
-        host.machine.owners.clear()
-        await fill(await cluster.client())
-        await cluster.until(lambda: driver.executor is not before, 30, "the repair")
-        await asyncio.sleep(2)
-        assert FAILURE in problems(cluster, follower)[UPGRADE_HEADING]
+COUNTING = f"""{IMPORTS}
+seen = []
 
-    simulate_releases(scenario, load(FIRST).Bank)
+class Bank(StateMachine):
+    count: int = 0
+    timer_id: int = 0
+    rows: list[str] = []
+
+    @command
+    def start(self, size: int) -> None:
+        self.rows = ["x" * size]
+        self.timer_id = self.executor.schedule(1, self.add, interval_ms=1).id
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+    def upgrade(self, version):
+        if self.timer_id:
+            self.executor.timer(self.timer_id).cancel()
+            seen.append(self.count)  # copycat: ignore
+"""
+
+
+@pytest.mark.parametrize(("members", "size"), [(1, 1), (3, 1), (3, 2_000_000)])
+def test_upgrade_gets_the_state_of_its_trial_under_commands_and_timers(members, size):
+    second = load(edited(COUNTING, {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}))
+
+    async def scenario(cluster):
+        client = await cluster.client()
+        bank = await client.create("bank", first)
+        await (await client.create("files", DistributedMap[int, int])).put(1, 1, ttl=1000)
+        await deploy(cluster, second.Bank)
+        await asyncio.sleep(3)
+        await bank.start(size)
+        async with asyncio.timeout(WAIT_SECONDS):
+            while {*cluster.releases.in_force("Bank")} != {2}:
+                await asyncio.gather(bank.add(), bank.add(), asyncio.sleep(0.05))
+
+    simulate_releases(scenario, first := load(COUNTING).Bank, members=members)
+    assert second.seen == second.seen[:1] * (1 + members)
 
 
 async def test_single_machine_reports_the_failure_and_its_backup_asks_for_its_option(tmp_path, capsys):
     source = edited(BROKEN, {"in self.owners": "in ['Bob']"})
     options = {"machine": load(source).Bank, "storage": Storage(tmp_path), "transport": LocalTransport()}
     async with RaftServer(STANDALONE_MEMBER, [STANDALONE_MEMBER], **options) as server:
-        await wait_until(lambda: server.status().levels.get("Bank") == 2)
-        server.health.run_checks()
-        assert any("Bank.upgrade(2) raised IndexError" in each.text for each in server.status().problems)
+        await wait_until(lambda: any("upgrade(2) raised IndexError" in each.text for each in server.status().problems))
+        assert server.status().levels.get("Bank", 1) == 1
         await server.take_snapshot()
     check = ["restore", str(max(tmp_path.glob("*.snapshot"))), "--check"]
 

@@ -48,7 +48,7 @@ def folders(first_line="", decorator="@dataclass"):
 
 
 @pytest.mark.slow
-def test_operator_recovers_from_a_halting_command_with_every_acknowledged_write():
+def test_operator_recovers_from_a_halting_command_with_every_acknowledged_write(monkeypatch):
     runbook = Runbook(HALTING)
 
     async def scenario(cluster):
@@ -72,7 +72,7 @@ def test_operator_recovers_from_a_halting_command_with_every_acknowledged_write(
         line = re.search(r"`(if [^`]+)`", runbook.follow("Add a first line"))[1].replace("INDEX", index)
         limit = f"if self.executor.index > {index} and levels > 100: raise ValueError('too deep')"
         with folders(f"{line}\n        {limit}") as corrected:
-            runbook.follow("Start all members")
+            monkeypatch.setenv(*re.search(r"`(\w+)=(\w+)`", runbook.follow("Start all members")).groups())
             cluster.releases.latest = Release.of(corrected.Folders)
             cluster.start(*"abc")
             handle = await (await cluster.client()).get("folders", corrected.Folders)
@@ -134,31 +134,35 @@ def till(added="amount", parameter="", options=""):
     return loaded(TILL.format(added=added, parameter=parameter, options=options))
 
 
+async def deploy(cluster, cls):
+    for name in "abc":
+        cluster.stop(name)
+        await asyncio.sleep(2)
+        cluster.releases.upgrade(name, Release.of(cls))
+        await cluster.elected()
+        await asyncio.sleep(2)
+
+
 @pytest.mark.slow
-def test_kill_and_the_earlier_code_undo_an_edited_command():
+def test_earlier_code_and_a_correction_undo_an_edited_command():
     runbook = Runbook(EDITED_HALT)
 
     async def scenario(cluster):
         handle = await (await cluster.client()).create("till", first.Till)
         await handle.pay(1)
-        cluster.releases.latest = Release.of(edited.Till)
-        cluster.crash(*"abc")
-        cluster.start(*"abc")
+        await deploy(cluster, edited.Till)
         await handle.pay(10)
-        assert await handle.sum() == 22
 
-        runbook.follow("Install the earlier code")
-        cluster.releases.latest = Release.of(first.Till)
-        runbook.follow("with SIGKILL")
-        cluster.crash(*"abc")
-        runbook.follow("Start them")
-        cluster.start(*"abc")
+        runbook.follow("Deploy the earlier code")
+        await deploy(cluster, first.Till)
+        assert await handle.sum() == 21
+        runbook.follow("Correct the data with a command")
+        await handle.pay(-10)
         assert await handle.sum() == 11
         await cluster.level()
 
     with till() as first, till("2 * amount") as edited:
         simulate(scenario, resources=[first.Till])
-    runbook.follow("After the snapshot")  # this paragraph is for another case, and leads to other runbooks
     assert runbook.steps == []
 
 
@@ -166,17 +170,9 @@ def test_kill_and_the_earlier_code_undo_an_edited_command():
 def test_members_return_to_the_earlier_version_with_every_acknowledged_write():
     runbook = Runbook(EARLIER)
 
-    async def deploy(cluster, release):
-        for name in "abc":
-            cluster.stop(name)
-            await asyncio.sleep(2)
-            cluster.releases.upgrade(name, Release.of(release.Till))
-            await cluster.elected()
-            await asyncio.sleep(2)
-
     async def scenario(cluster):
         await (await (await cluster.client()).create("till", first.Till)).pay(1)
-        await deploy(cluster, second)
+        await deploy(cluster, second.Till)
         new_program = await cluster.client()
         await (await new_program.get("till", second.Till)).pay(10, tip=0)
 
@@ -184,7 +180,7 @@ def test_members_return_to_the_earlier_version_with_every_acknowledged_write():
         await new_program.close()
         handle = await (await cluster.client()).get("till", first.Till)
         runbook.follow("One at a time, shut each member down gracefully")
-        await deploy(cluster, first)
+        await deploy(cluster, first.Till)
         runbook.pass_over("If the new code has computed wrong")
         await handle.pay(100)
         assert await handle.sum() == 111

@@ -246,6 +246,7 @@ async def test_moved_parameter_of_a_single_member_is_refused_only_for_a_replay(
     with pytest.raises(EditedClassError, match="keep the order"):
         await run(tmp_path / "killed", new)
     monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")
     await run(tmp_path / "killed", new)
     assert "keep the order" in caplog.text
 
@@ -293,14 +294,14 @@ def test_history_of_allowed_edits_keeps_the_data(seed):
 @pytest.mark.long
 @pytest.mark.posix
 def test_sample_of_the_grid_has_no_silent_case(tmp_path):
-    sample = "^(field renamed|member inserted|attribute default|record renamed)/bare/dataclass"
+    sample = "^(field renamed|member inserted|attribute default|body edited)/bare/dataclass"
     for action, pattern in ("write", "/bare/dataclass"), ("judge", sample):
         done = forked.run(
             [sys.executable, edit_grid.__file__, action, str(tmp_path), pattern], capture_output=True, text=True
         )
         assert done.returncode == 0, done.stdout + done.stderr
 
-    assert done.stdout.splitlines()[-1].startswith("12 ")
+    assert done.stdout.splitlines()[-1].startswith("20 ")
 
 
 @pytest.mark.slow

@@ -18,17 +18,24 @@ UNSAFE_STATE_NOTE: Final[Capability] = (f"{SCHEMA_PREFIX}unsafe state()", 0)
 """No snapshot can hold the leader's state, so neither a graceful shutdown nor a repair preserves its results."""
 
 
-def initial_value_notes(machine_type: Capability, digests: Mapping[str, str]) -> list[Capability]:
-    """Return the notes on the leader's initial values, which are needed where the recorded schema has other values."""
-    return [(f"{_value_prefix(machine_type)}{name} {digest}()", 0) for name, digest in digests.items()]
+INITIAL_VALUE: Final = "initial value"
+"""The subject of the digests of attributes. They are noted only where the recorded schema has other values."""
+
+BODY: Final = "body"
+"""The subject of the digests of commands without their parameters' defaults, by operation id."""
 
 
-def noted_initial_values(machine_type: Capability, recorded: Iterable[Capability]) -> dict[str, str]:
-    """Undo `initial_value_notes`."""
-    prefix = _value_prefix(machine_type)
+def digest_notes(subject: str, machine_type: Capability, digests: Mapping[str, str]) -> list[Capability]:
+    """Return the notes that record some digests of the leader's class."""
+    return [(f"{_prefix(subject, machine_type)}{name} {digest}()", 0) for name, digest in digests.items()]
+
+
+def noted_digests(subject: str, machine_type: Capability, recorded: Iterable[Capability]) -> dict[str, str]:
+    """Undo `digest_notes`."""
+    prefix = _prefix(subject, machine_type)
     notes = (text[len(prefix) : -len("()")].rpartition(" ") for text, _ in recorded if text.startswith(prefix))
     return {name: digest for name, _, digest in notes}
 
 
-def _value_prefix(machine_type: Capability) -> str:
-    return f"{SCHEMA_PREFIX}initial value of {machine_type!r} "
+def _prefix(subject: str, machine_type: Capability) -> str:
+    return f"{SCHEMA_PREFIX}{subject} in {machine_type!r} "

@@ -23,6 +23,7 @@ import re
 import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from copy import copy
 from functools import cache, lru_cache, partial, reduce
 from importlib.util import resolve_name
 from inspect import getattr_static
@@ -67,6 +68,13 @@ def code_digest(machine: type, functions: list[Any], attributes: Collection[str]
     The initial values of the state's `attributes` are left out.
     """
     return _Search(_scope_of(machine, stays_near), attributes).digest(functions)
+
+
+def body_digest(machine: type, methods: list[Method], attributes: Collection[str], *, stays_near: bool) -> int:
+    """Like `code_digest`, but without the defaults of the methods' own parameters, which most calls do not use."""
+    search = _Search(_scope_of(machine, stays_near), attributes)
+    search.without_defaults = [each.function for each in methods]
+    return search.digest(methods)
 
 
 def reads_version(machine: type, functions: list[Any], attributes: Collection[str], *, stays_near: bool) -> bool:
@@ -223,6 +231,7 @@ class _Search:
         self._found = set[_Code]()
         self._names = set[str]()  # of attributes, which may belong to any of the classes and modules
         self.other_classes = set[type]()
+        self.without_defaults: list[Any] = []  # functions
         self._modules = set[ModuleType]()
         self._distant_count = 0
         self._pending: list[Any] = []
@@ -280,7 +289,9 @@ class _Search:
                 self._modules.add(value)
         elif kind is FunctionType and self._scope.includes(home := value.__globals__.get("__name__", "")):
             self._count_definition(home)
-            self._add_code(value.__globals__, _describe_function(value, self._scope.renames))
+            self._add_code(
+                value.__globals__, _describe_function(value, self._scope.renames, value in self.without_defaults)
+            )
             self._pending += _enclosed_values(value)
         elif issubclass(kind, Method):
             self._pending += [value.function, value.precheck]
@@ -459,7 +470,7 @@ def _constant(value: Any) -> str:
 
 
 @lru_cache(maxsize=4096)
-def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
+def _describe_function(function: FunctionType, renames: _Renames, omits_defaults: bool) -> _Code:
     """Describe a function by its source, or by its bytecode if the source does not compile to the running code."""
     code = function.__code__
     codes = [*_nested_codes(code)]
@@ -469,9 +480,12 @@ def _describe_function(function: FunctionType, renames: _Renames) -> _Code:
         text = ascii([(each.co_code, each.co_names, _constant(each.co_consts)) for each in codes])
         return _Code(text, names, names, is_bytecode=True)
     tree: Any = definitions_in(source)[code.co_firstlineno]
-    found = _describe_syntax([tree.args, tree.body], dict(sorted(renames)))
+    arguments = copy(tree.args)
+    if omits_defaults:
+        arguments.defaults = arguments.kw_defaults = []
+    found = _describe_syntax([arguments, tree.body], dict(sorted(renames)))
     # The default of a method's parameter may name a variable of the class, so these names count as attributes too.
-    defaults = _describe_syntax([tree.args.defaults, tree.args.kw_defaults], {}).variables
+    defaults = _describe_syntax([arguments.defaults, arguments.kw_defaults], {}).variables
     # The source has `self.__fee` where the bytecode and the class have `_Shop__fee`.
     mangled = {name for name in names if name.startswith("_") and name[name.find("__", 1) :] in found.attributes}
     return _Code(found.text, found.variables | defaults, found.attributes | defaults | mangled)

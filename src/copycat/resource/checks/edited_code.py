@@ -53,15 +53,24 @@ class _Edits(msgspec.Struct, kw_only=True, frozen=True):
     hooks: list[str]
     configure: list[str]
     methods: dict[str, str]
+    has_implicit_edits: bool = False
 
 
 class CodeCheck:
-    """Compares the code of this process's classes with the digests that one replica has recorded."""
+    """Compares the code of this process's classes with the digests that one replica has recorded.
+
+    Attributes:
+        bodies: The digests of each type's commands that have defaults. See `leader_notes.BODY`.
+    """
 
     def __init__(self, context: ReplicaContext, declared: Mapping[Capability, Declarations]) -> None:
         self._context = context
         self._declared = declared
         self._own = {key: _digests(e.cls, tuple(e.attributes), tuple(e.methods)) for key, e in declared.items()}
+        self.bodies = {
+            key: _body_digests(each.cls, tuple(each.attributes), self._own[key].version)
+            for key, each in declared.items()
+        }
         self._edits: dict[tuple[Capability, str], _Edits | None] = {}  # by type and recorded digests
         self.schemas = {_code_key(key): msgspec.json.encode(each).decode() for key, each in self._own.items()}
 
@@ -84,6 +93,19 @@ class CodeCheck:
             methods.update(("configure", name) for name in each.configure)
             found[key] = methods
         return found
+
+    def edited_defaults(
+        self, key: Capability, recorded: Mapping[Capability, str], bodies: Mapping[str, str]
+    ) -> dict[int, int]:
+        """Return the number of parameters of each command that differs from the recorded code only in its defaults."""
+        edits = self._compare(recorded).get(key)
+        if edits is None or edits.has_implicit_edits:
+            return {}
+        return {
+            number: max(len(each.parameters) for each in methods)
+            for number, methods in _commands_by_id(self._declared[key].cls, sys.maxsize).items()
+            if (str(number), bodies.get(str(number))) in self.bodies[key].items()
+        }
 
     def checksum(self, key: Capability) -> int:
         """Return a number that identifies this process's code of one type."""
@@ -178,6 +200,7 @@ def _find_edits(cls: Any, old: _Digests, new: _Digests) -> _Edits:
         hooks=found.hooks or others.hooks,
         configure=found.configure or others.configure,
         methods=others.methods | found.methods,
+        has_implicit_edits=True,
     )
 
 
@@ -209,6 +232,18 @@ def _timer_method(cls: Any, stored_name: str) -> Any:
 
 def _code_key(key: Capability) -> Capability:
     return key[0] + CODE_SUFFIX, key[1]
+
+
+@lru_cache(maxsize=1024)
+def _body_digests(cls: Any, attributes: tuple[str, ...], version: int) -> dict[str, str]:
+    """Return `CodeCheck.bodies` of one class, whose `_Digests` have `version`."""
+    from copycat.resource.checks.code_digests import body_digest  # as in `_digests`
+
+    return {
+        str(number): str(body_digest(cls, methods, attributes, stays_near=version < 0))
+        for number, methods in _commands_by_id(cls, sys.maxsize).items()
+        if version and any(each.defaults for each in methods)
+    }
 
 
 @lru_cache(maxsize=1024)

@@ -50,7 +50,7 @@ class UpgradeTrials:
     def accept(self, name: str, version: int) -> bool:
         """Return whether a level needs a trial, because its type may have resources. If so, `advance` will log it."""
         context = self._driver.executor.context
-        if not is_users_level(name):
+        if not is_users_level(name) or context.reuses_machine:
             return False
         is_listed = any(name == listed for listed, _ in context.recorded_capabilities)
         if not is_listed and all(each.machine.type_name != name for each in context.user_defined_hosts.values()):

@@ -48,9 +48,12 @@ class EditCheck(Protocol):
     has_warned: bool
     past_misreadings: list[str]
 
+    @property
+    def has_field_defaults(self) -> bool: ...
+
     def may_affect_data(self, recorded: Mapping[Capability, str]) -> bool: ...
 
-    def note_initial_values(self, schemas: Mapping[Capability, str]) -> list[Capability]: ...
+    def leader_digests(self, schemas: Mapping[Capability, str]) -> list[Capability]: ...
 
     def field_defaults(self, proposed: Iterable[Capability]) -> list[Capability]: ...
 
@@ -70,7 +73,7 @@ def edit_check_of(machines: Machines) -> EditCheck | None:
 
 def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
     """Return whether some class may affect the data of the last schema in the restored snapshot and the log."""
-    if (check := edit_check_of(executor.machines)) is None:
+    if (check := edit_check_of(executor.machines)) is None or executor.context.reuses_machine:
         return False
     *_, last = _recorded_capabilities(executor, log)
     return check.may_affect_data(recorded_schemas(last))
@@ -78,10 +81,10 @@ def has_edited_class(executor: LogExecutor, log: Log | MemoryLog) -> bool:
 
 def may_repeat_edited_calls(executor: LogExecutor, log: Log | MemoryLog, *, has_peers: bool) -> bool:
     """Return whether `refuse_edited_calls` could object after a rehearsal, which doubles the time of the start."""
-    if edit_check_of(executor.machines) is None or executor.applied_index >= log.last_index:
+    if edit_check_of(executor.machines) is None or executor.context.reuses_machine:
         return False
     lists = [*_recorded_capabilities(executor, log)]
-    if has_peers and UNSAFE_STATE_NOTE not in lists[-1]:
+    if executor.applied_index >= log.last_index or (has_peers and UNSAFE_STATE_NOTE not in lists[-1]):
         return False
     return any(executor.context.lineages.find_edits(each) for each in lists if PAUSED_NOTE not in each)
 
@@ -125,7 +128,8 @@ def describe_edited_calls(names: Collection[str], *, has_peers: bool, has_unsafe
     else:
         steps = (
             "The earlier code was killed. Start it once more, close it, and then start this code. "
-            "Under uvicorn, a Location with resources= is closed only by a Supervisor in the lifespan"
+            "Under uvicorn, the lifespan must close each Copycat that has resources=: use a Supervisor there, and "
+            "close the copycat of a Location"
         )
     return f"{problem}. {steps}. If the edit changes no result, you can instead set {override}"
 
