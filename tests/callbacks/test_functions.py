@@ -7,6 +7,7 @@ import warnings
 import pytest
 
 from copycat.atomic import DistributedCounter
+from copycat.collections import DistributedCache
 from copycat.errors import CopycatError
 from tests.callbacks.functions import ROWS
 from tests.callbacks.inventory import ASYNCIO, BLOCKING
@@ -105,7 +106,8 @@ def test_exception_of_function_is_raised_or_logged_and_stops_nothing_else(row, e
 @rows(lambda row: not row.name.startswith(("EtcdServer", "Loop.reach", "RaftClient")))  # another loop, or no client
 def test_function_can_call_copycat_or_is_refused_instead_of_hanging(row):
     async def check(program):
-        probe = await program.create(DistributedCounter, "probe")
+        # A transaction's function may not use the handle of a resource that has a view.
+        probe = await program.create(DistributedCache if "transaction" in row.name else DistributedCounter, "probe")
         results = []
 
         def add(*_):
