@@ -8,7 +8,7 @@ from celery import signals
 @signals.worker_process_shutdown.connect
 def _save_results(**options: object) -> None:
     # Only a process that has run a member has loaded this module, and users of other brokers should not pay for it.
-    if (last_saves := sys.modules.get("copycat.util.last_saves")) is not None:
+    if (last_saves := sys.modules.get("copycat.util.system.last_saves")) is not None:
         last_saves.run_last_saves()
 
 

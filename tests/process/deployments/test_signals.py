@@ -14,7 +14,7 @@ import asyncio, atexit, faulthandler, hashlib, multiprocessing, os, signal, sys,
 import copycat
 from copycat import blocking
 from copycat.io.transport.local import LocalTransport
-from copycat.util import last_saves
+from copycat.util.system import last_saves
 from copycat.util.system.stop_signals import find_unhandled_signals
 from till import *
 

@@ -172,8 +172,8 @@ def _add_multiprocessing_finalizer() -> None:
 
 def _on_multiprocessing_child_ending() -> None:
     # A spawned child runs exit handlers. So does a forked child of newer Pythons, in which one of them calls this.
-    is_spawned = sys.modules["multiprocessing"].get_start_method(allow_none=True) == "spawn"
-    if is_spawned or not threading.main_thread().is_alive() or not _saves:
+    is_forked = sys.modules["multiprocessing"].get_start_method(allow_none=True) in ("fork", "forkserver")
+    if not is_forked or not threading.main_thread().is_alive() or not _saves:
         return
     if _find_awaited_threads():
         # Python joins them only after the finalizers, and they may still make calls.
