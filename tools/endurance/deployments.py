@@ -114,6 +114,8 @@ ORDERS_PER_PROCESS_MAX = 1_000_000
 ORDER_PAUSE_SECONDS = 0.005
 LIFE_SECONDS = (0.0, 0.1)  # from a process's first orders to the next stop
 POLL_SECONDS = 0.03
+REFUSAL_SECONDS = 1.5  # a leader with edited code also refuses briefly while it hands over to another voter
+SESSION_TIMEOUT_SECONDS = 60  # so that the lock outlasts a restart of all members, and a refusal
 HANG_SECONDS = 300
 REPAIR_MESSAGE = "has replaced its state"
 PRELOADED_PACKAGES = "copycat.resource.checks", "copycat.io.exact"
@@ -222,8 +224,8 @@ async def wait_until(condition: Callable[[], object], pause: float = POLL_SECOND
         await asyncio.sleep(pause)
 
 
-def is_refusal(error: Exception) -> bool:
-    return REPEAT_EDITED_ENV_VAR in str(error)
+def is_refusal(text: str) -> bool:
+    return REPEAT_EDITED_ENV_VAR in text
 
 
 def write_release(directory: Path, source: str, fee: int) -> Path:
@@ -278,7 +280,7 @@ def work(data: Path, is_shared: bool, journal: Path, first_order: int, tool: Con
             is_closing.set()
             ordering.join()
     except CopycatError as error:
-        if not is_refusal(error):
+        if not is_refusal(str(error)):
             raise
         tool.send(str(error))
 
@@ -366,17 +368,12 @@ def serve(arguments: list[str]) -> None:
 
 
 class Customers:
-    """Places orders, and records what the callers, the worker and the watcher see.
-
-    Attributes:
-        refusal: The text of the refusal that the latest call has raised, if any.
-    """
+    """Places orders, and records what the callers, the worker and the watcher see."""
 
     def __init__(self, shop: Any, jobs: DistributedQueue[int]) -> None:
         self.told: Charges = []
         self.worked: list[int] = []
         self.watched: list[int] = []
-        self.refusal = ""
         self.longest_seconds = 0.0
         self.is_open = True
         self.shop = shop
@@ -398,20 +395,10 @@ class Customers:
             self.watched += orders
 
     async def _call(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
-        """Make a call, and repeat it while it is refused."""
         began = time.monotonic()
-        while True:
-            try:
-                result = await function(*arguments)
-            except CopycatError as error:
-                if not is_refusal(error):
-                    raise
-                self.refusal = str(error)
-                await asyncio.sleep(POLL_SECONDS)
-            else:
-                self.refusal = ""
-                self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
-                return result
+        result = await function(*arguments)
+        self.longest_seconds = max(self.longest_seconds, time.monotonic() - began)
+        return result
 
 
 class Servers:
@@ -430,7 +417,8 @@ class Servers:
     async def running(self, release: Path, tally: Tally) -> AsyncIterator[None]:
         try:
             self._start(self._names, release)
-            async with copycat.open(f"copycat://{self._cluster.addresses}", timeout=HANG_SECONDS) as cc:
+            url = f"copycat://{self._cluster.addresses}"
+            async with copycat.open(url, timeout=HANG_SECONDS, session_timeout=SESSION_TIMEOUT_SECONDS) as cc:
                 shop = await fill(cc, self._plan)
                 customers = self._customers = Customers(shop, await cc.create("jobs", DistributedQueue[int]))
                 async with await cc.create("lock", DistributedLock), asyncio.TaskGroup() as tasks:  # a lost lock raises
@@ -474,8 +462,8 @@ class Servers:
                 # "Start the member that led last with the earlier code, so that it passes on its state."
                 await self._stop([leader], signal.SIGTERM)
                 self._start([leader], earlier)
-                await wait_until(lambda: not self._customers.refusal)
-                if refusal := await self._wait_for_service() or await self._restart([leader], release, signal.SIGTERM):
+                await self._wait_for_all(lambda status: not status["why_not_ready"])
+                if refusal := await self._restart([leader], release, signal.SIGTERM):
                     raise RuntimeError(f"the steps of a refusal have not helped: {refusal}")
         return next(iter(refusals), "")
 
@@ -504,11 +492,16 @@ class Servers:
 
     async def _wait_for_service(self) -> str:
         """Wait until all members are ready and an order has succeeded. Return the text of a refusal, if one comes."""
-        customers = self._customers
-        await self._wait_for_all(lambda status: customers.refusal or not status["why_not_ready"])
-        count = len(customers.told)
-        await wait_until(lambda: customers.refusal or len(customers.told) > count)
-        return customers.refusal
+        patience_end = time.monotonic() + REFUSAL_SECONDS
+        while any(reasons := [each["why_not_ready"] or "" for each in await self._wait_for_all(bool)]):
+            if not (refusal := next(filter(is_refusal, reasons), "")):
+                patience_end = time.monotonic() + REFUSAL_SECONDS
+            elif time.monotonic() > patience_end:
+                return refusal
+            await asyncio.sleep(POLL_SECONDS)
+        count = len(self._customers.told)
+        await wait_until(lambda: len(self._customers.told) > count)
+        return ""
 
     async def _wait_for_all(self, holds: Callable[[JsonObject], object]) -> list[JsonObject]:
         while True:
@@ -610,7 +603,7 @@ def main() -> int:
         except Exception as error:
             logging.getLogger(__name__).exception("the run has failed")
             for log in sorted(directory.glob("*.log")):
-                print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
+                print(f"--- {log.name}", *log.read_text().splitlines()[-10:], sep="\n")
             tally.failures.append(f"the run has failed after {tally.outcomes.total()} deployments: {error!r}")
     print(tally.summary())
     print("\n".join(problems := tally.problems(plan.stop)) or "all is well")
