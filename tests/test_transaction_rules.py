@@ -14,7 +14,7 @@ from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import ApplicationError, SerializationError, UsageError
 from copycat.resource import StateMachine, command, query
-from copycat.util.attempts import running_attempts
+from copycat.resource.attempts import running_attempts
 from copycat.util.fences import enclosing_fences, exempt_from_fences
 from tests.support.levels import released_levels
 from tests.support.replicas import Replicas, connect, local_client

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextvars import copy_context
 from typing import ParamSpec, TypeVar
 
-from copycat.util.attempts import Attempt
+from copycat.resource.attempts import Attempt
 from copycat.util.fences import drop_fences
 
 P = ParamSpec("P")
