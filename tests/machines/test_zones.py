@@ -9,7 +9,9 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from copycat.errors import ApplicationError, SerializationError
+from copycat.errors import SerializationError
+from copycat.io.serializer import Serializer
+from copycat.raft.protocol.operations import Command, TypedOperations
 from copycat.resource import StateMachine, command
 from tests.machines.members import Members
 
@@ -91,10 +93,40 @@ def test_arguments_and_results_keep_their_zone(hint, value, find, caplog):
     assert "zone" not in caplog.text
 
 
-def test_result_keeps_only_its_offset_at_level_34():
+def test_result_keeps_only_its_offset_at_level_34(caplog):
     cluster = Members(cls := calendar(datetime, WINTER), level=34)
 
     assert cluster.call(cls.give()).tzinfo.utcoffset(None) == timedelta(hours=1)
+    assert "time zone" in caplog.text
+
+
+@dataclass
+class Local:
+    start: datetime
+
+    def __post_init__(self):
+        self.in_rome = self.start.astimezone(ROME)
+
+
+def test_bytes_of_a_result_do_not_depend_on_what_the_member_has_encoded_before():
+    cluster = Members(cls := calendar(Local, Local(WINTER.astimezone(UTC))))
+    call = [cluster.target, 0, cls.give.operation_id, TypedOperations(cluster.serializer, "").encode(cls.give())]
+    first = cluster.submit(list(call))
+
+    cluster.serializer.encode_value(WINTER)
+
+    assert cluster.submit(list(call)) == first
+
+
+def test_field_of_a_command_class_loses_its_zone_with_a_warning(caplog):
+    @dataclass
+    class Put(Command[None], id=1):
+        start: datetime
+
+    TypedOperations(Serializer(), "").encode(Put(WINTER))
+
+    assert "a field of Put" in caplog.text
+    assert "time zone" in caplog.text
 
 
 def test_other_zone_that_varies_is_refused_until_the_advice_is_followed():
@@ -103,9 +135,9 @@ def test_other_zone_that_varies_is_refused_until_the_advice_is_followed():
 
     with pytest.raises(SerializationError, match=r"Calendar\.put.*astimezone\(zoneinfo\.ZoneInfo"):
         cluster.call(cls.put(moment))
-    with pytest.raises(ApplicationError, match=r"ZoneInfo.*The command was applied"):
+    with pytest.raises(SerializationError, match=r"ZoneInfo.*The command was applied"):
         cluster.call(cls.give())
-    with pytest.raises(ApplicationError, match="ZoneInfo"):
+    with pytest.raises(SerializationError, match="ZoneInfo"):
         cluster.call(cls.plan())
     cluster.call(cls.put(moment.astimezone(ROME)))
 

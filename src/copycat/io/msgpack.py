@@ -30,7 +30,6 @@ from uuid import UUID
 import msgspec
 
 from copycat.util.typedefs import Decoder, Encoder
-from copycat.util.zones import has_met_varying_zone, has_varying_offset
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
 DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -60,6 +59,12 @@ Handles do so from `Level.RELEASE_1_0` on. The encodings of state machines and o
 context variable carries the choice, because custom serializers encode the parts of their objects with public methods.
 """
 
+has_met_varying_zone: Final = ContextVar("copycat_has_met_varying_zone", default=False)
+"""Set when the encoder writes only the offset of a zone that needs its name, and reset by whoever handles that.
+
+It spares the calls without such a zone a search. An unrelated value may have left it set, so it proves nothing.
+"""
+
 
 def _encode_iso_with_offset(moment: datetime | time) -> bytes:
     zone = moment.tzinfo
@@ -81,7 +86,10 @@ def zone_key(moment: datetime | time) -> str | None:
 
 def has_fixed_offset(moment: datetime | time) -> bool:
     """Return whether the `tzinfo` of `moment`, which may have any class, has the same offset all year, or is None."""
-    if has_varying_offset(moment.tzinfo):
+    try:
+        if moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None:  # the zone needs a date
+            return False
+    except (AttributeError, TypeError):  # its class does not expect None
         return False
     # Some classes give their standard offset if they are asked without a date.
     seasons = [moment.replace(month=month, day=1) for month in (1, 7)] if isinstance(moment, datetime) else []

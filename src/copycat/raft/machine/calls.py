@@ -132,7 +132,7 @@ def encode_refused_result(
         if method is None:
             return codec._encode_result(result)
         tags_unions = exact.has_union_of_records and host.runs_plain_python
-        return method.encode_result(codec, result, context.records_commands, tags_unions)
+        data = method.encode_result(codec, result, context.records_commands, tags_unions)
     except TooLargeError as error:
         raise TooLargeError(f"{where}the result is too large: {error}. {effect}") from error
     except SerializationError as error:
@@ -147,6 +147,23 @@ def encode_refused_result(
                 result = exact.to_ordinary_result(result, hint)
         reason = exact.explain_refused_result(result, hint, error, is_level_30=is_level_30)
         raise SerializationError(f"{where}the result cannot be encoded: {reason}. {effect}") from None
+    return with_zones(host, method, result, data) if codec._may_have_lost_zone() else data
+
+
+def with_zones(host: "MachineHost", method: Method, result: Any, data: bytes) -> bytes:
+    """Return `data`, unless it lacks the name of a ZoneInfo in the result. Another varying zone is refused."""
+    codec = host._codec
+    hint = method._hints["return"]
+    exact = codec._exact((hint,), method._result_modules)
+    if host._context.level < Level.RELEASE_1_0:
+        exact.warn_of_zones(result, f"the result of {method}")
+        return data
+    try:
+        return exact.encode_zones(result, hint, data, method._exact_of_owner(codec)) or data
+    except SerializationError as error:
+        effect = "The command was applied" if host._context.is_applying else "The query has changed nothing"
+        where = f"{host.machine.type_name}.{method.log_name}"
+        raise SerializationError(f"{where}: the result cannot be encoded: {error}. {effect}") from None
 
 
 def with_record_classes(host: "MachineHost", method: Method, result: Any, data: bytes) -> bytes:
