@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from copycat import REMOVE
 from copycat.atomic import DistributedAtomicValue, ValueChange
 from copycat.resource import PersistenceMode
 from copycat.testing.state_dump import dump
@@ -106,8 +107,9 @@ class World:
         handle = self.values[writer]
         *given_values, (ttl, mode) = rest
         if verb == "update":
-            return await handle.update(lambda _: given_values[0], ttl=ttl, mode=mode)
-        lifetime = {} if given_values[-1] is None else {"ttl": ttl, "mode": mode}
+            new = REMOVE if given_values[0] is None else given_values[0]
+            return await handle.update(lambda _: new, ttl=ttl, mode=mode, keep_ttl=False)
+        lifetime = {} if given_values[-1] is None else {"ttl": ttl, "mode": mode, "keep_ttl": False}
         if verb == "replace":
             entry = await handle.entry()
             version = (entry.version if entry is not None else 0) if given_values[0] else 1

@@ -24,7 +24,7 @@ from random import Random
 from typing import Any
 
 import copycat
-from copycat import blocking, collections, coordination
+from copycat import REMOVE, blocking, collections, coordination
 from copycat.coordination.claims import Grant
 from copycat.coordination.items import ListedItem, Retry
 from copycat.resource import ConsistencyLevel, PersistenceMode, StateMachine, command, query
@@ -204,7 +204,7 @@ class Draw:
 
     def update_function(self) -> Callable[[Any], Any]:
         value = self.value()
-        return self.pick(lambda old: value, lambda old: old, lambda old: None, lambda old: old["missing"])
+        return self.pick(lambda old: value, lambda old: old, lambda old: REMOVE, lambda old: old["missing"])
 
 
 def _refilled() -> Iterator[Any]:

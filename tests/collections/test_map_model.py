@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from copycat import REMOVE
 from copycat.collections import DistributedMap, MapChange
 from copycat.handle import Copycat
 from copycat.io.serializer import encode_key
@@ -183,9 +184,11 @@ class World:
             self.maps[writer] = await self.copycats[writer].get("map", DistributedMap)
             return None
         handle = self.maps[writer]
+        if verb.startswith(("replace", "update")):
+            lifetime = lifetime | {"keep_ttl": False}
         if verb == "update":
             key, value = arguments
-            return await handle.update(key, lambda _: value, **lifetime)
+            return await handle.update(key, lambda _: REMOVE if value is None else value, **lifetime)
         if verb.endswith("_version"):
             *arguments_before, is_current = arguments
             entry = await handle.entry(arguments[0])

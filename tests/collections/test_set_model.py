@@ -17,7 +17,7 @@ from copycat.io.serializer import encode_key
 from copycat.resource import PersistenceMode
 from copycat.testing.state_dump import dump
 from tests.support.claims import PATH, client, handles
-from tests.support.replicas import Replicas, connect
+from tests.support.replicas import Replicas, connect, expiring
 from tests.support.waiting import turns
 
 WRITERS = 2
@@ -81,7 +81,8 @@ class World:
         self.heard.add(encode_key(member))
 
     async def add(self, writer: int, value: Any, lifetime: tuple[float | None, PersistenceMode]) -> bool:
-        return await self.sets[writer].add(value, ttl=lifetime[0], mode=lifetime[1])
+        ttl, mode = lifetime
+        return await self.sets[writer].add(value, ttl=ttl, mode=mode, keep_ttl=not (ttl or mode))
 
     async def remove(self, writer: int, value: Any) -> bool:
         return await self.sets[writer].remove(value)
@@ -113,7 +114,7 @@ def test_set_matches_reference_model_under_random_operations(version: int, plan:
         assert [encode_key(member) async for member in reader.members()] == sorted(model.members)
         assert await reader.size() == len(model.members)
         states = [
-            (dump(replica.machine(3)), len(replica.context.timers))
+            (dump(replica.machine(3)), expiring(replica))
             for replica in [*world.replicas.replicas, world.replicas.replay()]
         ]
         assert states[0] == states[1] == states[2]
