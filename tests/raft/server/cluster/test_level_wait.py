@@ -147,6 +147,19 @@ async def test_removal_of_the_last_old_member_starts_the_wait():
         assert version(cluster) == 2
 
 
+@virtual
+async def test_member_that_has_left_does_not_halt_for_a_level_that_its_removal_allows():
+    async with LoopCluster(faulty=True, machine=Till, level_after=0) as cluster:
+        await asyncio.sleep(1)
+        for name in "ab":
+            await restart(cluster, name)
+        await asyncio.sleep(2)
+        await cluster.servers["c"].links.own_membership.leave(30)
+        await asyncio.sleep(5)
+        assert version(cluster) == 2
+        assert not any(cluster.fatal.values())
+
+
 ENDS = [(None, False), (SystemExit(0), False), (KeyboardInterrupt(), False), (SystemExit(1), True), (OSError(), True)]
 
 

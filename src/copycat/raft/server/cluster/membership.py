@@ -248,7 +248,11 @@ class OwnMembership:
             self._identity.awaits_promotion = False
             self._save_metadata(self._directory.make_save_members_job(self._identity))
         asyncio.get_running_loop().call_later(REMOVAL_GRACE_SECONDS, self._drop_removed_members)
-        if self._own_id in configuration.removed and not self.is_leaving:
+        if self._own_id not in configuration.removed:
+            return
+        if self.is_leaving and self._driver is not None:
+            self._driver.has_left = True
+        elif not self.is_leaving:
             self._fail(
                 ForeignDirectoryError(
                     f"{self._own_id} was removed from cluster {self._identity.short_cluster_id} at index {index}: its "
