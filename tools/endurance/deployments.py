@@ -459,7 +459,7 @@ class Servers:
             earlier = self._processes[leader].release
             if refusal := await self._restart(group, release, self._plan.stop):
                 refusals.append(refusal)
-                # "Start the member that led last with the earlier code, so that it passes on its state."
+                # "Start the member that last answered calls with the earlier code"
                 await self._stop([leader], signal.SIGTERM)
                 self._start([leader], earlier)
                 await self._wait_for_all(lambda status: not status["why_not_ready"])

@@ -6,12 +6,19 @@ from copycat.resource import EventStream, StateMachine, command, query
 from copycat.testing.simulator.cluster import engine_of
 from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.releases import Release
+from copycat.util.class_edits import REPEAT_EDITED_ENV_VAR
 from copycat_trials.workload.drift import DRIFT_RELEASES
 
 
 @pytest.fixture(autouse=True)
 def allow_repairs(monkeypatch):
     monkeypatch.setattr(Invariants, "allows_repairs", True)
+
+
+@pytest.fixture
+def repeat_edited(monkeypatch):
+    """Let marked members serve, for tests that kill the last member with the results."""
+    monkeypatch.setenv(REPEAT_EDITED_ENV_VAR, "1")
 
 
 def shop_class(*, is_fixed):
@@ -56,6 +63,10 @@ def driver(cluster, name):
 
 def repairs(cluster):
     return {name: driver(cluster, name).requests.state_checks.repairs.count for name in cluster.nodes}
+
+
+def marked(cluster):
+    return [name for name in cluster.nodes if driver(cluster, name).requests.state_checks.marks.is_marked]
 
 
 def by_role(cluster):

@@ -20,6 +20,7 @@ from copycat.testing.simulator.invariants import Invariants
 from copycat.testing.simulator.releases import Release
 from tests.raft.server.checks.diverging import status, wait_for_state_check
 from tests.raft.server.checks.repairs import by_role, deploy, driver, hand_over, repairs
+from tests.raft.server.checks.repairs import repeat_edited as repeat_edited
 from tests.raft.server.held_levels import hold_levels
 from tests.support.seeds import seeds
 
@@ -105,7 +106,7 @@ def bank_class(kind, edit=""):
         @query
         def balance(self) -> int:
             if type(self.accounts[0]) is Plain:
-                self.accounts[0].reads += 1
+                self.accounts[0].reads += 1  # copycat: ignore
             return self.accounts[0].cents
 
     return Bank
@@ -127,6 +128,7 @@ def balances(cluster):
 @pytest.mark.parametrize(("place", "is_orderly"), [*itertools.product((0, 2), (True, False))])
 @pytest.mark.parametrize("seed", seeds(2, quick=1))
 @pytest.mark.nightly_after(3)
+@pytest.mark.usefixtures("repeat_edited")
 def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(seed, kind, place, is_orderly):
     old, new = bank_class(kind), bank_class(kind, "fee")
 
@@ -154,7 +156,7 @@ def test_rolling_edit_ends_with_one_state_and_orderly_stops_keep_all_results(see
 @pytest.mark.long
 @pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("case", ["timer", "transaction", "first resource", "leads", "goes back"])
-def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
+def test_one_member_with_edited_code_wins_only_if_it_has_answered_the_call(case):
     old, new = bank_class("plain"), bank_class("plain", "fee")
 
     async def scenario(cluster):
@@ -185,7 +187,7 @@ def test_one_member_with_edited_code_is_repaired_and_overwrites_nobody(case):
             await cluster.level()
             await hand_over(cluster, canary)
         await wait_for_state_check(cluster)
-        assert balances(cluster) == {100}
+        assert balances(cluster) == {90 if case == "leads" else 100}
 
     simulate(scenario, resources=[old], options=OPTIONS)
 
@@ -219,6 +221,7 @@ def test_edit_of_a_default_in_the_class_body_ends_with_one_state():
 @pytest.mark.parametrize(("members", "is_orderly"), [(3, True), (3, False), (2, True)])
 @pytest.mark.parametrize("seed", seeds(4, quick=1))
 @pytest.mark.nightly_after(2)
+@pytest.mark.usefixtures("repeat_edited")
 def test_repairs_that_an_edit_explains_log_no_error(seed, members, is_orderly, kind, caplog):
     old, new = bank_class(kind), bank_class(kind, "fee")
 
@@ -358,6 +361,7 @@ def test_lineages_of_deleted_resources_do_not_help_a_bad_release():
 @pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("new_kind", ["unsafe", "plain"])  # "plain" corrects the class, with `pickle=True`
 @pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.usefixtures("repeat_edited")
 def test_harmless_edit_keeps_the_state_that_a_snapshot_would_lose(new_kind, order):
     old, new = bank_class("unsafe"), bank_class(new_kind, "harmless")
 

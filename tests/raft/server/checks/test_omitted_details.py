@@ -153,7 +153,9 @@ def test_rolling_edit_of_an_ignored_detail_ends_with_one_state_and_logs_no_error
     assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == []
 
 
-def test_leader_with_a_bad_release_does_not_pass_on_its_details():
+def test_without_marks_a_leader_with_a_bad_release_does_not_pass_on_its_details(monkeypatch):
+    hold_levels(monkeypatch, Level.RELEASE_1_0 - 1)
+
     async def scenario(cluster):
         store = await opened(cluster)
         canary = by_role(cluster)[1]

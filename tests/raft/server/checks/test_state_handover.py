@@ -9,7 +9,6 @@ from dataclasses import dataclass
 import pytest
 
 from copycat.collections import DistributedMap
-from copycat.raft.server.checks import state_handover
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
@@ -105,7 +104,7 @@ def test_member_that_has_dropped_a_field_never_overwrites_two_good_members(case)
     simulate(scenario, resources=[LEDGER, Dice], options={"check_interval": 5})
 
 
-def test_leader_of_five_waits_until_a_quorum_has_its_state():
+def test_leader_of_five_passes_on_its_state_although_most_followers_are_slow():
     async def scenario(cluster):
         shop = await (await cluster.client()).create("shop", OLD)
         leader, *others = by_role(cluster)
@@ -121,33 +120,6 @@ def test_leader_of_five_waits_until_a_quorum_has_its_state():
         assert await shop.orders() == [(1, told)]
 
     simulate(scenario, 5, resources=[OLD], options={"check_interval": 5})
-
-
-@pytest.mark.parametrize("obstacle", ["size", "duration", "memory"])
-def test_leader_that_cannot_pass_on_its_state_says_so_without_stopping_commands_for_long(obstacle, monkeypatch, caplog):
-    async def scenario(cluster):
-        shop = await (await cluster.client()).create("shop", OLD)
-        leader, *others = by_role(cluster)
-        for name in others:
-            await deploy(cluster, name)
-            await cluster.level()
-            if obstacle == "memory":
-                cluster.nodes[name].server.memory.repair_shortage = lambda _size: "it has no memory"
-        await wait_for_state_check(cluster)
-        await shop.charge(0)
-        if obstacle == "size":
-            monkeypatch.setattr(state_handover, "HANDOVER_BYTES_PER_SECOND_MAX", 1)
-        elif obstacle == "duration":
-            driver(cluster, leader).snapshots.taker._write_next_chunks = id
-        cluster.stop(leader)
-        for order in range(1, 30):
-            await asyncio.wait_for(shop.charge(order), 0.5)
-            await asyncio.sleep(0.1)
-        assert cluster.leader() != leader
-        assert caplog.text.count("cannot pass on its state") == 1
-        cluster.crash(leader)
-
-    simulate(scenario, resources=[OLD], options={"check_interval": 5})
 
 
 def test_sole_member_with_a_full_disk_closes():

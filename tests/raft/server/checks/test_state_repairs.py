@@ -30,6 +30,7 @@ from tests.raft.server.checks.diverging import (
 )
 from tests.raft.server.checks.repairs import FIXED, OLD, by_role, deploy, driver, hand_over, repairs
 from tests.raft.server.checks.repairs import allow_repairs as allow_repairs
+from tests.raft.server.checks.repairs import repeat_edited as repeat_edited
 from tests.raft.server.held_levels import hold_levels
 from tests.support.seeds import seeds
 
@@ -90,6 +91,7 @@ class Customers:
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(("place", "pause", "is_orderly"), [*itertools.product((0, 1, 2), (1.5, 8), (True, False))])
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.usefixtures("repeat_edited")
 def test_rolling_bug_fix_ends_with_one_state_and_orderly_stops_keep_all_results(seed, place, pause, is_orderly):
     async def scenario(cluster):
         customers = await Customers().start(cluster)
@@ -159,7 +161,7 @@ def test_quorum_wins_without_an_edit_even_after_a_restart_and_otherwise_the_lead
 
 
 @pytest.mark.parametrize("case", ["follows", "leads", "stops", "goes back"])
-def test_one_member_with_edited_code_never_overwrites_a_quorum(case):
+def test_one_member_with_edited_code_changes_no_result_and_does_not_keep_the_leadership(case):
     async def scenario(cluster):
         shop = await (await cluster.client()).create("shop", OLD)
         canary = by_role(cluster)[1]
@@ -167,34 +169,36 @@ def test_one_member_with_edited_code_never_overwrites_a_quorum(case):
         await wait_for_state_check(cluster)
         if case in ("leads", "stops"):
             await hand_over(cluster, canary)
-            await wait_for_state_check(cluster)
-        await shop.charge(1)
-        await cluster.level()
+        told = await shop.charge(1)
+        assert told == (102 if case in ("leads", "stops") else 101)
         if case in ("stops", "goes back"):
             await deploy(cluster, canary, cls=OLD)
-            await cluster.level()
         if case in ("follows", "goes back"):
-            await hand_over(cluster, canary)
+            leader = cluster.nodes[await cluster.elected()]
+            await cluster.level()
+            await leader.host.start(leader.server.transfer_leadership(canary))
         await wait_for_state_check(cluster)
-        assert await shop.orders() == [(1, 101)]
+        assert await shop.orders() == [(1, told)]
+        assert cluster.leader() != canary or case in ("stops", "goes back")
 
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
 
 
+@pytest.mark.parametrize("level", [Level.RELEASE_1_0 - 1, Level.RELEASE_1_0])
 @pytest.mark.parametrize("case", ["edited code leads", "earlier code leads", "both go back"])
-def test_earlier_code_outvotes_a_quorum_only_if_it_has_computed_the_results(case):
+def test_code_that_has_computed_the_results_outvotes_a_quorum(case, level, monkeypatch):
+    hold_levels(monkeypatch, level)
+
     async def scenario(cluster):
         shop = await (await cluster.client()).create("shop", OLD)
-        earlier, *others = by_role(cluster)
+        _, *others = by_role(cluster)
         for name in others:
             await deploy(cluster, name)
         await wait_for_state_check(cluster)
-        if case == "edited code leads":
+        if case == "edited code leads" and cluster.leader() not in others:
             await hand_over(cluster, others[0])
         told = await shop.charge(1)
         await cluster.level()
-        if case == "edited code leads":
-            await hand_over(cluster, earlier)
         for name in others if case == "both go back" else ():
             await deploy(cluster, name, cls=OLD)
             await cluster.level()
@@ -251,25 +255,6 @@ def test_restart_of_a_large_state_leads_to_a_check_only_after_an_edit(bytes_max,
         assert bool(status(cluster, cluster.leader()).checked_index) == is_checked
 
     simulate(scenario, resources=[OLD], options={"check_interval": 600, "observer": None})
-
-
-def test_cluster_that_needed_no_repair_can_go_back():
-    async def scenario(cluster):
-        shop = await (await cluster.client()).create("shop", OLD)
-        await shop.charge(1)
-        for name in "abc":
-            await cluster.level()
-            await deploy(cluster, name)
-        await wait_for_state_check(cluster)
-        await shop.charge(2)
-        await asyncio.sleep(10)
-        for name in "abc":
-            cluster.releases.upgrade(name, Release.of(OLD))
-        await cluster.level()
-        await wait_for_state_check(cluster)
-        assert await shop.orders() == [(1, 101), (2, 101)]
-
-    simulate(scenario, resources=[OLD], options={"check_interval": 5, "observer": None})
 
 
 @pytest.mark.parametrize(("age_ms", "kept"), [(REPLACED_STATE_AGE_MS_MIN, [0, 1, 4]), (1, [2, 3, 4])])
@@ -483,7 +468,9 @@ def test_damaged_built_in_resource_stays_in_the_status_although_an_edit_explains
     simulate(scenario, resources=[OLD], options={"check_interval": 5})
 
 
-def test_difference_after_an_edit_is_a_problem_only_if_the_deciding_member_stays_away():
+def test_without_marks_a_difference_is_a_problem_only_if_the_deciding_member_stays_away(monkeypatch):
+    hold_levels(monkeypatch, Level.RELEASE_1_0 - 1)
+
     async def scenario(cluster):
         shop = await (await cluster.client()).create("shop", OLD)
         _, edited, away = by_role(cluster)

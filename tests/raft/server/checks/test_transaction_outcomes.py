@@ -24,6 +24,7 @@ from tests.raft.server.checks.repairs import (
     repairs,
     server_of,
 )
+from tests.raft.server.checks.repairs import repeat_edited as repeat_edited
 from tests.raft.server.held_levels import hold_levels
 
 pytestmark = pytest.mark.slow
@@ -106,6 +107,7 @@ def test_worker_continues_after_the_leader_was_outvoted(commits):
 
 @pytest.mark.parametrize("members", [1, 3])
 @pytest.mark.parametrize("raises_with", ["old", "new"])
+@pytest.mark.usefixtures("repeat_edited")
 def test_worker_continues_after_all_members_have_replayed_the_transaction_with_edited_code(members, raises_with):
     async def scenario(cluster):
         shop = await Shop().start(cluster, ServerSelection.LEADER)

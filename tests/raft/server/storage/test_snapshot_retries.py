@@ -101,7 +101,7 @@ class Pantry(StateMachine):
 def test_proven_loss_is_shown_and_retried_without_a_capture_until_it_ends(monkeypatch):
     captures = []
     capture = snapshots.capture_in_steps
-    monkeypatch.setattr(snapshots, "capture_in_steps", lambda *given: captures.append(1) or capture(*given))
+    monkeypatch.setattr(snapshots, "capture_in_steps", lambda *a, **k: captures.append(1) or capture(*a, **k))
 
     async def scenario(cluster):
         pantry = await (await cluster.client()).create("pantry", Pantry)

@@ -28,6 +28,8 @@ class CodeEdits:
         self.verified_index = 0
         self._driver = driver
         self._identity = identity
+        self._last_index_at_start = driver.raft.log.last_index
+        self._other_code_term = 0  # the latest term since `verified_index` whose leader ran other code, or 0
         self._edit_indices: dict[str, int] = {}  # by type: the end of the log when other code was last seen
         self._earlier_code: Mapping[Capability, str] = {}  # the latest recorded code that differed from this member's
         self._note_edits()
@@ -121,3 +123,23 @@ class CodeEdits:
         return types is None or all(
             schema_digest_capability(key, text) in types for key, text in schemas.items() if text
         )
+
+    def has_only_unedited_results(self) -> bool:
+        """Return whether this member, and every leader that it has seen, ran unedited code since `verified_index`.
+
+        This stands in for marks while the feature level has none.
+        """
+        own = self._driver.raft.member_id
+        start = self._identity.starts.get(own)
+        # The previous process may have run any code, such as a bad release that was then rolled back.
+        has_restarted = start is not None and start.number > 1 and self.verified_index <= self._last_index_at_start
+        return not has_restarted and not self._other_code_term and self.runs_recorded_code(own)
+
+    def on_leader_known(self, leader: str) -> None:
+        if not self.runs_same_code(leader):
+            self._other_code_term = self._driver.raft.term
+
+    def on_state_verified(self, index: int, term: int) -> None:
+        self.verified_index = index
+        if term > self._other_code_term:
+            self._other_code_term = 0

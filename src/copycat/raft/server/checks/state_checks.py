@@ -372,6 +372,7 @@ class StateChecks:
         raft = self._driver.raft
         if raft.leader is not None:
             self._unchecked_leaders[raft.leader] = raft.term
+            self.edits.on_leader_known(raft.leader)
         if not raft.is_leader:
             self._peer_reports.clear()  # another leader may repair these members
             self.leader_repairs.stop_leading()
@@ -465,6 +466,9 @@ class StateChecks:
         # A marked leader serves nothing, and so judges nobody.
         if not reports or self.marks.is_marked or self._own_member_id in self._marked_members(known):
             return
+        if not self._allows_repairs and self.edits.has_marks and self._own_member_id in known:
+            known = self._without_unconfirmable(known, reports)
+            reports = comparable_hashes(known)
         # A member that was down, or that installed a snapshot, reports nothing for the indices that it did not apply.
         # The other members do not wait for it.
         verdict = compare_state_hashes(reports, raft.voters)
@@ -556,9 +560,20 @@ class StateChecks:
             return [name for name, each in known.items() if each.is_marked]
         hosts = self._driver.executor.context.user_defined_hosts.values()
         has_new_results = any(each.changed_index > self.edits.verified_index for each in hosts)
-        if not has_new_results or not self.edits.runs_recorded_code(self._own_member_id):
-            return []
-        return [name for name in known if not self.edits.runs_recorded_code(name)]
+        is_explained = is_explained_by_edit(known, comparable_hashes(known))
+        if has_new_results and is_explained and self.edits.has_only_unedited_results():
+            return [name for name in known if name != self._own_member_id]
+        return []
+
+    def _without_unconfirmable(
+        self, known: Mapping[str, StateReport], reports: Mapping[str, SectionHashes]
+    ) -> dict[str, StateReport]:
+        """Without repairs, leave out the marked members that differ. As a quorum, they would halt this leader."""
+        own = reports[self._own_member_id]
+        left_out = unhashed_sections(reports)
+        wrong = {each for each in self._marked_members(known) if differences(reports[each], own, left_out)}
+        self.leader_repairs.failed_members |= wrong
+        return {name: each for name, each in known.items() if name not in wrong}
 
     def _settle_marks(
         self, known: Mapping[str, StateReport], reports: Mapping[str, SectionHashes], equal: Sequence[str]
@@ -571,9 +586,9 @@ class StateChecks:
         own = known[self._own_member_id]
         skipped = _skipped_sections(own, reports)
         repaired = []
-        for member in self._marked_members({each: known[each] for each in equal}):
+        for member in filter(equal.__contains__, self._marked_members(known)):
             is_voter = member in self._driver.raft.voters
-            has_same_code = self.edits.runs_same_code(member)
+            has_same_code = self.edits.has_marks and self.edits.runs_same_code(member)
             if not skipped and self.edits.has_marks and (is_voter or has_same_code):  # else lineages were not compared
                 self._send(member, Tag.STATE_VERDICT, StateVerdict(own.index, StateCheckResult.CONFIRMED, [], ""))
             elif skipped and self._can_repair and (has_same_code or (is_voter and self._needs_other_code)):
@@ -695,7 +710,7 @@ class StateChecks:
             term = self._driver.raft.log.term_at(index) or 0
             self._unchecked_leaders = {name: led for name, led in self._unchecked_leaders.items() if led >= term}
             if is_complete:
-                self.edits.verified_index = index
+                self.edits.on_state_verified(index, term)
 
     def _record_unresolved_mismatch(self, index: int, detail: str) -> None:
         """Record that states differ, and that more members must report before the correct state is known."""

@@ -56,7 +56,7 @@ class StateHandover:
         self._prompt_resend = prompt_resend
         self._task: asyncio.Task[None] | None = None
         self._retry_ms = self._next_attempt_ms = 0
-        self._is_last_updated = True  # until this process has seen a leader whose handover was not due
+        self._has_been_ready = False
 
     def _leads_with(self, admission: Admission) -> bool:
         return self._driver.is_running and self._driver.requests.admission is admission
@@ -68,13 +68,18 @@ class StateHandover:
         return [each for each in self._connected_voters() if self._checks.edits.runs_same_code(each)]
 
     def why_not_ready(self) -> str | None:
-        """Return a reason on the voter whose update has made a handover due, so that a deployment waits for it."""
+        """Return a reason while a member that has just started waits for a state, so that a deployment waits, too.
+
+        That is the voter whose update has made a handover due, and a marked member that has the leader's code.
+        """
         raft = self._driver.raft
-        if not self._is_last_updated or raft.leader is None or repeats_edited_calls():
+        if self._has_been_ready or raft.leader is None or repeats_edited_calls():
             return None
-        if raft.member_id not in self._checks.edits.due_successors(raft.leader):
-            return None
-        return f"{raft.leader} is the last voter with its code, and has not passed on its state yet"
+        if raft.member_id in self._checks.edits.due_successors(raft.leader):
+            return f"{raft.leader} is the last voter with its code, and has not passed on its state yet"
+        if self._checks.marks.is_marked and self._checks.edits.runs_same_code(raft.leader):
+            return f"{raft.member_id} has repeated calls with edited code, and waits for a state check"
+        return None
 
     def poll(self, tasks: TaskOwner, is_unsafe: Callable[[], object]) -> None:
         """Start a handover if one is due. Call this about once a second.
@@ -87,9 +92,10 @@ class StateHandover:
         admission = driver.requests.admission
         if driver.raft.leader is None or self._checks.is_stopping:
             return
+        if not self._has_been_ready:  # a replay may not have reached the resources yet
+            self._has_been_ready = edits.knows_all_voters and driver.is_state_up_to_date() and not self.why_not_ready()
         successors = edits.due_successors(driver.raft.leader)
         if not successors:
-            self._is_last_updated &= not edits.knows_all_voters
             self._retry_ms = self._next_attempt_ms = 0
         is_idle = self._task is None or self._task.done()
         if admission is None or not is_idle or driver.now_ms() < self._next_attempt_ms:
@@ -172,7 +178,12 @@ class StateHandover:
             elif self._checks.edits.has_marks:
                 effect = "calls may fail until this member is back"
             reason = str(error) or f"that took more than {seconds:g} s"
-            _log.warning("%s cannot pass on its state, because %s: %s", self._driver.raft.member_id, reason, effect)
+            # Without a marked follower, the other voters are only stopping, too.
+            is_expected = self._checks.edits.has_marks and not (
+                self._checks.leader_repairs.marked_members or unsafe_state
+            )
+            level = logging.INFO if is_expected else logging.WARNING
+            _log.log(level, "%s cannot pass on its state, because %s: %s", self._driver.raft.member_id, reason, effect)
             return successor
 
     async def _wait_for_candidates(self, admission: Admission) -> None:

@@ -124,7 +124,7 @@ def describe_edited_calls(names: Collection[str], *, has_peers: bool, has_unsafe
     if has_unsafe_state:
         return f"{problem}. No snapshot can hold the state of the earlier code. To accept this edit, set {override}"
     if has_peers:
-        steps = "Start the member that led last with the earlier code, so that it passes on its state"
+        steps = "Start the member that last answered calls with the earlier code, so that it passes on its state"
     else:
         steps = (
             "The earlier code was killed. Start it once more, close it, and then start this code. "
