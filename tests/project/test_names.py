@@ -39,7 +39,7 @@ FIELDS: dict[type[msgspec.Struct], str] = {
     Hello: "role versions cluster_id member_id incarnation incarnations would_form removed list_index members learners "
     "types begins_with lives vouched places credentials levels level_max parts reads_held wall_ms log_end "
     "earlier_starts downtime room level_wait defaults",
-    LeaderNotice: "term leader members",
+    LeaderNotice: "term leader members level refusal",
     ChangeRequest: "change member incarnation levels",
     ChangeOutcome: "index error is_final configuration",
     AccessRequest: "act arguments",
