@@ -14,11 +14,14 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from copycat import Copycat, blocking
+from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.errors import SerializationError
 from copycat.io.serializer import Serializer
+from copycat.io.transport.transport import Principal, Role
 from copycat.resource.matching import ValueMatcher
+from copycat.testing import simulate
 from tests.support.replicas import Replicas, connect
 
 KINDS = DistributedMap, DistributedAtomicValue, DistributedCache, DistributedSet, DistributedCounter
@@ -245,3 +248,19 @@ async def test_reads_and_removals_refuse_a_key_of_another_type(cc: Copycat) -> N
         with pytest.raises(SerializationError, match="'42' is not int"):
             call("42")
         await call(42)
+
+
+@pytest.mark.simulation
+def test_mismatch_is_no_error_for_a_user_who_may_only_write() -> None:
+    async def scenario(cluster: Any) -> None:
+        admin = await cluster.client("admin")
+        await (await admin.create("it", DistributedAtomicValue[float])).set(1.0)
+        await admin.access.grant("web", "it", Right.WRITE)
+        await admin.access.set_mode("on")
+        await cluster.client("host")
+        transport = cluster.network.transport(cluster.hosts["host"], Principal(Role.USER, "web", "2"))
+        web = await cluster.client("web", beside="host", transport=transport)
+        value = await web.get("it", DistributedAtomicValue[float])
+        assert (await value.compare_and_set(2.0, 3.0), await value.compare_and_set(1.0, 3.0)) == (False, True)
+
+    simulate(scenario)

@@ -46,7 +46,7 @@ class Comparison:
     __slots__ = ("_after_mismatch", "_steps", "request")
 
     def __init__(self, request: Future[bool], after_mismatch: Steps) -> None:
-        self.request = request
+        self.request: Any = request  # a `PreparedCall` if the blocking API is only encoding the call
         self._after_mismatch = after_mismatch
         self._steps: Steps | None = None
 
@@ -54,7 +54,7 @@ class Comparison:
         """Return the future of the whole call, or this object if the blocking API is only encoding the call."""
         return self.follow(self.request) if isinstance(self.request, Future) else cast("Future[bool]", self)
 
-    def follow(self, request: Future[bool]) -> Future[bool]:
+    def follow(self, request: Future[bool]) -> Future[Any]:
         """Return the future of the whole call, given the future of its first request."""
         call = _ComparisonFuture(loop=request.get_loop())
         call.what = getattr(request, "what", "a comparison")
@@ -200,7 +200,7 @@ class ValueMatcher:
 
     def _split(self, value: Any) -> dict[object, Any] | None:
         """Return the parts of a container or a record by their positions or names, or None for any other value."""
-        cls = type(value)
+        cls = value.__class__
         if cls in SCALAR_OR_NONE_TYPES:
             return None
         if isinstance(value, list | tuple):

@@ -101,7 +101,6 @@ LOGGER_NAMES: Final = (
     "copycat.resource.determinism",
     "copycat.resource.edited_code",
     "copycat.resource.edits",
-    "copycat.resource.entries",
     "copycat.resource.event_stream",
     "copycat.resource.manager",
     "copycat.resource.pitfalls",
