@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from copycat import REMOVE
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLocks
@@ -110,7 +111,7 @@ def test_updates_that_write_nothing_leave_a_long_queue() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         users = await (await cluster.client()).create("users", DistributedMap[str, int])
         began = cluster.now
-        await asyncio.gather(*(users.update("ann", lambda found: found) for _ in range(100)))
+        await asyncio.gather(*(users.update("ann", lambda _: REMOVE) for _ in range(100)))
         assert cluster.now - began < UPDATE_LOCK_TIMEOUT_SECONDS + 1
 
     simulate(scenario, 1, seed=1, rule=SLOW_LINKS)
