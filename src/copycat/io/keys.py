@@ -45,7 +45,7 @@ def encode_key(key: Key, registry: TypeRegistry) -> bytes:
             surrogate, or nests tuples more than 16 deep.
         TooLargeError: If the encoding is larger than 4 KiB.
     """
-    data = _encode(key, KEY_DEPTH_MAX, registry)
+    data = _encode_tuple(key, KEY_DEPTH_MAX, registry) if type(key) is tuple else _encode(key, KEY_DEPTH_MAX, registry)
     if len(data) > KEY_SIZE_BYTES_MAX:
         raise _too_large_error(len(data))
     return data
@@ -189,18 +189,20 @@ def _encode(key: Any, depth: int, registry: TypeRegistry) -> bytes:
     )
 
 
-def _encode_tuple(key: tuple[Key, ...], depth: int, registry: TypeRegistry) -> bytes:
+def _encode_tuple(key: tuple[Any, ...], depth: int, registry: TypeRegistry) -> bytes:
     if depth == 0:
         raise SerializationError(f"a key of tuples nested deeper than {KEY_DEPTH_MAX}")
-    parts = [b"("]
-    size = 1
+    data = b"("
     for member in key:
-        part = _encode(member, depth - 1, registry)
-        size += _UINT16.size + len(part)
-        if size > KEY_SIZE_BYTES_MAX:  # also keeps the u16 length from overflowing
-            raise _too_large_error(size)
-        parts += (_UINT16.pack(len(part)), part)
-    return b"".join(parts)
+        if type(member) is str and member.isascii():  # the common case, without a call
+            part = b"s" + member.encode()
+        else:
+            part = _encode(member, depth - 1, registry)
+        size = len(part)
+        if size + len(data) > KEY_SIZE_BYTES_MAX:  # also keeps the u16 length from overflowing
+            raise _too_large_error(len(data) + _UINT16.size + size)
+        data += size.to_bytes(2) + part
+    return data
 
 
 def _encode_enum(key: enum.Enum, registry: TypeRegistry) -> bytes:
