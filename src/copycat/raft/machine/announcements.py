@@ -8,15 +8,14 @@ an announced default, and marks the call with `DEFAULTED`. The log keeps their v
 Source: protocol §7.2.
 """
 
-import builtins
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from decimal import Decimal
 from hashlib import blake2b
-from inspect import iscode, signature
-from types import FunctionType, GenericAlias
+from inspect import signature
+from types import CodeType, FunctionType, GenericAlias
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
@@ -131,12 +130,12 @@ def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, de
     return data
 
 
-def _fields_of(operation: type[Operation[Any]]) -> tuple[range, dict[int, Any]]:
+def _fields_of(operation: Any) -> tuple[range, dict[int, Any]]:
     """Return how many arguments the constructor of a command class takes, and its defaults by position.
 
     The range is empty if the signature does not tell. Calls with any number of arguments are then applied.
     """
-    if not isinstance(operation.__init__, FunctionType):  # type: ignore[misc]  # it is not called
+    if not isinstance(operation.__init__, FunctionType):
         return range(0), {}
     try:
         # A decorator may pass other arguments than it receives.
@@ -146,7 +145,8 @@ def _fields_of(operation: type[Operation[Any]]) -> tuple[range, dict[int, Any]]:
     if any(each.kind is each.VAR_POSITIONAL for each in parameters):
         return range(0), {}
     positional = [each for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    if operation.arguments is Operation.arguments and is_dataclass(operation) and fields(operation)[len(positional) :]:
+    sent_count = len(fields(operation)) if hasattr(operation, "__dataclass_fields__") else 0
+    if operation.arguments is Operation.arguments and sent_count > len(positional):
         return range(0), {}  # clients send every field, and the constructor's error then names the cause
     optional = {place: each for place, each in enumerate(positional) if each.default is not each.empty}
     defaults = {}
@@ -165,9 +165,10 @@ def _is_constant_factory(factory: object) -> bool:
     if not isinstance(factory, FunctionType):
         return _is_plain_class(factory)
     code = factory.__code__
-    if code.co_argcount or code.co_kwonlyargcount or code.co_freevars or any(map(iscode, code.co_consts)):
+    if code.co_argcount or code.co_kwonlyargcount or code.co_freevars or CodeType in map(type, code.co_consts):
         return False
-    return all(_is_plain_class(factory.__globals__.get(name, getattr(builtins, name, None))) for name in code.co_names)
+    scope = factory.__builtins__ | factory.__globals__
+    return all(_is_plain_class(scope.get(name)) for name in code.co_names)
 
 
 def _is_plain_class(value: object) -> bool:
