@@ -76,6 +76,9 @@ def release(*commands, until_2=(), since_2=(), **head):
     return Board
 
 
+EDIT_PROBLEMS = "edited_class", "classes_differ"
+
+
 class Deployment:
     """Three members that run one class, as their only state machine or as a resource."""
 
@@ -127,7 +130,11 @@ class Deployment:
         for server in self.cluster.servers.values():
             (host,) = server.driver.executor.context.user_defined_hosts.values()
             assert host.machine.notes == notes
-            assert not server.status().problems or len(self.cluster.servers) < 3
+            # A member that keeps other code than the leader's says so.
+            assert (
+                not [each for each in server.status().problems if each.name not in EDIT_PROBLEMS]
+                or len(self.cluster.servers) < 3
+            )
 
 
 both_kinds = pytest.mark.parametrize("is_bare", [True, False], ids=["bare", "resource"])
