@@ -1,6 +1,5 @@
 """The records that the layers exchange to check an edited state machine class. See `copycat.resource.checks.edits`."""
 
-import os
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final, TypeAlias
@@ -33,11 +32,6 @@ CALL: Final = "call "
 
 DroppedValues: TypeAlias = dict[str, set[str]]
 """The digests of some stored values that a class does not read, by facts such as "field Order.refund"."""
-
-
-def repeats_edited_calls() -> bool:
-    """Return whether the user lets edited code repeat logged calls. That accepts no edit of stored data."""
-    return os.environ.get(REPEAT_EDITED_ENV_VAR) == "1"
 
 
 class Effect(Enum):

@@ -253,6 +253,8 @@ class History:
 def run(seed):
     """Run one history, and return its counts."""
     with ExitStack() as stack:
+        # Members are killed in the middle of deployments, and none of these edits changes a result.
+        stack.enter_context(patch.dict(os.environ, COPYCAT_REPEAT_EDITED="1"))
         history = History(seed, stack)
         simulate(history.deploy, seed=seed, resources=[history.program(history.text).Machine], options=OPTIONS)
         simulate(history.restore, 1, seed=seed, late="a", options=OPTIONS)

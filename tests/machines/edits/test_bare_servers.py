@@ -93,7 +93,10 @@ class Append(Command[list[str]], id=1):
     line: str
 
 class Journal(StateMachine, name="journal"):
-    lines: list[str] = []
+    lines: list[str]
+
+    def __init__(self):
+        self.lines = []
 
     def configure(self, executor):
         executor.register(Append, self.append)
@@ -111,7 +114,16 @@ class Journal(StateMachine, name="journal"):
 async def test_checks_apply_nothing_twice_to_the_served_object(tmp_path, monkeypatch, reuses_object):
     monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")
     old = load(JOURNAL)
-    new = load(edited(JOURNAL, {'"journal"': '"journal", version=2, upgrades=1', "= []": "= []; n: int = 0"}))
+    new = load(
+        edited(
+            JOURNAL,
+            {
+                '"journal"': '"journal", version=2, upgrades=1',
+                "command.line)": "str(command.line))",
+                "lines: list[str]": "lines: list[str | None]",
+            },
+        )
+    )
     async with serving(tmp_path / "closed", old.Journal) as client:
         await client.submit(old.Append("first"))
         shutil.copytree(tmp_path / "closed", tmp_path / "killed")

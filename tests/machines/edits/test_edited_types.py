@@ -70,7 +70,7 @@ EDITS = [
     ("Any", "Decimal", "0.1", "qqwq"),
     ("str", "Color", "'red'", "wwww"),
     ("int", "Decimal", "1", "wwww"),
-    ("list[int]", "set[int]", "[1, 1]", "wwww"),
+    ("list[int]", "set[int]", "[1, 1]", "rrrw"),
     ("float", "int", "0.5", "wwqw"),
     ("int | None", "int", "1", "wwqw"),
     ("list[int]", "tuple[int, ...]", "[1]", "qqqw"),

@@ -228,7 +228,7 @@ def test_simulator_detects_a_member_that_raises_its_feature_level_too_early(monk
     apply, early = LogExecutor.apply, list[LogExecutor]()
 
     def apply_early(executor: LogExecutor, block: Any) -> Any:
-        items = iterate_items(block.body) if block.kind == BlockKind.ITEMS else ()
+        items = iterate_items(block.body) if block.kind == BlockKind.ITEMS and block.term else ()  # a trial has no term
         for kind, *_, blob in items:
             if kind == ItemKind.LEVEL and "acme.bank" in dict(unpack_types(blob)) and executor in (early or [executor]):
                 early.append(executor)

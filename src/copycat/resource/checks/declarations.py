@@ -35,10 +35,13 @@ def unrestorable_parts(machine: StateMachine) -> Iterator[str]:
                 yield f"attribute {name!r} of {cls.__name__} could not be restored: {error}; {NEW_PART_ADVICE}"
 
 
-def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
+def find_declarations(machine: StateMachine, state: UserState, *, has_defaults: bool = True) -> Declarations:
     """Return the declarations of a new state machine's class.
 
     This takes an instance, because the class does not show the attributes that `__init__` assigns.
+
+    Args:
+        has_defaults: Whether to describe the initial values.
     """
     from copycat.resource.checks.determinism import has_varying_default  # most programs have no classes of their own
 
@@ -53,7 +56,7 @@ def find_declarations(machine: StateMachine, state: UserState) -> Declarations:
     for name, hint in hints.items():
         attributes[state.stored_name(name)] = _content_hint(_class_attribute(cls, name), hint)
         with suppress(Exception):  # it has no value yet, or a value that the registration reports
-            if not isinstance(value := getattr(machine, name), StatePart):
+            if has_defaults and not isinstance(value := getattr(machine, name), StatePart):
                 defaults[state.stored_name(name)] = _describe_value(value, state)
     methods = [(state.stored_name(name), *rest) for name, *rest in _timer_methods(cls)]
     return replace(

@@ -19,8 +19,7 @@ from copycat.raft.protocol.wire import HEADER_REPAIR, Tag, encode_msgpack
 from copycat.raft.server.checks.state_repairs import LeaderRepairs
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
-from copycat.raft.server.storage.start_check import describe_edited_calls
-from copycat.util.class_edits import repeats_edited_calls
+from copycat.raft.server.storage.start_check import describe_edited_calls, repeats_edited_calls
 
 _log = logging.getLogger(__name__)
 

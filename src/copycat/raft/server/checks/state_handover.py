@@ -23,7 +23,7 @@ from copycat.raft.core.membership_log import quorum_size
 from copycat.raft.server.checks.state_checks import StateChecks
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
-from copycat.util.class_edits import repeats_edited_calls
+from copycat.raft.server.storage.start_check import repeats_edited_calls
 from copycat.util.tasks import TaskOwner
 from copycat.util.waiting import Backoff
 

@@ -56,8 +56,7 @@ from copycat.raft.server.connections import Peers
 from copycat.raft.server.storage.directory import read_membership, restore_from_file, snapshot_id_of
 from copycat.raft.server.storage.disk import DiskSpace, DiskWorker
 from copycat.raft.server.storage.forks import ChildFailedError, Forks
-from copycat.raft.server.storage.start_check import may_be_undone
-from copycat.util.class_edits import repeats_edited_calls
+from copycat.raft.server.storage.start_check import may_be_undone, repeats_edited_calls
 from copycat.util.long_steps import LongStep
 
 _log = logging.getLogger(__name__)

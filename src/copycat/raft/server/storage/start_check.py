@@ -26,7 +26,7 @@ from copycat.raft.protocol.entries import (
     unpack_types,
 )
 from copycat.raft.protocol.levels import Level
-from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, REPEAT_EDITED_ENV_VAR, repeats_edited_calls
+from copycat.util.class_edits import ACCEPT_EDITS_ENV_VAR, REPEAT_EDITED_ENV_VAR
 from copycat.util.interruptions import is_interruption
 
 _log = logging.getLogger(__name__)
@@ -203,6 +203,11 @@ def refuse(misreadings: list[str], remark: str = "") -> None:
 def accepts_edits() -> bool:
     """Return whether the user has turned the refusals of edited classes into warnings."""
     return os.environ.get(ACCEPT_EDITS_ENV_VAR) == "1"
+
+
+def repeats_edited_calls() -> bool:
+    """Return whether the user lets edited code repeat logged calls. That accepts no edit of stored data."""
+    return os.environ.get(REPEAT_EDITED_ENV_VAR) == "1"
 
 
 def _blocks_after(index: int, log: Log | MemoryLog) -> Iterator[Block]:
