@@ -43,26 +43,31 @@ def take_unset_names(form: Any, data: bytes) -> UnsetNames:
     found: UnsetNames = {}
     count = data.count(ENCODED_UNSET_KEY)
     forms = [form] if count and form.__class__ in NESTING_CLASSES else []
-    for each in forms:  # breadth first, because most models are at the top
-        if each.__class__ is dict:
-            names = each.get(UNSET_KEY)
-            if names.__class__ is list:
+    while forms:  # one level at a time, because most models are at the top
+        for each in forms:
+            if each.__class__ is dict and each.get(UNSET_KEY).__class__ is list:
                 found[id(each)] = each, each.pop(UNSET_KEY)
-                if len(found) == count:
-                    break
-            each = each.values()
-        forms += [part for part in each if part.__class__ in NESTING_CLASSES]
+        if len(found) == count:
+            break
+        forms = [
+            part
+            for each in forms
+            for part in (each.values() if each.__class__ is dict else each)
+            if part.__class__ in NESTING_CLASSES
+        ]
     return found
 
 
 def restore_unset_names(value: Any, form: Any, unset: UnsetNames, convert: _Convert) -> None:
     """Mark fields as unset in the models of `value`, to which `form` was converted after `take_unset_names`."""
     left = len(unset)
-    is_only_model = left == 1 and id(form) in unset and is_pydantic_class(cls := type(value)) and not is_root_model(cls)
+    is_only_model = left == 1 and id(form) in unset and _is_model_with_fields(type(value))
     for model, each in [(value, form)] if is_only_model else models_with_forms(value, form, convert):
         if (found := unset.get(id(each))) is not None:
             attributes = attributes_by_stored_name(model.__class__)
-            model.__pydantic_fields_set__.difference_update(map(attributes.get, found[1]))
+            given = model.__pydantic_fields_set__
+            for name in found[1]:
+                given.discard(attributes.get(name))
             if not (left := left - 1):
                 return
 
@@ -70,22 +75,28 @@ def restore_unset_names(value: Any, form: Any, unset: UnsetNames, convert: _Conv
 def models_with_forms(value: Any, form: Any, convert: _Convert) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each model in `value` with its map in `form`, breadth first. A model without a map is skipped."""
     pairs = [(value, form)]
-    for part, each in pairs:
-        cls = part.__class__
-        if each.__class__ not in NESTING_CLASSES:
-            continue
-        if is_pydantic_class(cls):
-            if is_root_model(cls):
-                pairs.append((part.root, each))
-                continue
-            if each.__class__ is dict:
-                yield part, each
-        pairs += _pair_parts(part, each, convert)
+    while pairs:
+        for pair in pairs:
+            if pair[1].__class__ is dict and _is_model_with_fields(pair[0].__class__):
+                yield pair
+        pairs = [
+            pair
+            for part, each in pairs
+            if each.__class__ in NESTING_CLASSES
+            for pair in _pair_parts(part, each, convert)
+        ]
+
+
+@lru_cache(maxsize=1024)
+def _is_model_with_fields(cls: type) -> bool:
+    return is_pydantic_class(cls) and not is_root_model(cls)
 
 
 def _pair_parts(value: Any, form: Any, convert: _Convert) -> list[tuple[Any, Any]]:
     """Return the fields or items of `value`, each with its part of `form`."""
     cls = value.__class__
+    if is_root_model(cls):
+        return [(value.root, form)]
     if form.__class__ is dict:
         if isinstance(value, dict):
             if value.keys() <= form.keys():
