@@ -332,3 +332,23 @@ async def test_permanent_errors_reach_the_caller() -> None:
             await cc.run_periodic("value", do_nothing, every=1)
         with pytest.raises(TypeError, match="async def"):
             await cc.run_periodic("job", plain, every=0.001)
+
+
+async def test_stop_during_a_run_on_in_memory_replicas_is_no_crash(caplog: pytest.LogCaptureFixture) -> None:
+    began = asyncio.Event()
+
+    async def work(_run: PeriodicRun) -> None:
+        began.set()
+        await asyncio.Event().wait()
+
+    async with await connect(Replicas(DistributedLeaderElection, DistributedAtomicValue)) as cc:
+        job = asyncio.create_task(cc.run_periodic("job", work, every=0.001))
+        await began.wait()
+        job.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await job
+
+        record = await read_record(cc)
+        assert record.current is not None
+        assert not record.current.unreported_epochs
+    assert "raised" not in caplog.text
