@@ -9,7 +9,7 @@ from tools.host_simulator.machine import SharedMachine, simulate_machine
 
 from copycat.coordination import DistributedLock
 from copycat.errors import DirectoryGoneError, LockLostError
-from tests.shared.support import lock, put, read_number
+from tests.shared.support import lock, put, read_number, seconds_taken
 
 NOTICED = 1.0  # seconds
 
@@ -97,5 +97,22 @@ def test_deleted_lock_file_is_recreated_without_a_takeover() -> None:
         await asyncio.sleep(NOTICED)
         assert machine.disk.exists(f"{DIRECTORY}/lock")
         assert machine.serving_process() == "a"
+
+    simulate_machine(scenario)
+
+
+def test_close_waits_for_no_takeover_of_a_directory_that_is_gone() -> None:
+    async def scenario(machine: SharedMachine) -> None:
+        await machine.client("a")
+        await machine.client("b")
+        await put(machine, "b", "x", 1)
+        machine.move_directory()
+        machine.kill("a")
+        await asyncio.sleep(NOTICED)
+        writing = asyncio.create_task(put(machine, "b", "x", 2))
+        await asyncio.sleep(0.1)
+
+        assert await seconds_taken(machine, machine.close("b")) < 2
+        await asyncio.gather(writing, return_exceptions=True)
 
     simulate_machine(scenario)
