@@ -565,3 +565,22 @@ async def test_field_that_the_constructor_cannot_take_gets_the_error_of_the_cons
         with pytest.raises(ApplicationError, match="positional arguments") as refusal:
             await deployment.submit(cls("text"))
         assert not isinstance(refusal.value, NotYetSupportedError)
+
+
+@dataclass
+class Price:
+    euros: float
+
+
+@pytest.mark.parametrize("leader", ["a", "b"])
+@pytest.mark.parametrize(
+    ("kind", "text", "stored"), [(Price, Price(1), "Price(euros=1.0)"), (list[int], (1, 2), "[1, 2]")]
+)
+@virtual
+async def test_new_default_argument_beside_a_converted_one_waits_for_no_member(kind, text, stored, leader):
+    new = signing_release(kind, "")
+    async with Deployment(True, signing_release(kind)) as deployment:
+        await deployment.deploy("a", new)
+        await deployment.lead(leader)
+        await deployment.submit(new.note(text))
+        await deployment.assert_all_have([stored])

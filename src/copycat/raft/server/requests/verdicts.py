@@ -106,9 +106,8 @@ def add_verdicts(
                 logged = data
                 verdict = ACCEPTED
                 if (state := host.user_state) is not None and operation_id in state.converting_methods:
-                    logged, verdict = _as_built(
-                        host, state.converting_methods[operation_id], arguments, data, validate, is_brief
-                    )
+                    versions = state.converting_methods[operation_id]
+                    logged, verdict = _as_built(host, versions, arguments, data, validate, is_brief, whole is not data)
                     if is_brief:
                         if len(logged) + len(verdict) - len(ACCEPTED) - len(data) > max(0, spare_bytes):
                             logged = b""
@@ -156,15 +155,21 @@ def _as_built(
     data: bytes,
     read: Callable[[bytes], object],
     is_brief: bool,
+    keeps_data: bool,
 ) -> tuple[bytes, bytes]:
-    """Return the bytes and the verdict from which all members get the `arguments` that `read` has built from `data`."""
+    """Return the bytes and the verdict from which all members get the `arguments` that `read` has built from `data`.
+
+    Args:
+        keeps_data: Whether the log must hold the client's own bytes, so that converted arguments go into the verdict.
+    """
     for method, exact in versions:
         if method.since <= host.version < method.until:
             hint = method._tuple_kinds[len(arguments)]
             logged = exact.encode_as_built(arguments, hint, data, read)
             if (is_brief or not logged) and exact.is_read_alike(arguments, data, read):
                 logged = data
-            if not logged and host.runs_plain_python and (built := exact.encode_built_arguments(arguments, hint)):
+            needs_built = not logged or (keeps_data and logged != data)
+            if needs_built and host.runs_plain_python and (built := exact.encode_built_arguments(arguments, hint)):
                 exact.decode_arguments(built, hint, is_accepted=True)  # refuse the command, instead of halting later
                 return data, BUILT + built
             if exact.derives_attributes and not is_brief:
