@@ -161,8 +161,6 @@ class Tally:
             order, fee = min(changed)
             example = f"order {order} was told {fee}, and has {dict(stored).get(order)}"
             print(f"deployment {number} changes {len(changed)} results: {example}", flush=True)
-        if number % 10 == 0:
-            print(self.summary(), flush=True)
 
     def summary(self) -> str:
         counts = ", ".join(f"{self.outcomes[each]} {each}" for each in OUTCOMES)
@@ -566,6 +564,8 @@ async def run(directory: Path, plan: Plan, tally: Tally) -> None:
             async with asyncio.timeout(HANG_SECONDS):
                 refusal = await place.deploy(write_release(directory, plan.source, number), number)
                 tally.record(refusal, *await place.results(), time.monotonic() - began)
+            if number % 10 == 0 and number < plan.deployments:
+                print(tally.summary(), flush=True)
 
 
 def find_preloaded_modules() -> list[str]:
