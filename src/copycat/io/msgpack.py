@@ -87,9 +87,10 @@ def zone_key(moment: datetime | time) -> str | None:
 def has_fixed_offset(moment: datetime | time) -> bool:
     """Return whether the `tzinfo` of `moment`, which may have any class, has the same offset all year, or is None."""
     try:
-        if moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None:  # the zone needs a date
+        # A zone that needs a date varies, except for UTC itself, which dateutil reads from a file like any other zone.
+        if moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None and moment.tzname() != "UTC":
             return False
-    except (AttributeError, TypeError):  # its class does not expect None
+    except (AttributeError, TypeError, NotImplementedError):  # its class does not expect None, or has no names
         return False
     # Some classes give their standard offset if they are asked without a date.
     seasons = [moment.replace(month=month, day=1) for month in (1, 7)] if isinstance(moment, datetime) else []

@@ -2,14 +2,15 @@
 
 The value is compared with the copy that a reader would get. These differences lose nothing, and are accepted:
 
-- another built-in container, an int for an equal float, an Enum for its value, and a dict of a record's fields, if the
-  annotation asks for that conversion;
+- another built-in container, an int for an equal float, a number for an equal Decimal, an Enum for its value, and a
+  dict of a record's fields, if the annotation asks for that conversion;
 - private attributes, `fold`, the class and name of a fixed offset, and an object that is in two places.
 """
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime, time
+from decimal import Decimal
 from enum import Enum
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from copycat.errors import SerializationError
 from copycat.io.comparison import Difference, Mismatch, attributes_of, differences, has_native_base
 from copycat.io.losses import LossReporter, is_partial_update
 from copycat.io.msgpack import SCALAR_OR_NONE_TYPES, has_fixed_offset, zone_key
-from copycat.io.records import field_names, generic_origin, is_pydantic_class, is_record
+from copycat.io.records import field_names, generic_origin, is_pydantic_class, is_record, is_root_model
 from copycat.io.registry import RESERVED_IDS, TypeRegistry, is_copycat_serializable, type_name
 from copycat.io.unset_fields import attributes_by_stored_name
 from copycat.util.interruptions import is_interruption
@@ -29,7 +30,8 @@ _SETS: Final = (set, frozenset)
 _COLLECTIONS: Final = (list, tuple, deque, *_SETS)
 _DICTS: Final = (dict, OrderedDict)
 _TIMES: Final = (datetime, time)
-_BYTE_STRINGS: Final = {bytes, bytearray}
+# Only pydantic converts a number to a Decimal. It does so for a default, as in `price: Decimal = 0`.
+_EXACT_CONVERSIONS: Final = {(int, float), (int, Decimal), (float, Decimal), (bytes, bytearray), (bytearray, bytes)}
 _ABSENT: Final = object()
 _UNTIL_LEVEL: Final = "until the cluster has raised its feature level: `copycat status` says what it is waiting for"
 
@@ -96,7 +98,7 @@ class WholeValueCheck(LossReporter):
             return Difference(Mismatch.LOST_ATTRIBUTE if copy is _ABSENT else Mismatch.ADDED_ATTRIBUTE, *pair)
         if isinstance(original, Enum) is not isinstance(copy, Enum):
             return [(_enum_value(original), _enum_value(copy), path)]
-        if ((cls is int and other is float) or {cls, other} == _BYTE_STRINGS) and original == copy:
+        if (cls, other) in _EXACT_CONVERSIONS and original == copy:
             return ()
         if cls in _COLLECTIONS and other in _COLLECTIONS and _max_length(original) == _max_length(copy):
             return self._compare_collections(pair)
@@ -154,7 +156,8 @@ class WholeValueCheck(LossReporter):
     def _compare_records(self, pair: _Pair) -> Difference | Iterable[_Pair]:
         original, copy, path = pair
         cls: type = type(original)
-        if is_pydantic_class(cls) and original.model_fields_set != copy.model_fields_set:
+        # `exclude_unset` never omits the root of a RootModel.
+        if is_pydantic_class(cls) and not is_root_model(cls) and original.model_fields_set != copy.model_fields_set:
             is_partial = is_partial_update(original, copy)
             if is_partial and self._keeps_details:
                 return Difference(Mismatch.FIELDS_SET, *pair)
@@ -201,7 +204,7 @@ def _compare_dicts(pair: _Pair) -> Difference | Iterator[_Pair]:
 def _compare_dict_with_record(pair: _Pair) -> Difference | Iterable[_Pair]:
     original, record, path = pair
     cls: type = type(record)
-    if getattr(cls, "__pydantic_root_model__", False):
+    if is_root_model(cls):
         return [(original, record.root, path)]
     fields = {name: getattr(record, each) for name, each in attributes_by_stored_name(cls).items()}
     fields |= getattr(record, "__pydantic_extra__", None) or {}
