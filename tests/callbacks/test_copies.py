@@ -9,8 +9,10 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
 
+import attrs
 import msgspec
 import pytest
+from pydantic import BaseModel
 
 from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
@@ -141,6 +143,35 @@ class Struct(msgspec.Struct):
     part: Any
 
 
+@dataclass(frozen=True)
+class FrozenChild(FrozenRecord):
+    number: int = 0
+
+
+@attrs.frozen
+class FrozenAttrs:
+    part: Any
+
+
+@attrs.define
+class Attrs:
+    part: Any
+
+
+class Model(BaseModel):
+    part: Any
+
+
+class FrozenModel(Model, frozen=True): ...
+
+
+class ModelWithExtras(FrozenModel, extra="allow"): ...
+
+
+class ModelWithCache(FrozenModel):
+    _cache: int = 0
+
+
 class Row(NamedTuple):
     part: Any
 
@@ -149,11 +180,18 @@ class Colour(enum.Enum):
     RED = 1
 
 
-@pytest.mark.parametrize("wrap", [lambda part: part, lambda part: (1, part), Row, FrozenRecord, FrozenStruct])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        *(lambda part: part, lambda part: (1, part), lambda part: FrozenModel(part=part)),
+        *(Row, FrozenRecord, FrozenChild, FrozenStruct, FrozenAttrs),
+    ],
+)
 def test_only_values_without_a_mutable_part_are_shared(wrap: Any) -> None:
     for part in ("a", b"a", 1, 1.5, None, frozenset("a"), Colour.RED, Decimal(1), UUID(int=1), datetime.date.min):
         assert is_immutable(wrap(part))
-    for part in ([], {}, set(), bytearray(), Record(1), Struct(1), object()):
+    models = [cls(part=1) for cls in (Model, ModelWithExtras, ModelWithCache)]
+    for part in ([], {}, set(), bytearray(), Record(1), Struct(1), Attrs(1), *models, object()):
         assert not is_immutable(wrap(part))
 
 

@@ -7,7 +7,7 @@ It is made only when its receiver is called, so the backlogs of many slow receiv
 from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import fields
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from types import FunctionType
 from typing import Any, Final, Generic, TypeVar
 
@@ -89,9 +89,25 @@ def is_immutable(value: Any) -> bool:
         if not cls.__struct_config__.frozen or cls.__struct_config__.dict:
             return False
         return all(is_immutable(getattr(value, name)) for name in cls.__struct_fields__)
-    if (options := vars(cls).get("__dataclass_params__")) is not None:
-        if not options.frozen or cls.__mro__[1:-1] not in ((), (Generic,)):  # a base class may have mutable state
-            return False
-        parts = [getattr(value, each.name, None) for each in fields(value)]
+    if (names := _frozen_fields(cls)) is not None:
+        parts = [getattr(value, name, None) for name in names]
         return all(map(is_immutable, [*parts, *getattr(value, "__dict__", {}).values()]))
     return isinstance(value, Enum) or (cls.__module__, cls.__qualname__) in _IMMUTABLE_TYPE_NAMES
+
+
+@lru_cache(maxsize=1024)
+def _frozen_fields(cls: Any) -> tuple[str, ...] | None:
+    """Return the names of the fields of a frozen dataclass, attrs class or pydantic model, or else None."""
+    if hasattr(cls, "__pydantic_root_model__"):
+        # A frozen model still lets programs assign its private attributes, and change the dict of its extra fields.
+        config = cls.model_config
+        is_frozen = config.get("frozen") and config.get("extra") != "allow" and not cls.__private_attributes__
+        return tuple(cls.model_fields) if is_frozen else None
+    # A base class that is not a record of the same kind may have mutable state.
+    classes = [vars(each) for each in cls.__mro__ if each not in (Generic, object)]
+    if classes and all(getattr(each.get("__dataclass_params__"), "frozen", False) for each in classes):
+        return tuple(each.name for each in fields(cls))
+    is_attrs = all("__attrs_attrs__" in each for each in classes)
+    if is_attrs and getattr(cls.__setattr__, "__name__", "") == "_frozen_setattrs":
+        return tuple(each.name for each in cls.__attrs_attrs__)
+    return None
