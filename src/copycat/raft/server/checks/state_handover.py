@@ -44,16 +44,16 @@ class StateHandover:
 
     Args:
         is_up: Returns whether a member is connected.
-        prompt_resend: Makes the clients of this leader resend their unanswered commands.
+        encode_notice: Returns the frame that makes a client resend its unanswered commands.
     """
 
     def __init__(
-        self, driver: Driver, checks: StateChecks, is_up: Callable[[str], bool], prompt_resend: Callable[[], None]
+        self, driver: Driver, checks: StateChecks, is_up: Callable[[str], bool], encode_notice: Callable[[], bytes]
     ) -> None:
         self._driver = driver
         self._is_up = is_up
         self._checks = checks
-        self._prompt_resend = prompt_resend
+        self._encode_notice = encode_notice
         self._task: asyncio.Task[None] | None = None
         self._retry_ms = self._next_attempt_ms = 0
         self._has_been_ready = False
@@ -129,7 +129,9 @@ class StateHandover:
             if self._leads_with(admission) and admission.is_stopping and not self._checks.is_stopping:
                 driver.forks.is_closing = False
                 driver.leader_tasks.resume_commands()
-                self._prompt_resend()
+                origins = dict.fromkeys(admission.origin_of_session(each.id) for each in driver.executor.sessions)
+                for origin in filter(None, origins):
+                    origin.send(self._encode_notice())
 
     async def cancel(self) -> None:
         """End a handover that is in progress, because this member stops. Its repairs continue."""

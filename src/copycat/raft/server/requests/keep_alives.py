@@ -14,10 +14,11 @@ from copycat.raft.protocol.wire import (
     KEEP_ALIVE_ACK_ENTRY,
     KEEP_ALIVE_ENTRY,
     Tag,
+    encode_combined_frames,
     keep_alive_entries,
 )
-from copycat.raft.server.connections import ClientConnection
-from copycat.raft.server.requests.event_delivery import dismiss
+from copycat.raft.server.connections import ClientConnection, Origin, Peers, RelayedClient
+from copycat.raft.server.requests.event_delivery import EventDelivery, dismiss
 from copycat.raft.server.requests.reads import HasExecutor
 
 UNHEARD_SECONDS = 1.0
@@ -147,6 +148,32 @@ def _dismiss_later_if_unheard(raft: Raft, client: ClientConnection) -> None:
             dismiss(client)
 
     call_later(UNHEARD_SECONDS / 2, begin)  # echoes from before the failure may still be on their way
+
+
+def send_keep_alive_responses(
+    stamps: dict[int, int], find_origin: Callable[[int], Origin | None], peers: Peers, events: EventDelivery
+) -> None:
+    """Echo the timestamp of each session in `stamps`, with one KEPT frame per client connection.
+
+    Acknowledgements that must pass through the same follower are combined into one message to that follower.
+    """
+    origins: dict[Origin, list[int]] = {}
+    for session_id in stamps:
+        if (origin := find_origin(session_id)) is not None:
+            origins.setdefault(origin, []).append(session_id)
+    elsewhere: dict[str, list[tuple[int, bytes]]] = {}
+    for origin, sessions in origins.items():
+        frame = encode_keep_alive_response(sessions, stamps)
+        if isinstance(origin, RelayedClient):
+            elsewhere.setdefault(origin.member, []).append((origin.route_id, frame))
+            continue
+        origin.send(frame)
+        if isinstance(origin, ClientConnection):
+            for session_id in sessions:
+                events.bind_confirmed_session(session_id, origin)
+    for member, answers in elsewhere.items():
+        for many in encode_combined_frames(Tag.RELAY_MANY, answers):
+            peers.send(member, many)
 
 
 def encode_keep_alive_response(sessions: Iterable[int], stamps: dict[int, int]) -> bytes:
