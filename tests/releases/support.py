@@ -76,8 +76,8 @@ class MixedCluster(ChangingCluster):
         finally:
             await transport.close()
 
-    async def wait_for_equal_states(self) -> None:
-        """Wait until every member has passed a state check that covers the end of the log, and without a repair."""
+    async def wait_for_equal_states(self, *, allows_repairs: bool = False) -> None:
+        """Wait until every member has passed a state check that covers the end of the log."""
         end = max(status["last_index"] for status in (await self.query_statuses()).values())
 
         async def checked() -> dict[str, Any] | None:
@@ -85,7 +85,8 @@ class MixedCluster(ChangingCluster):
             return answers if all(each.get("checked_index", 0) >= end for each in answers.values()) else None
 
         await self.wait_until(checked, "the members to find their states equal")
-        assert [name for name in self.members if "replaced its state" in self.log_file(name).read_text()] == []
+        repaired = [name for name in self.members if "replaced its state" in self.log_file(name).read_text()]
+        assert allows_repairs or repaired == []
 
 
 class Load:

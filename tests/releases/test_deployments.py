@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from tools.release.released import HERE, Release
 
+from copycat.raft.inquiry import summary
 from copycat.raft.protocol.levels import NEWEST_LEVEL, SERVING_LEVEL_MIN
 from copycat.testing.processes import free_ports
 from tests.releases.support import MixedCluster
@@ -163,6 +164,10 @@ class DiaryCluster(MixedCluster):
 
         await self.wait_until(probe, f"{what} calls to be {outcome}")
 
+    async def find_updated_leader(self):
+        leader = summary(await self.query_statuses())["leader"]
+        return leader if self.diaries.get(leader) == "second" else None
+
     async def restart(self, name, release, diary="first"):
         self.diaries[name] = diary
         await self.switch(name, release)
@@ -201,13 +206,13 @@ async def test_upgrade_rollback_and_deployment_with_a_kill_lose_no_call(
             await cluster.restart("a", HERE, "second")
             cluster.start_client(ends, "cat", old, "second")
             cluster.start_client(ends, "dan", HERE, "second")
-            for leader in "ab":
-                await cluster.make_leader(leader)
-                await cluster.wait_for_calls("refused", "new", new_clients)
+            await cluster.make_leader("b")  # a has other code than the leader, and so cannot lead
+            await cluster.wait_for_calls("refused", "new", new_clients)
             cluster.kill(["b"])
             cluster.diaries["b"] = "second"
             cluster.start(["b"])
             await cluster.wait_for_leader()
+            await cluster.wait_until(cluster.find_updated_leader, "c to pass on its state")
             cluster.kill(["c"])
             await cluster.wait_for_leader("ab")
             await cluster.wait_for_calls("refused", "field", new_clients)
@@ -221,7 +226,7 @@ async def test_upgrade_rollback_and_deployment_with_a_kill_lose_no_call(
             await cluster.wait_for_leader()
             await cluster.wait_for_calls("done", "new", new_clients)
             await cluster.wait_for_calls("done", "field", new_clients)
-            await cluster.wait_for_equal_states()
+            await cluster.wait_for_equal_states(allows_repairs=True)  # no check can confirm a class with a new field
 
             (tmp_path / "stop").touch()
             assert [await asyncio.to_thread(each.wait) for each in cluster.clients.values()] == [0] * 4
@@ -235,4 +240,4 @@ async def test_upgrade_rollback_and_deployment_with_a_kill_lose_no_call(
         assert all(map(cluster.is_running, "abd"))
         logs = "".join(cluster.log_file(name).read_text() for name in "abcd")
         assert "cannot go on" not in logs
-        assert "replaced its state" not in logs
+        assert "No edit" not in logs

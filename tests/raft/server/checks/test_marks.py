@@ -243,6 +243,25 @@ def test_leader_that_stops_after_its_followers_is_not_marked_by_the_calls_that_i
     simulate(scenario, resources=[OLD])
 
 
+def test_last_snapshot_is_rewritten_if_only_unanswered_calls_follow_it():
+    async def scenario(cluster):
+        till = (await (await cluster.client(session_timeout=60)).create("till", OLD)).with_timeout(None)
+        await till.ring(1)
+        leader, *others = by_role(cluster)
+        node = cluster.nodes[leader]
+        index = await node.host.start(node.server.take_snapshot())
+        cluster.crash(*others)
+        call = asyncio.ensure_future(till.ring(2))
+        await asyncio.sleep(0.1)
+        assert driver(cluster, leader).executor.applied_index == index < status(cluster, leader).last_index
+        await restart(cluster, leader, "close", HARMFUL)
+        await start(cluster, others[0], HARMFUL)
+        assert await asyncio.wait_for(call, 20) == 8
+        assert await till.read() == {1: 7, 2: 8}
+
+    simulate(scenario, resources=[OLD])
+
+
 def test_variable_that_is_left_set_changes_no_result_of_an_orderly_deployment(monkeypatch):
     monkeypatch.setenv(REPEAT_EDITED_ENV_VAR, "1")
 
