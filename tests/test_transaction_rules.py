@@ -3,8 +3,11 @@
 import asyncio
 import contextvars
 import operator
+import os
 import threading
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
+from multiprocessing import get_context
 
 import pytest
 
@@ -204,6 +207,22 @@ def test_blocking_function_cannot_use_plain_handles_even_for_local_reads(tmp_pat
             return unrelated.add(), elsewhere.transaction(lambda inner: inner.use(unrelated).add())
 
         assert (cc.transaction(use_others), jar.get()) == ((1, 2), 5)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_worker_process_that_the_function_has_forked_may_use_plain_handles(tmp_path):
+    with blocking.open(tmp_path, shared=True) as cc, ProcessPoolExecutor(1, get_context("fork")) as pool:
+        sold = cc.create("sold", blocking.DistributedCounter)
+        cc.transaction(lambda t: t.use(sold).add(pool.submit(abs, -1).result()))
+
+        assert pool.submit(sell_in_own_client, tmp_path).result() == 2
+
+
+def sell_in_own_client(directory):
+    with blocking.open(directory, shared=True) as cc:
+        return cc.transaction(lambda t: t.use(cc.create("sold", blocking.DistributedCounter)).add())
 
 
 # -- the results of writes ---------------------------------------------------------------------------------------------

@@ -10,6 +10,7 @@ fence: listeners, subscriptions, workers and the threads of a pool. A command al
 from typing import Any, Final
 
 from copycat.errors import UsageError
+from copycat.util import system
 from copycat.util.fences import current_fences, drop_fences, enclosing_fences
 
 running_attempts: Final[set["Attempt"]] = set()
@@ -76,3 +77,12 @@ def find_attempt(client: Any) -> Attempt | None:
                 if own is client or own.cluster_id == client.cluster_id:
                     return each
     return None
+
+
+def _end_attempts_after_fork() -> None:
+    """Keep a child from staying marked forever. It may be a pool's worker, which goes on to run unrelated jobs."""
+    while running_attempts:
+        running_attempts.pop().has_ended = True
+
+
+system.at_fork(after_in_child=_end_attempts_after_fork)
