@@ -110,7 +110,10 @@ async def test_error_names_missing_registered_command_by_id(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-async def test_uncalled_or_unknown_command_does_not_block_restart(tmp_path: Path) -> None:
+async def test_uncalled_or_unknown_command_does_not_block_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")  # the log repeats the creation, whose `configure` is edited
     for release, unknown in ((Bank, 4711), (Poorer, Bank.bonus.operation_id), (Poorer, 4711)):
         async with copycat.open(tmp_path, resources=[release]) as cc:
             bank = await cc.create("bank", release)

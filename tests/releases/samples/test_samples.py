@@ -150,9 +150,7 @@ async def test_stored_schema_refuses_a_class_that_would_misread_the_data(
 
 
 @since("0.13")
-async def test_stored_digest_reports_a_replay_with_an_edited_command(
-    samples: ReleaseArchive, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_stored_digest_refuses_a_replay_with_an_edited_command(samples: ReleaseArchive, tmp_path: Path) -> None:
     class Bank(threaded.Bank, name="Bank"):
         @command
         def deposit(self, owner: str, amount: int) -> int:
@@ -160,7 +158,5 @@ async def test_stored_digest_reports_a_replay_with_an_edited_command(
 
     classes = [Bank if cls is threaded.Bank else cls for cls in resource_classes(COMMITS[samples.commit])]
 
-    async with copycat.open(samples.copy(tmp_path, "killed") / "killed", resources=classes):
-        pass
-
-    assert [message for message in caplog.messages if "edit" in message and "deposit" in message]
+    with pytest.raises(UsageError, match=r"edited code \(Bank\.deposit\)"):
+        await copycat.open(samples.copy(tmp_path, "killed") / "killed", resources=classes).open()

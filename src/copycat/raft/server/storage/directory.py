@@ -739,10 +739,11 @@ def load_initial_state(
         if may_misread or may_repeat_edited_calls(executor, log, has_peers=directory.has_peers):
             log_bytes = sum(size for *_, size, _chain, _time in log.iter_block_info())
             mark_state_unused(executor, files.newest_size_bytes + log_bytes)
-            rehearse_log(executor, log)
+            will_halt = rehearse_log(executor, log)
             if may_misread:
                 refuse_misreadings(executor, has_peers=directory.has_peers)
-            refuse_edited_calls(executor, has_peers=directory.has_peers)
+            if not will_halt:
+                refuse_edited_calls(executor, has_peers=directory.has_peers)
             del executor
             gc.collect()  # two copies of the state may not fit into memory
             executor = _load_snapshot(newest, make_executor) if newest is not None else make_executor()

@@ -14,7 +14,7 @@ from copycat.io.storage.log import Log
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.record import Block
 from copycat.raft.machine.executor import LogExecutor, Machines
-from copycat.raft.machine.failures import EditedClassError
+from copycat.raft.machine.failures import EditedClassError, MissingCommandError
 from copycat.raft.machine.leader_notes import PAUSED_NOTE, UNSAFE_STATE_NOTE
 from copycat.raft.protocol.entries import (
     SCHEMA_PREFIX,
@@ -155,8 +155,12 @@ def may_be_undone(machines: Machines) -> bool:
     return check.has_warned or bool(check.past_misreadings or check.pickled_misreadings())
 
 
-def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
-    """Apply as much of the log as possible. Discard the executor afterwards: some entries may never be committed."""
+def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> bool:
+    """Apply as much of the log as possible. Discard the executor afterwards: some entries may never be committed.
+
+    Returns:
+        Whether the class lacks a logged command. The real replay then halts, with more specific advice.
+    """
     executor.context.report_error = lambda *_, **__: None
     try:
         for block in _blocks_after(executor.applied_index, log):
@@ -167,6 +171,8 @@ def rehearse_log(executor: LogExecutor, log: Log | MemoryLog) -> None:
     except (Exception, SystemExit) as error:  # the real replay reports it
         if is_interruption(error):
             raise
+        return isinstance(error, MissingCommandError)
+    return False
 
 
 def note_commands(executor: LogExecutor, block: Block) -> None:
