@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from contextlib import suppress
+from datetime import UTC, datetime
 from importlib import import_module
 from pathlib import Path
 
@@ -50,6 +51,14 @@ async def test_values_put_from_the_cli_are_readable_from_python(cc: Copycat, run
         "eve": "1.10",
         "joe": "2.0",
     }
+
+
+async def test_put_accepts_each_notation_of_a_value(cc: Copycat, run: Run) -> None:
+    text = f'[{{"$set": [2, 1]}}, {{"$datetime": "2027-01-01T00:00:00Z"}}, {2**70}]'
+    assert (await run("put", "users", "ann", text))[::2] == (0, "")
+
+    users = await cc.get("users", DistributedMap)
+    assert await users.get("ann") == [{1, 2}, datetime(2027, 1, 1, tzinfo=UTC), 2**70]
 
 
 @pytest.mark.long
