@@ -61,7 +61,7 @@ def take_unset_names(form: Any, data: bytes) -> UnsetNames:
 def restore_unset_names(value: Any, form: Any, unset: UnsetNames, convert: _Convert) -> None:
     """Mark fields as unset in the models of `value`, to which `form` was converted after `take_unset_names`."""
     left = len(unset)
-    is_only_model = left == 1 and id(form) in unset and _is_model_with_fields(type(value))
+    is_only_model = left == 1 and id(form) in unset and _is_model_with_fields(value.__class__)
     for model, each in [(value, form)] if is_only_model else models_with_forms(value, form, convert):
         if (found := unset.get(id(each))) is not None:
             attributes = attributes_by_stored_name(model.__class__)

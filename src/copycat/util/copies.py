@@ -80,7 +80,7 @@ def shared_or_encoded(value: T, decode: Callable[..., T], *arguments: object) ->
 
 def is_immutable(value: Any) -> bool:
     """Return whether neither `value` nor any of its parts can be changed. In doubt, the result is False."""
-    cls = type(value)
+    cls: Any = type(value)
     if cls in _SCALAR_TYPES:
         return True
     if isinstance(value, tuple | frozenset):
