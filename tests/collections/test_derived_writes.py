@@ -14,7 +14,7 @@ from copycat import REMOVE, Copycat, PersistenceMode, Transaction, blocking
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock
-from copycat.errors import ApplicationError, NotYetSupportedError
+from copycat.errors import ApplicationError, NotYetSupportedError, Outcome
 from copycat.raft.protocol.levels import SERVING_LEVEL_MIN
 from copycat.testing import local_client
 from tests.support.levels import released_levels
@@ -103,8 +103,9 @@ async def test_lifetime_ends_only_if_the_call_says_so(name: str) -> None:
         await store(own, **before)
         call = write(owner, own, **given, **({} if keep_ttl is None else {"keep_ttl": keep_ttl}))
         if is_refused:
-            with pytest.raises(ApplicationError, match=r"nothing was written.*keep_ttl=True.*keep_ttl=False"):
+            with pytest.raises(ApplicationError, match=r"nothing was written.*keep_ttl=True.*keep_ttl=False") as caught:
                 await call
+            assert caught.value.outcome is Outcome.NOT_APPLIED
         else:
             await call
 
