@@ -22,7 +22,9 @@ from copycat.io.records import field_names, is_record
 from copycat.io.serializer import Serializer
 from copycat.io.values import PreEncodedValue
 from copycat.raft.client.submitter import CopycatFuture, retrieve_exception
+from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.resource.entries import EntryResult, UpdateDeadline
+from copycat.resource.guard import Guards
 from copycat.resource.resource import Resource, Timeout
 from copycat.util.clock import running_loop
 from copycat.util.typedefs import TypeHint
@@ -39,13 +41,16 @@ class Comparison:
 
     The blocking API runs it like a coroutine, on the caller's thread, or passes it to `follow` on the event loop.
 
+    Args:
+        after_mismatch: Returns the further steps. Most calls take none, and so never create them.
+
     Attributes:
         request: The first request, which the caller's thread has encoded, but not sent.
     """
 
     __slots__ = ("_after_mismatch", "_steps", "request")
 
-    def __init__(self, request: Future[bool], after_mismatch: Steps) -> None:
+    def __init__(self, request: Future[bool], after_mismatch: Callable[[], Steps]) -> None:
         self.request: Any = request  # a `PreparedCall` if the blocking API is only encoding the call
         self._after_mismatch = after_mismatch
         self._steps: Steps | None = None
@@ -60,31 +65,35 @@ class Comparison:
         call.what = getattr(request, "what", "a comparison")
         call.decode = None
         call.deadline = inf
-        call._steps = self._run(request)
-        call._advance()
+        call._request = request
+        call._after_mismatch = self._after_mismatch
+        call._steps = None
+        request.add_done_callback(call._advance)
         return call
 
     def send(self, _: None) -> Future[Any]:
         """Return the next request. At the end, raise StopIteration with the result."""
-        self._steps = self._steps or self._run(self.request)
+        self._steps = self._steps or self._run()
         return next(self._steps)
 
     def close(self) -> None:
         """Take no further steps."""
-        self._after_mismatch.close()
+        if self._steps is not None:
+            self._steps.close()
 
-    def _run(self, request: Future[bool]) -> Steps:
-        yield request
-        return request.result() or (yield from self._after_mismatch)
+    def _run(self) -> Steps:
+        yield self.request
+        return self.request.result() or (yield from self._after_mismatch())
 
 
 class _ComparisonFuture(CopycatFuture[bool]):
     """The future of a `Comparison`. Callbacks take its steps, because a task would cost more than the call."""
 
-    __slots__ = ("_request", "_steps")
+    __slots__ = ("_after_mismatch", "_request", "_steps")
 
+    _after_mismatch: Callable[[], Steps]
     _request: Future[Any]
-    _steps: Steps
+    _steps: Steps | None
 
     def cancel(self, msg: Any = None) -> bool:
         """Discard the result. The current request continues, but no other request follows it."""
@@ -92,11 +101,16 @@ class _ComparisonFuture(CopycatFuture[bool]):
             self._request.cancel()
         return super().cancel(msg)
 
-    def _advance(self, _finished: object = None) -> None:
+    def _advance(self, finished: Future[Any]) -> None:
         if self.done():
-            retrieve_exception(self._request)
+            retrieve_exception(finished)
             return
         try:
+            if self._steps is None:
+                if finished.result():
+                    self.set_result(True)
+                    return
+                self._steps = self._after_mismatch()
             self._request = next(self._steps)
         except StopIteration as end:
             self.set_result(end.value)
@@ -106,6 +120,78 @@ class _ComparisonFuture(CopycatFuture[bool]):
             self.set_exception(error)
         else:
             self._request.add_done_callback(self._advance)
+
+
+class ConditionalWrite:
+    """Writes `new`, or with None removes the entry, if the entry's value equals `expected`.
+
+    Args:
+        query: The id and the arguments of the query that returns the entry.
+        by_version: Takes a value and a version, and returns the id and the arguments of the command that writes it.
+    """
+
+    __slots__ = (
+        "_by_version", "_deadline", "_expected", "_failed_at", "_guard", "_handle", "_matcher", "_new", "_query",
+        "_timeout", "_what",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        handle: Resource,
+        matcher: "ValueMatcher",
+        expected: bytes,
+        new: bytes | None,
+        *,
+        query: tuple[Any, ...],
+        by_version: Callable[[bytes | None, int], tuple[Any, ...]],
+        timeout: Timeout,
+        guard: Guards | None,
+        what: str,
+    ) -> None:
+        self._handle = handle
+        self._matcher = matcher
+        self._expected = expected
+        self._new = new
+        self._query = query
+        self._by_version = by_version
+        self._timeout = timeout
+        self._guard = guard
+        self._what = what
+        self._deadline = UpdateDeadline(handle._resolve_timeout(timeout))
+        self._failed_at = inf  # a caller whose thread takes the steps has made no later call, and needs no limit
+
+    def start(self, *by_bytes: Any) -> Future[bool]:
+        """Submit the command that compares bytes, given its id and arguments. Return whether the call has written."""
+        request = self._handle.command(
+            *by_bytes, timeout=self._timeout, guard=self._guard, decode=self._note_index, what=self._what
+        )
+        return Comparison(request, self._write_after_mismatch).start()
+
+    def _note_index(self, is_written: bool) -> bool:
+        if not is_written and running_loop() is self._handle._owner_loop:
+            self._failed_at = self._handle._context.client.result_index
+        return is_written
+
+    def _write_after_mismatch(self) -> Steps:
+        handle, matcher, deadline = self._handle, self._matcher, self._deadline
+        try:
+            deadline.end_read()
+            read: Future[EntryResult | None] = handle.query(
+                *self._query, consistency=ConsistencyLevel.LINEARIZABLE, timeout=deadline.step_timeout, what=self._what
+            )
+            yield read
+            stored, version = read.result() or (None, 0)
+            if stored is None or version > self._failed_at or not matcher.is_any_equal(self._expected, [stored]):
+                return False
+            value = None if self._new is None else matcher.keep_unknown_fields(stored, self._new)
+            deadline.end_read()
+            write: Future[bool] = handle.command(
+                *self._by_version(value, version), timeout=deadline.step_timeout, guard=self._guard, what=self._what
+            )
+        except (ClosedError, PermissionDeniedError):  # a user may have the right to write, but not to read
+            return False
+        yield write
+        return write.result()
 
 
 class ValueMatcher:
@@ -119,50 +205,6 @@ class ValueMatcher:
     def are_bytes_decisive(self, expected: object) -> bool:
         """Return whether a stored value can equal `expected` only if it has the same bytes."""
         return self._has_one_encoding or expected is None or (self._kind is Any and type(expected) in SCALAR_TYPES)
-
-    def write_if_equal(
-        self,
-        handle: Resource,
-        timeout: Timeout,
-        expected: bytes,
-        new: bytes | None,
-        *,
-        write_by_bytes: Callable[[Callable[[bool], bool]], Future[bool]],
-        read_entry: Callable[[float | None], Future[EntryResult | None]],
-        write_by_version: Callable[[bytes | None, int, float | None], Future[bool]],
-    ) -> Future[bool]:
-        """Write `new`, or with None remove the entry, if its value equals `expected`. Return whether it did.
-
-        Args:
-            write_by_bytes: Takes the `decode` argument of the command that compares bytes, and submits that command.
-            read_entry: Takes a timeout, and submits a linearizable query.
-            write_by_version: Takes the value, the version and a timeout, and submits the command.
-        """
-        deadline = UpdateDeadline(handle._resolve_timeout(timeout))
-        failed_at = inf  # a caller whose thread takes the steps has made no later call, and needs no limit
-
-        def note_index(is_written: bool) -> bool:
-            nonlocal failed_at
-            if not is_written and running_loop() is handle._owner_loop:
-                failed_at = handle._context.client.result_index
-            return is_written
-
-        def write_after_mismatch() -> Steps:
-            try:
-                deadline.end_read()
-                yield (read := read_entry(deadline.step_timeout))
-                stored, version = read.result() or (None, 0)
-                if stored is None or version > failed_at or not self.is_any_equal(expected, [stored]):
-                    return False
-                value = None if new is None else self._keep_unknown_fields(stored, new)
-                deadline.end_read()
-                write = write_by_version(value, version, deadline.step_timeout)
-            except (ClosedError, PermissionDeniedError):  # a user may have the right to write, but not to read
-                return False
-            yield write
-            return write.result()
-
-        return Comparison(write_by_bytes(note_index), write_after_mismatch()).start()
 
     def is_any_equal(self, expected: bytes, stored_values: Iterable[bytes]) -> bool:
         """Return whether one of the stored values equals the expected value. A value of another type equals nothing."""
@@ -229,7 +271,7 @@ class ValueMatcher:
             return cls, tuple(map(self._comparable, value))
         return cls, value
 
-    def _keep_unknown_fields(self, stored: bytes, new: bytes) -> bytes:
+    def keep_unknown_fields(self, stored: bytes, new: bytes) -> bytes:
         """Return `new` with the fields of `stored` that this program's classes lack."""
         serializer = self._serializer
         reads = serializer._track_unknown_fields(self._kind, stored, serializer.decode_value(stored, self._kind))
