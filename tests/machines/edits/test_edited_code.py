@@ -233,7 +233,7 @@ async def killed(tmp_path, no_early_snapshots):
 
 
 def stored_data(directory):
-    # A start rewrites the metadata and the lock file, and the log's last file has unused space at its end.
+    # A start rewrites the metadata, begins an empty file of the log, and may cut unused space off the previous file.
     return {each.name: each.read_bytes().rstrip(b"\0") for each in directory.iterdir() if each.suffix in DATA_SUFFIXES}
 
 
@@ -244,7 +244,8 @@ async def test_edited_replay_is_refused_until_the_earlier_code_has_closed(killed
     for _ in range(2):
         with pytest.raises(EditedClassError, match=r"\(Shop\.add\).*Start it once more, close it.*Supervisor"):
             await show(killed, program(HARMFUL), shared=shared)
-    assert stored_data(killed) == before != {}
+    assert before
+    assert stored_data(killed).items() >= before.items()
 
     assert await show(killed, program(), shared=shared) == 210
     assert await show(killed, program(HARMFUL), shared=shared) == 210
