@@ -14,7 +14,7 @@ import pytest
 from copycat import PersistenceMode, blocking
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
-from copycat.coordination import DistributedLock, DistributedQueue, DistributedTopic
+from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
 from copycat.errors import ApplicationError, SerializationError, UsageError
 from copycat.resource import StateMachine, command, query
 from copycat.resource.attempts import running_attempts
@@ -157,6 +157,27 @@ async def test_function_may_use_what_has_no_view_and_start_work_that_is_no_part_
     await later
 
     assert dict(await stock.items()) == {"plain listener": 1, "async listener": 1, "keys": 2, "later": 1}
+
+
+@virtual
+async def test_function_may_trigger_a_periodic_job():
+    cc, handles = await open_all(Replicas(*KINDS.values(), DistributedLeaderElection))
+    has_run = asyncio.Event()
+
+    async def job():
+        has_run.set()
+
+    async def function(t):
+        t.use(handles["counter"]).add()
+        return await cc.trigger_periodic("job")
+
+    await cc.start_periodic("job", job, every=10**9)
+    await asyncio.sleep(5)  # until the job's leader has stored its schedule
+
+    assert await cc.transaction(function)
+    await has_run.wait()
+    assert await handles["counter"].get() == 1
+    await cc.close()
 
 
 @virtual
