@@ -45,6 +45,17 @@ class Order:
     id: str = field(default_factory=new_id)
     def age(self): return time.time()
 
+@dataclass(kw_only=True)
+class Entity:
+    key: str = field(default_factory=new_id)
+
+@dataclass
+class Note(Entity):
+    at: float = field(default_factory=time.time)
+
+class Visit(pydantic.BaseModel):
+    seen_at: float = pydantic.Field(default_factory=time.time, alias="seenAt")
+
 @dataclass
 class Stamped:
     def __post_init__(self): self.at = datetime.now(UTC)
@@ -96,6 +107,8 @@ REFUSED = {
     "command def a(self): self.items.append(new_id())": "calls uuid.uuid4()",
     "command def a(self): self.total = self.now()\ndef now(self): return time.time()": "calls time.time()",
     "command def a(self): self.items.append(Order('tea'))": "calls uuid.uuid4()",
+    "command def a(self): self.items.append(Note(self.commit.time))": "calls uuid.uuid4()",
+    "command def a(self): self.items.append(Visit())": "calls time.time()",
     "command def a(self): self.items.append(Stamped())": "calls datetime.now()",
     "command def a(self): self.executor.schedule(1, self.b)\ndef b(self): self.total = time.time()": "calls time",
     "def __init__(self): self.opened = time.time()": "calls time.time()",
@@ -121,6 +134,8 @@ ACCEPTED = [
     "command def a(self):\n    if random.random() < 0.01: log.info('sample')\n    return self.total",
     "command def a(self, order: Order): self.items.append(order); return order.id",
     "command def a(self, key: str): self.items.append(Order('tea', id=key))",
+    "command def a(self): self.items.append(Note(self.commit.time, key='a'))",
+    "command def a(self): self.items.append(Visit(seenAt=self.commit.time))",
     "command def a(self, person): return person.age()",
     "command def a(self): self.total += 1; self.items.append(Ticket(self.total))",
     "command def a(self): self.items.append(Receipt())",

@@ -41,7 +41,7 @@ from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.objects import _assigned_names, _methods_called_from
 from copycat.io.exact.shapes import classes_in
 from copycat.io.exact.writer import describe_unsupported
-from copycat.io.records import default_factory_of, field_names, is_record
+from copycat.io.records import default_factory_of, field_names, is_pydantic_class, is_record
 from copycat.raft.machine.class_values import (
     CONTAINERS,
     has_mutable_object,
@@ -455,8 +455,8 @@ class _Search:
             for each in source.tree.body:
                 if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation):
                     fields[ast.unparse(each.target)] = source, each.value
-        omitted = [*fields.items()][len(call.args) :]
-        return {name: (source, default) for name, (source, default) in omitted if default and name not in given}
+        given |= _fields_given_by(call, cls, [*fields])
+        return {name: (source, default) for name, (source, default) in fields.items() if default and name not in given}
 
     def _iterators_in(self, cls: type, source: _Source, call: ast.Call) -> Iterator[Suspect]:
         """Find `_ids = count(1)` in a class body, or `default_factory=count(1).__next__` for an omitted field."""
@@ -659,6 +659,18 @@ def is_ignored(cls: type, member: str) -> bool:
             if member in names and source.is_ignored(node):
                 return True
     return False
+
+
+def _fields_given_by(call: ast.Call, cls: type, fields: list[str]) -> set[str]:
+    """Return the fields that a call of a class passes by position, or under the alias of a pydantic field."""
+    with suppress(TypeError, ValueError):  # without a signature, the order of the fields decides
+        fields = [*inspect.signature(cls).parameters]  # it has the keyword-only fields last
+    given = {*fields[: len(call.args)]}
+    keywords = [each.arg for each in call.keywords]
+    for name, each in cls.model_fields.items() if is_pydantic_class(cls) else ():
+        if each.validation_alias and each.validation_alias in keywords:
+            given.add(name)
+    return given
 
 
 def _is_class_variable(owner: Any, name: str) -> bool:
