@@ -189,7 +189,9 @@ async def test_previous_release_imports_an_export_with_a_schema(tmp_path):
 
 
 @pytest.mark.long
-async def test_restore_and_replay_only_warn(tmp_path, caplog, capfd):
+async def test_replay_only_warns_and_restore_is_refused_unless_the_edit_is_accepted(
+    tmp_path, caplog, capfd, monkeypatch
+):
     async with copycat.open(tmp_path / "data", resources=[(old := program()).Shop]) as cc:
         await buy(cc, old)
         await cc.backup(tmp_path / "backup")
@@ -197,7 +199,13 @@ async def test_restore_and_replay_only_warn(tmp_path, caplog, capfd):
 
     for name, release in ("replaced", replaced), ("renumbered", renumbered):
         resources = "--resources", f"{release.__name__}:Shop"
-        await cli("restore", tmp_path / "backup", "--data", tmp_path / name, *resources)
+        restore = ["restore", str(tmp_path / "backup"), "--data", str(tmp_path / name), *resources]
+        assert await asyncio.to_thread(main, restore) != 0
+        assert "set COPYCAT_ACCEPT_EDITS=1" in capfd.readouterr().err
+        assert not (tmp_path / name).exists()
+        with monkeypatch.context() as patch:
+            patch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+            await cli(*restore)
         await cli("replay", tmp_path / "data", *resources)
         assert "a start would be refused" in capfd.readouterr().out
 
