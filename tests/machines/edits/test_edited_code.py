@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 import copycat
+from copycat.io.storage.disk import OsDisk
+from copycat.io.storage.inspection import inspect_directory, read_valid_blocks
 from copycat.raft.machine.failures import EditedClassError
 from copycat.resource.checks.code_digests import code_digest, implicit_digests, is_edited
 from copycat.testing import simulate
@@ -72,7 +74,6 @@ class Shop(StateMachine):
 """
 HARMFUL = {"FEE = 10": "FEE = 25"}
 HARMLESS = {"+ FEE": "+ 0 + FEE"}
-DATA_SUFFIXES = (".snapshot", ".log")
 
 
 def program(changes=None, on_disk=None):
@@ -233,8 +234,10 @@ async def killed(tmp_path, no_early_snapshots):
 
 
 def stored_data(directory):
-    # A start rewrites the metadata, begins an empty file of the log, and may cut unused space off the previous file.
-    return {each.name: each.read_bytes().rstrip(b"\0") for each in directory.iterdir() if each.suffix in DATA_SUFFIXES}
+    """Return the snapshots and the log's blocks. Any start begins a new file of the log, and seals the last one."""
+    snapshots = {each.name: each.read_bytes() for each in directory.glob("*.snapshot")}
+    disk = OsDisk()
+    return snapshots, [each.body for each in read_valid_blocks(disk, inspect_directory(disk, str(directory)), 1)]
 
 
 @pytest.mark.slow
@@ -244,8 +247,7 @@ async def test_edited_replay_is_refused_until_the_earlier_code_has_closed(killed
     for _ in range(2):
         with pytest.raises(EditedClassError, match=r"\(Shop\.add\).*Start it once more, close it.*Supervisor"):
             await show(killed, program(HARMFUL), shared=shared)
-    assert before
-    assert stored_data(killed).items() >= before.items()
+    assert stored_data(killed) == before != ({}, [])
 
     assert await show(killed, program(), shared=shared) == 210
     assert await show(killed, program(HARMFUL), shared=shared) == 210
