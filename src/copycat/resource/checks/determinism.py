@@ -661,7 +661,7 @@ def is_ignored(cls: type, member: str) -> bool:
     return False
 
 
-def _fields_given_by(call: ast.Call, cls: type, fields: list[str]) -> set[str]:
+def _fields_given_by(call: ast.Call, cls: Any, fields: list[str]) -> set[str]:
     """Return the fields that a call of a class passes by position, or under the alias of a pydantic field."""
     with suppress(TypeError, ValueError):  # without a signature, the order of the fields decides
         fields = [*inspect.signature(cls).parameters]  # it has the keyword-only fields last
