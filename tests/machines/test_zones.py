@@ -2,7 +2,7 @@
 
 import enum
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -46,6 +46,14 @@ class Booking(pydantic.BaseModel):
     start: datetime
 
 
+class CheckedBooking(pydantic.BaseModel):
+    start: pydantic.AwareDatetime
+    booked: pydantic.PastDate
+
+
+CHECKED = CheckedBooking(start=WINTER, booked="2020-01-01")
+
+
 def calendar(hint=Any, returned=None):
     class Calendar(StateMachine):
         received: Any = None
@@ -75,6 +83,8 @@ CASES = {
     "key": (dict[datetime, int], {WINTER: 1}, min),
     "record": (Meeting, Meeting(WINTER), lambda value: value.start),
     "model": (list[Booking], [Booking(start=WINTER)], lambda value: value[0].start),
+    "checked fields": (CheckedBooking, CHECKED, lambda value: value.start),
+    "many checked fields": (list[CheckedBooking], [CHECKED] * 100, lambda value: value[0].start),
     "tuple for a list": (list[datetime], (WINTER,), min),
     "list for a tuple": (tuple[datetime, ...], [WINTER], min),
     "dict for a record": (Meeting, {"start": WINTER}, lambda value: value.start),
@@ -91,6 +101,13 @@ def test_arguments_and_results_keep_their_zone(hint, value, find, caplog):
     for each in (cluster.call(cls.give()), *(machine.received for machine in cluster.machines)):
         assert (find(each) + timedelta(weeks=1)).isoformat() == "2025-03-31T09:00:00+02:00"
     assert "zone" not in caplog.text
+
+
+def test_model_with_a_zone_is_still_validated():
+    cluster = Members(cls := calendar(CheckedBooking))
+
+    with pytest.raises(SerializationError):
+        cluster.call(cls.put(CHECKED.model_copy(update={"booked": date.max})))
 
 
 def test_result_keeps_only_its_offset_at_level_34(caplog):
