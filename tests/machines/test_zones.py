@@ -12,7 +12,7 @@ import pytest
 from copycat.errors import SerializationError
 from copycat.io.serializer import Serializer
 from copycat.raft.protocol.operations import Command, TypedOperations
-from copycat.resource import StateMachine, command
+from copycat.resource import EventStream, StateMachine, command
 from tests.machines.members import Members
 
 ROME = ZoneInfo("Europe/Rome")
@@ -108,6 +108,41 @@ def test_model_with_a_zone_is_still_validated():
 
     with pytest.raises(SerializationError):
         cluster.call(cls.put(CHECKED.model_copy(update={"booked": date.max})))
+
+
+@pytest.mark.parametrize(("hint", "value", "find"), CASES.values(), ids=CASES)
+@pytest.mark.parametrize(("level", "offset"), [(34, "+01:00"), (35, "+02:00")])
+def test_event_keeps_its_zone_from_level_35(hint, value, find, level, offset):
+    class Agenda(StateMachine):
+        changes = EventStream[hint]()
+
+        @command
+        def add(self) -> None:
+            self.changes.publish(value)
+
+    cluster = Members(Agenda, Agenda, level=level)
+    cluster.call(Agenda.add())
+    cluster.restart(1, snapshots=True)
+    cluster.check()
+
+    for machine in cluster.machines:
+        (event,) = machine.changes._decoded_events(cluster.serializer)
+        assert (find(event) + timedelta(weeks=1)).isoformat() == "2025-03-31T09:00:00" + offset
+
+
+def test_event_with_another_zone_that_varies_keeps_its_offset_with_a_warning(caplog):
+    class Agenda(StateMachine):
+        changes = EventStream[datetime]()
+
+        @command
+        def add(self) -> None:
+            self.changes.publish(WINTER.replace(tzinfo=Seasonal()))
+
+    cluster = Members(Agenda)
+    cluster.call(Agenda.add())
+
+    assert cluster.machines[0].changes._decoded_events(cluster.serializer) == [WINTER]
+    assert "keeps only the offset" in caplog.text
 
 
 def test_result_keeps_only_its_offset_at_level_34(caplog):
