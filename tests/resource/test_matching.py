@@ -17,6 +17,7 @@ from copycat import Copycat, blocking
 from copycat.access import Right
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
+from copycat.coordination import DistributedLock
 from copycat.errors import SerializationError
 from copycat.io.serializer import Serializer
 from copycat.io.transport.transport import Principal, Role
@@ -189,6 +190,17 @@ async def test_arguments_are_read_at_the_call_and_a_cancelled_call_takes_no_furt
     expected.clear()
     new.clear()
     assert (await call, await value.get()) == (True, [1.0])
+
+
+async def test_call_that_a_holder_has_not_awaited_writes_nothing_after_the_release() -> None:
+    cc = await connect(Replicas(DistributedAtomicValue, DistributedLock))
+    value, lock = await cc.create("it", DistributedAtomicValue[float]), await cc.create("lock", DistributedLock)
+    await value.set(0)
+    async with lock.hold():
+        call = value.compare_and_set(0.0, 1.0)
+    assert (await call, await value.get()) == (False, 0)
+    async with lock.hold():
+        assert await value.compare_and_set(0.0, 1.0)
 
 
 async def test_contains_value_reads_every_page(cc: Copycat) -> None:

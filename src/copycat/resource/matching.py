@@ -9,7 +9,7 @@ that command until the write, and the write overwrites nothing that the program 
 """
 
 from asyncio import CancelledError, Future
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -27,6 +27,7 @@ from copycat.resource.entries import EntryResult, UpdateDeadline
 from copycat.resource.guard import Guards
 from copycat.resource.resource import Resource, Timeout
 from copycat.util.clock import running_loop
+from copycat.util.fences import WriteFence, write_fences
 from copycat.util.typedefs import TypeHint
 
 Steps = Generator[Future[Any], None, bool]
@@ -131,8 +132,8 @@ class ConditionalWrite:
     """
 
     __slots__ = (
-        "_by_version", "_deadline", "_expected", "_failed_at", "_guard", "_handle", "_matcher", "_new", "_query",
-        "_timeout", "_what",
+        "_by_version", "_deadline", "_expected", "_failed_at", "_fences", "_guard", "_handle", "_matcher", "_new",
+        "_query", "_timeout", "_what",
     )  # fmt: skip
 
     def __init__(
@@ -165,12 +166,18 @@ class ConditionalWrite:
         request = self._handle.command(
             *by_bytes, timeout=self._timeout, guard=self._guard, decode=self._note_index, what=self._what
         )
+        self._fences: Sequence[WriteFence] = getattr(request, "_fences", ())
         return Comparison(request, self._write_after_mismatch).start()
 
     def _note_index(self, is_written: bool) -> bool:
         if not is_written and running_loop() is self._handle._owner_loop:
             self._failed_at = self._handle._context.client.result_index
         return is_written
+
+    def _has_outlived_lock(self) -> bool:
+        """Return whether the call was made under a lock that has been released. The next holder may have read since."""
+        client = self._handle._context.client
+        return any(fence.is_released and fence not in write_fences(client) for fence in self._fences)
 
     def _write_after_mismatch(self) -> Steps:
         handle, matcher, deadline = self._handle, self._matcher, self._deadline
@@ -182,6 +189,8 @@ class ConditionalWrite:
             yield read
             stored, version = read.result() or (None, 0)
             if stored is None or version > self._failed_at or not matcher.is_any_equal(self._expected, [stored]):
+                return False
+            if self._has_outlived_lock():
                 return False
             value = None if self._new is None else matcher.keep_unknown_fields(stored, self._new)
             deadline.end_read()
