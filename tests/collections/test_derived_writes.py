@@ -177,6 +177,23 @@ async def test_entry_that_was_overwritten_under_a_guard_does_not_return(
     assert await read(handle) == (None if is_guarded else NEW)
 
 
+async def test_number_that_a_lost_holder_has_added_to_does_not_return() -> None:
+    cc = await connect(Replicas(*KINDS))
+    entries, lock = await cc.create("it", DistributedMap), await cc.create("lock", DistributedLock)
+    for key in ("guarded", "fenced", "plain"):
+        await entries.put(key, 1, mode=EPHEMERAL)
+
+    async def take_lock() -> Any:
+        token = await lock.lock()
+        await entries.add("fenced")
+        return lock.guard(token)
+
+    await entries.add("guarded", guard=await asyncio.create_task(take_lock(), context=Context()))
+    await entries.add("plain")
+    local_client(cc).expire()
+    assert await entries.items() == [("plain", 2)]
+
+
 async def test_later_write_with_keep_ttl_does_not_bring_back_an_entry_of_a_lost_holder() -> None:
     cc = await connect(Replicas(*KINDS))
     entries, lock = await cc.create("it", DistributedMap), await cc.create("lock", DistributedLock)
