@@ -15,7 +15,7 @@ from copycat.testing.simulator.releases import Release
 from copycat.util.class_edits import REPEAT_EDITED_ENV_VAR
 from tests.raft.server.checks.diverging import status
 from tests.raft.server.checks.repairs import allow_repairs as allow_repairs
-from tests.raft.server.checks.repairs import by_role, driver, marked, repairs
+from tests.raft.server.checks.repairs import by_role, driver, hand_over, marked, repairs
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.slow
@@ -258,6 +258,30 @@ def test_last_snapshot_is_rewritten_if_only_unanswered_calls_follow_it():
         await start(cluster, others[0], HARMFUL)
         assert await asyncio.wait_for(call, 20) == 8
         assert await till.read() == {1: 7, 2: 8}
+
+    simulate(scenario, resources=[OLD])
+
+
+@pytest.mark.parametrize("updated", ["leader", "followers"])
+def test_code_that_only_adds_a_method_causes_no_handover(updated):
+    class Extended(OLD, name="test.till"):
+        @command
+        def clear(self) -> None:
+            self.receipts.clear()
+
+    async def scenario(cluster):
+        cashier = await Cashier().start(cluster)
+        leader, *others = by_role(cluster)
+        for name in others[:1] if updated == "leader" else others:
+            await restart(cluster, name, "close", Extended)
+            await wait_until_ready(cluster, name)
+        if updated == "leader":
+            leader = others[0]
+            await hand_over(cluster, leader)
+        await asyncio.sleep(4)
+        assert cluster.leader() == leader
+        assert await cashier.is_served()
+        cashier.task.cancel()
 
     simulate(scenario, resources=[OLD])
 

@@ -47,6 +47,12 @@ class Marks:
         return self._driver.executor.context.lineages.edited_index > 0
 
     @property
+    def may_be_marked(self) -> bool:
+        """Whether this member is marked, or has edited a method or an initial value of the leader's code."""
+        lineages = self._driver.executor.context.lineages
+        return self.is_marked or (lineages.has_leaders_digests and bool(lineages.edits))
+
+    @property
     def refusal(self) -> str:
         """Why the leader of the current term serves nothing, or "" unless it has said so."""
         term, reason = self._refusal
@@ -123,10 +129,10 @@ class Marks:
         self._tell(leader, RepairStep.FAILED if is_stopping else step)
 
     def poll(self) -> None:
-        """Remind the leader of this member's mark. Call this about once a second."""
+        """Remind the leader of this member's mark or edits. Call this about once a second."""
         raft = self._driver.raft
-        if self.is_marked and raft.leader is not None and not raft.is_leader:
-            self._tell(raft.leader, RepairStep.MARKED)
+        if self.may_be_marked and raft.leader is not None and not raft.is_leader:
+            self._tell(raft.leader, RepairStep.MARKED if self.is_marked else RepairStep.HAS_EDITS)
 
     def _tell(self, leader: str, step: RepairStep) -> None:
         driver = self._driver

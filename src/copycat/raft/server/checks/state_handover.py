@@ -5,7 +5,8 @@ and is marked. The leader therefore admits no more commands, starts a state chec
 confirmed or repaired, and transfers the leadership to it. Keep-alives and queries continue.
 
 A leader does that when it stops. From `Level.RELEASE_1_0` on, it also does that as soon as the handover is *due*: no
-other voter has its code, and a quorum has one other code. A deployment may then kill it.
+other voter has its code, and a quorum has one other code that may repeat its calls differently. A deployment may
+then kill it. Code that only adds methods needs no handover.
 
 A handover may take as long as the size of the state requires. It fails only if it makes no progress.
 
@@ -75,7 +76,7 @@ class StateHandover:
         raft = self._driver.raft
         if self._has_been_ready or raft.leader is None or repeats_edited_calls():
             return None
-        if raft.member_id in self._checks.edits.due_successors(raft.leader):
+        if self._checks.marks.may_be_marked and raft.member_id in self._checks.edits.due_successors(raft.leader):
             return f"{raft.leader} is the last voter with its code, and has not passed on its state yet"
         if self._checks.marks.is_marked and self._checks.edits.runs_same_code(raft.leader):
             return f"{raft.member_id} has repeated calls with edited code, and waits for a state check"
@@ -100,7 +101,8 @@ class StateHandover:
         is_idle = self._task is None or self._task.done()
         if admission is None or not is_idle or driver.now_ms() < self._next_attempt_ms:
             return
-        if any(map(self._is_up, successors)) and not driver.snapshots.problem and not is_unsafe():
+        edited = self._checks.leader_repairs.edited_members.intersection(successors)
+        if any(map(self._is_up, edited)) and not driver.snapshots.problem and not is_unsafe():
             self._task = tasks.start(self._hand_over(admission), name="handover")
 
     async def _hand_over(self, admission: Admission) -> None:

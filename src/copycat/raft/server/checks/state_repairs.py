@@ -243,6 +243,7 @@ class LeaderRepairs:
         last_step_ms: When a follower last reported a step of its repair, or waited for a snapshot.
         failed_members: The followers whose latest repair has failed.
         marked_members: The followers that have last said that they are marked.
+        edited_members: The followers that have said in this term that they are marked, or may become so.
         applied_indices: The applied index of each follower when it last said whether it is marked.
     """
 
@@ -250,6 +251,7 @@ class LeaderRepairs:
         self, driver: Driver, peers: Peers, check_soon: Callable[[], None], on_marked: Callable[[str], None]
     ) -> None:
         self.marked_members: set[str] = set()
+        self.edited_members: set[str] = set()
         self.applied_indices: dict[str, int] = {}
         self._on_marked = on_marked
         self.equal_indices: dict[str, int] = {}
@@ -272,7 +274,9 @@ class LeaderRepairs:
         _, step, term, index = unpack(HEADER_REPAIR, frame)
         if term != self._driver.raft.term or not self._driver.raft.is_leader:
             return
-        if step in (RepairStep.MARKED, RepairStep.UNMARKED):
+        if step in (RepairStep.MARKED, RepairStep.HAS_EDITS):
+            self.edited_members.add(member)
+        if step in (RepairStep.MARKED, RepairStep.UNMARKED, RepairStep.HAS_EDITS):
             self._note_mark(member, index, is_marked=step == RepairStep.MARKED)
             return
         self._requests.pop(member, None)
@@ -317,6 +321,7 @@ class LeaderRepairs:
         self.waiting_members.clear()
         self.failed_members.clear()
         self.marked_members.clear()
+        self.edited_members.clear()
         self.applied_indices.clear()
 
     def serve_requests(self) -> None:
