@@ -293,7 +293,11 @@ async def test_start_works_if_no_repeated_call_differs(killed, name, changes):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "name"),
-    [(SECOND_VERSION | HARMFUL, "Shop.add"), ({"total: int = 0": "total: int = 5"}, "initial value of Shop.total")],
+    [
+        (SECOND_VERSION | HARMFUL, "Shop.add"),
+        (SECOND_VERSION | {"+ FEE": "+ self.version", "#hook": "version: int = 25"}, "Shop.add"),
+        ({"total: int = 0": "total: int = 5"}, "initial value of Shop.total"),
+    ],
 )
 async def test_new_version_without_a_branch_or_another_initial_value_is_refused(killed, changes, name):
     with pytest.raises(EditedClassError, match=name):

@@ -81,7 +81,8 @@ def reads_version(machine: type, functions: list[Any], attributes: Collection[st
     """Return whether the code that `code_digest` covers may branch on `executor.version`."""
     search = _Search(_scope_of(machine, stays_near), attributes)
     search.digest(functions)
-    return "version" in search.attribute_names
+    # Users' data often has a `version`, too. The executor may be kept under a name such as `_executor`.
+    return "version" in search.attribute_names and any("executor" in each for each in search.attribute_names)
 
 
 def implicit_digests(machine: type, attributes: Collection[str], *, stays_near: bool = False) -> dict[str, int]:
