@@ -305,6 +305,17 @@ async def test_new_version_without_a_branch_or_another_initial_value_is_refused(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("member", ["token: str = ", "def __init__(self):\n        self.token = "])
+async def test_initial_value_that_differs_in_each_process_is_no_edit(tmp_path, no_early_snapshots, member):
+    changes = {"import functools": "import functools, uuid", "#hook": f"{member}uuid.uuid4().hex  # copycat: ignore"}
+    async with copycat.open(tmp_path / "stopped", resources=[old := program(changes)]) as cc:
+        await (await cc.create("shop", old)).add(100)
+        killed = copy_as_if_killed(tmp_path / "stopped", "killed")
+
+    assert await show(killed, program(changes)) == 210
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("has_parameter", [False, True])
 async def test_edited_default_counts_only_for_a_call_that_lacks_its_argument(
     tmp_path, no_early_snapshots, has_parameter

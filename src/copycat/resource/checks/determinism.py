@@ -181,7 +181,20 @@ def has_varying_default(machine: type, record: type, field: str) -> bool:
     found = []
     with logging_search_errors(machine):
         found = [each for each in _Search(machine, ()).in_default(record, field) if not each.is_ignored]
-    return any(each.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in each.finding for each in found)
+    return any(map(_varies, found))
+
+
+@lru_cache(maxsize=1024)
+def has_varying_initial_value(machine: type, attribute: str) -> bool:
+    """Like `has_varying_default`, for an attribute of the state machine. A line with IGNORE_COMMENT counts, too."""
+    found: list[Suspect] = []
+    with logging_search_errors(machine):
+        found += _Search(machine, ()).in_default(machine, attribute, hooks=("__init__",))
+    return any(map(_varies, found))
+
+
+def _varies(suspect: Suspect) -> bool:
+    return suspect.advice in (_CLOCK_ADVICE, _RANDOM_ADVICE) or "getpid" in suspect.finding
 
 
 @lru_cache(maxsize=1024)
@@ -322,11 +335,13 @@ class _Search:
         list(chain(self.run(), *(self._in_function(each, _Reach.RUN) for each in further)))  # only to fill `_reaches`
         return [_Source(each) for each in self._reaches if type(each) is FunctionType]
 
-    def in_default(self, record: type, field: str) -> Iterator[Suspect]:
+    def in_default(
+        self, record: type, field: str, hooks: tuple[str, ...] = ("post_init", "post_init__")
+    ) -> Iterator[Suspect]:
         """Search the default of a field, and the values that the record's hooks assign to that field."""
         for source in (_Source(base) for base in record.__mro__ if self._is_users(base)):
             for statement in source.tree.body:
-                is_hook = getattr(statement, "name", "").endswith(("post_init", "post_init__"))
+                is_hook = getattr(statement, "name", "").endswith(hooks)
                 for node in ast.walk(statement) if is_hook else [statement]:
                     match node:
                         case ast.AnnAssign(target, value=ast.expr() as value) | ast.Assign([target], value):
