@@ -80,6 +80,18 @@ def test_nothing_that_follows_a_signal_prevents_the_save_or_the_death(site, then
     site.assert_results_are_kept()
 
 
+def test_signal_is_noticed_although_eventlet_has_removed_poll(site):
+    program = """
+import select, types
+originals = {"select": types.SimpleNamespace(poll=vars(select).pop("poll")), "os": os}
+sys.modules["eventlet.patcher"] = types.SimpleNamespace(original=originals.get)
+last_saves.add_last_save(lambda: print("> saved", flush=True))
+signal.raise_signal(signal.SIGTERM)
+"""
+    assert site.run(IMPORTS + program) == -signal.SIGTERM, site.log
+    assert site.events == ["saved"]
+
+
 def test_first_process_of_a_container_exits_although_the_signal_cannot_kill_it(site):
     program = "open_till()\nsend, signal.raise_signal = signal.raise_signal, id\nsend(signal.SIGTERM)"
     assert site.run(IMPORTS + program) == 128 + signal.SIGTERM, site.log

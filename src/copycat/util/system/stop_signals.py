@@ -5,6 +5,10 @@ programs that find it would call it, or not install their own. `faulthandler` ha
 traceback to a file. Here that file is a pipe, and any text in it means that the signal has arrived. `signal.getsignal`
 still shows the default action, and `signal.signal` replaces the handler.
 
+That handler writes nothing on a thread that has never run Python, so a signal that such a thread takes is lost. The
+kernel picks such a thread only while the main thread is stopped or blocks the signal. With `all_threads=True` it would
+always write, but reading the stacks of running threads crashes the process now and then.
+
 Source: sigaction(2), signal-safety(7), and CPython's Modules/faulthandler.c.
 """
 
@@ -17,7 +21,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from copycat.util.gate import close_descriptor, get_unpatched_attribute
 from copycat.util.open_files import STANDARD_STREAMS, ensure_free_descriptors
@@ -25,7 +29,7 @@ from copycat.util.open_files import STANDARD_STREAMS, ensure_free_descriptors
 STOP_SIGNALS: Final[tuple[int, ...]] = () if sys.platform == "win32" else (signal.SIGTERM, signal.SIGHUP)
 
 _DEFAULT_ACTION: Final = 0
-_RELEASED: Final = b"\0"  # the end of a pipe cannot say this, because a child that C code has forked keeps it open
+_RELEASED: Final = b"\0"  # closing the pipe would not end `wait` if a child that C code has forked keeps it open
 _PIPE_BYTES: Final = 1 << 16
 
 _blocked_for_fork: Final[dict[int, set[int]]] = {}  # by the id of the forking thread
@@ -52,20 +56,19 @@ class StopSignals:
             faulthandler.unregister(number)  # otherwise it would assume that a replaced handler is still installed
             file = _File(self._pipes[number][1])
             self._files[number] = weakref.ref(file)
-            # Reading the stacks of other threads while they run could crash the process.
             faulthandler.register(number, file, all_threads=False)
             self._handler_address = _read_action(number)
 
     def wait(self) -> int | None:
         """Block until a signal has arrived, and return its number. Return None if `release` came first."""
-        poller = get_unpatched_attribute("select", "poll")()
+        poller = _unpatched("select", "poll")()
         numbers = {read_end: number for number, (read_end, _) in self._pipes.items()}
         for read_end in numbers:
             poller.register(read_end, select.POLLIN)
         poller.poll()
         for read_end, _ in poller.poll(0):  # again, because `release` may have followed a signal in another pipe
             with suppress(OSError):  # the program has closed all descriptors
-                if os.read(read_end, _PIPE_BYTES).strip(_RELEASED):
+                if _unpatched("os", "read")(read_end, _PIPE_BYTES).strip(_RELEASED):
                     return numbers[read_end]
         return None
 
@@ -73,7 +76,7 @@ class StopSignals:
         """Restore the default actions, except where the program has installed a handler since, and end `wait`."""
         self.restore_actions()
         with suppress(OSError):
-            os.write(self._pipes[STOP_SIGNALS[0]][1], _RELEASED)
+            _unpatched("os", "write")(self._pipes[STOP_SIGNALS[0]][1], _RELEASED)
 
     def restore_actions(self) -> None:
         """Do the same as `release`, but leave `wait` alone. A forked child calls this."""
@@ -137,6 +140,12 @@ def block_before_fork() -> None:
 def unblock_after_fork() -> None:
     """Undo `block_before_fork`, in the parent or in the child."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _blocked_for_fork.pop(_thread_id(), ()))
+
+
+def _unpatched(module: str, name: str) -> Any:
+    """Also bypass eventlet. It removes `select.poll`, and its `os.read` and `os.write` leak a descriptor per thread."""
+    eventlet = sys.modules.get("eventlet.patcher")
+    return get_unpatched_attribute(module, name) if eventlet is None else getattr(eventlet.original(module), name)
 
 
 def _thread_id() -> int:
