@@ -305,6 +305,31 @@ async def test_new_version_without_a_branch_or_another_initial_value_is_refused(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("changes", "is_refused"),
+    [
+        (HARMFUL, True),
+        ({"self.cents += 0": "self.cents += 1"}, True),
+        ({"total -= 1": "total -= 2"}, False),
+        ({"+ FEE": "+ (FEE if self.executor.version == 1 else 25)"}, False),
+        ({"@command\n    def add": "@command(until=2)\n    def add", "#hook": LATER_ADD}, False),
+    ],
+)
+async def test_rollback_after_a_kill_is_refused_unless_the_later_version_has_a_branch(killed, changes, is_refused):
+    later = program(SECOND_VERSION | changes)
+    async with copycat.open(stopped := killed.with_name("stopped"), resources=[later]) as cc:
+        await (shop := await cc.create("shop", later)).add(100)
+        total = await shop.show()
+        directory = copy_as_if_killed(stopped, "later")
+
+    if is_refused:
+        with pytest.raises(EditedClassError, match=r"Shop\.add"):
+            await show(directory, program())
+        assert await show(directory, later) == total
+    assert await show(directory, program()) == total
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("member", ["token: str = ", "def __init__(self):\n        self.token = "])
 async def test_initial_value_that_differs_in_each_process_is_no_edit(tmp_path, no_early_snapshots, member):
     changes = {"import functools": "import functools, uuid", "#hook": f"{member}uuid.uuid4().hex  # copycat: ignore"}

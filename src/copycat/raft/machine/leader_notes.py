@@ -24,6 +24,9 @@ INITIAL_VALUE: Final = "initial value"
 BODY: Final = "body"
 """The subject of the digests of commands without their parameters' defaults, by operation id."""
 
+UNBRANCHED: Final = "no branch"
+"""The subject of a list of the methods that do the same in every version. An earlier class can compare only those."""
+
 
 def digest_notes(subject: str, machine_type: Capability, digests: Mapping[str, str]) -> list[Capability]:
     """Return the notes that record some digests of the leader's class."""

@@ -6,7 +6,7 @@ class's own schema therefore has the same format in logs with and without digest
 
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Any, Final
 from zlib import crc32
@@ -14,6 +14,7 @@ from zlib import crc32
 import msgspec
 
 from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.leader_notes import UNBRANCHED, noted_digests
 from copycat.raft.protocol.entries import Capability
 from copycat.raft.protocol.operations import Command, operation_methods
 from copycat.util.class_edits import CODE_SUFFIX, Declarations
@@ -23,6 +24,7 @@ from copycat.util.renames import declared_renames
 _log = logging.getLogger("copycat.resource.edited_code")
 
 _HOOKS: Final = ("register", "expire", "close")
+_ALL_HOOKS: Final = "session-hooks"  # which is no method's name
 
 
 class _Digests(msgspec.Struct, kw_only=True, frozen=True):
@@ -61,6 +63,7 @@ class CodeCheck:
 
     Attributes:
         bodies: The digests of each type's commands that have defaults. See `leader_notes.BODY`.
+        unbranched: The content of each type's note `leader_notes.UNBRANCHED`.
     """
 
     def __init__(self, context: ReplicaContext, declared: Mapping[Capability, Declarations]) -> None:
@@ -69,6 +72,10 @@ class CodeCheck:
         self._own = {key: _digests(e.cls, tuple(e.attributes), tuple(e.methods)) for key, e in declared.items()}
         self.bodies = {
             key: _body_digests(each.cls, tuple(each.attributes), self._own[key].version)
+            for key, each in declared.items()
+        }
+        self.unbranched = {
+            key: _unbranched(each.cls, tuple(each.attributes), tuple(each.methods), self._own[key].version)
             for key, each in declared.items()
         }
         self._edits: dict[tuple[Capability, str], _Edits | None] = {}  # by type and recorded digests
@@ -82,6 +89,20 @@ class CodeCheck:
             if self._targets(key):
                 names.update(each.commands.values(), each.hooks, each.configure)
         return sorted(names)
+
+    def for_own_versions(
+        self, schemas: Mapping[Capability, str], recorded: Sequence[Capability]
+    ) -> Mapping[Capability, str]:
+        """Return `schemas`, with the digests of each later version reduced to those that this class must match."""
+        found = dict(schemas)
+        for key, own in self._own.items():
+            names = noted_digests(UNBRANCHED, key, recorded).get("methods")
+            if names is None or not (text := schemas.get(_code_key(key))):
+                continue
+            later = msgspec.json.decode(text, type=_Digests)
+            if 0 < own.version < later.version or later.version < own.version < 0:
+                found[_code_key(key)] = msgspec.json.encode(_only_unbranched(later, own, names.split(","))).decode()
+        return found
 
     def edited_method_names(self, recorded: Mapping[Capability, str]) -> dict[Capability, dict[int | str, str]]:
         """Return the methods that differ from the recorded code, by type, as in `EditedCalls.methods`."""
@@ -136,7 +157,7 @@ class CodeCheck:
         new = self._own[key]
         if 0 < old.version < new.version or new.version < old.version < 0:
             new = _as_earlier_version(self._declared[key], old, new)
-        # The digests of a later version cover code that this class lacks, so they prove nothing.
+        # The digests of a later version cover code that this class lacks. See `for_own_versions`.
         return _find_edits(self._declared[key].cls, old, new) if old != new and old.version == new.version else None
 
 
@@ -168,6 +189,18 @@ def _as_earlier_version(declared: Declarations, old: _Digests, new: _Digests) ->
         configure=old.configure,
         methods={name: digest([_timer_method(cls, name)], old.methods[name]) for name in methods},
         implicit=new.implicit,
+    )
+
+
+def _only_unbranched(later: _Digests, own: _Digests, names: list[str]) -> _Digests:
+    """Return the digests of a later version as if they were of this version, without the code that branches."""
+    return _Digests(
+        version=own.version,
+        commands={number: each for number, each in later.commands.items() if str(number) in names},
+        hooks=later.hooks if _ALL_HOOKS in names else own.hooks,
+        configure=own.configure,
+        methods={name: each for name, each in later.methods.items() if name in names},
+        implicit=later.implicit,
     )
 
 
@@ -244,6 +277,21 @@ def _body_digests(cls: Any, attributes: tuple[str, ...], version: int) -> dict[s
         for number, methods in _commands_by_id(cls, sys.maxsize).items()
         if version and any(each.defaults for each in methods)
     }
+
+
+@lru_cache(maxsize=1024)
+def _unbranched(cls: Any, attributes: tuple[str, ...], methods: tuple[str, ...], version: int) -> dict[str, str]:
+    """Return `CodeCheck.unbranched` of one class, whose `_Digests` have `version`."""
+    from copycat.resource.checks.code_digests import reads_version  # as in `_digests`
+
+    if abs(version) <= cls.type_version:
+        return {}
+    # Commands that share an id are a branch, too.
+    code = {str(number): each for number, each in _commands_by_id(cls, sys.maxsize).items() if len(each) == 1}
+    code |= {name: [_timer_method(cls, name)] for name in methods}
+    code[_ALL_HOOKS] = _own_hooks(cls, *_HOOKS)
+    names = [name for name, each in code.items() if not reads_version(cls, each, attributes, stays_near=version < 0)]
+    return {"methods": ",".join(sorted(names))}
 
 
 @lru_cache(maxsize=1024)
