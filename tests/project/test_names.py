@@ -55,7 +55,7 @@ FIELDS: dict[type[msgspec.Struct], str] = {
         "attributes defaults commands queries results methods required annotations anything version streams dropped "
         "pickles"
     ),
-    _Part: "module attributes classes fields optional private defaulted enums schema exact data",
+    _Part: "module attributes classes fields optional private defaulted enums schema defaults exact data",
     Alternative: "name untagged items fields dropped values derived is_scalar is_converted",
     InitialValue: "kind text digest",
     _Digests: "version commands hooks configure methods implicit",
