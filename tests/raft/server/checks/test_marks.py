@@ -360,3 +360,19 @@ def test_without_repairs_marked_followers_do_not_outvote_the_leader():
         assert (cluster.leader(), await till.read(), {*marked(cluster)}) == (leader, {1: 7}, {first, second})
 
     simulate(scenario, resources=[OLD], options={"check_interval": 2})
+
+
+def test_marked_learner_is_repaired_without_regular_checks():
+    async def scenario(cluster):
+        till = await (await cluster.client()).create("till", OLD)
+        cluster.join("d", vote=False)
+        await asyncio.sleep(2)
+        await restart(cluster, "d", "close", HARMFUL)
+        await till.ring(1)
+        await cluster.until(lambda: marked(cluster), 5, "the mark")
+        await cluster.nodes["d"].host.start(cluster.nodes["d"].server.take_snapshot())
+        await restart(cluster, "d", "close", OLD)
+        await cluster.until(lambda: not marked(cluster), 9, "a repair")
+        assert repairs(cluster)["d"] == 1
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 0})

@@ -55,7 +55,9 @@ def choose_winners(
     """
     quorum = [each for each in comparison.agreeing_quorum if each in voters]
     groups = comparison.member_groups_by_state
-    opponents = {each for group in groups if leader not in group for each in group if each in voters}
+    differing = {each for group in groups if leader not in group for each in group}
+    # Without regular checks, only marked members report, so no quorum would ever decide on a marked learner.
+    opponents = differing.intersection(voters) or differing
     if opponents and opponents <= {*marked}:
         return [leader]
     if not quorum and not comparison.is_quorum_impossible:
