@@ -376,3 +376,19 @@ def test_marked_learner_is_repaired_without_regular_checks():
         assert repairs(cluster)["d"] == 1
 
     simulate(scenario, resources=[OLD], options={"check_interval": 0})
+
+
+@pytest.mark.parametrize("members", [2, 3])
+def test_last_leader_with_its_code_passes_on_its_state_before_it_leaves(members):
+    async def scenario(cluster):
+        cashier = await Cashier().start(cluster)
+        leader, *others = by_role(cluster)
+        for name in others:
+            await restart(cluster, name, "close", HARMFUL)
+        await asyncio.sleep(0.3)
+        node = cluster.nodes[leader]
+        await node.host.start(node.server.leave())
+        assert await cashier.is_served()
+        cashier.task.cancel()
+
+    simulate(scenario, members, resources=[OLD])

@@ -6,7 +6,8 @@ confirmed or repaired, and transfers the leadership to it. Keep-alives and queri
 
 A leader does that when it stops. From `Level.RELEASE_1_0` on, it also does that as soon as the handover is *due*: no
 other voter has its code, and a quorum has one other code that may repeat its calls differently. A deployment may
-then kill it. Code that only adds methods needs no handover.
+then kill it. Code that only adds methods needs no handover. The last leader with its code also hands over before it
+is removed or demoted, because it could never lead again.
 
 A handover may take as long as the size of the state requires. It fails only if it makes no progress.
 
@@ -21,6 +22,7 @@ from contextlib import suppress
 from copycat.raft.core.events import LeadershipTransferRequested
 from copycat.raft.core.leader import Leader, responsive_members
 from copycat.raft.core.membership_log import quorum_size
+from copycat.raft.machine.leader_notes import UNSAFE_STATE_NOTE
 from copycat.raft.server.checks.state_checks import StateChecks
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
@@ -58,6 +60,7 @@ class StateHandover:
         self._task: asyncio.Task[None] | None = None
         self._retry_ms = self._next_attempt_ms = 0
         self._has_been_ready = False
+        self._is_departure_requested = False
 
     def _leads_with(self, admission: Admission) -> bool:
         return self._driver.is_running and self._driver.requests.admission is admission
@@ -82,6 +85,17 @@ class StateHandover:
             return f"{raft.member_id} has repeated calls with edited code, and waits for a state check"
         return None
 
+    def prepare_departure(self) -> str:
+        """Return why this leader cannot lose its vote yet, and plan a handover. Return "" if it needs none."""
+        context = self._driver.executor.context
+        if not self._checks.edits.has_marks or not context.user_defined_hosts or not self._connected_voters():
+            return ""
+        has_heir = not self._checks.leader_repairs.marked_members.issuperset(self._voters_with_same_code())
+        if has_heir or UNSAFE_STATE_NOTE in context.recorded_capabilities:  # no repair can pass on unsafe state
+            return ""
+        self._is_departure_requested = True
+        return f"{self._driver.raft.member_id} may be the last voter with its results, and first passes on its state"
+
     def poll(self, tasks: TaskOwner, is_unsafe: Callable[[], object]) -> None:
         """Start a handover if one is due. Call this about once a second.
 
@@ -96,22 +110,24 @@ class StateHandover:
         if not self._has_been_ready:  # a replay may not have reached the resources yet
             self._has_been_ready = edits.knows_all_voters and driver.is_state_up_to_date() and not self.why_not_ready()
         successors = edits.due_successors(driver.raft.leader)
-        if not successors:
+        is_departing = self._is_departure_requested
+        self._is_departure_requested = False  # a client that still waits repeats its request
+        if not successors and not is_departing:
             self._retry_ms = self._next_attempt_ms = 0
         is_idle = self._task is None or self._task.done()
         if admission is None or not is_idle or driver.now_ms() < self._next_attempt_ms:
             return
         edited = self._checks.leader_repairs.edited_members.intersection(successors)
-        if any(map(self._is_up, edited)) and not driver.snapshots.problem and not is_unsafe():
-            self._task = tasks.start(self._hand_over(admission), name="handover")
+        if is_departing or (any(map(self._is_up, edited)) and not driver.snapshots.problem and not is_unsafe()):
+            self._task = tasks.start(self._hand_over(admission, is_departing=is_departing), name="handover")
 
-    async def _hand_over(self, admission: Admission) -> None:
+    async def _hand_over(self, admission: Admission, *, is_departing: bool) -> None:
         """Pass on the state and the leadership, or else admit commands again."""
         driver = self._driver
         own = driver.raft.member_id
         try:
             await self._wait_for_candidates(admission)
-            if not self._checks.edits.due_successors(own):
+            if not is_departing and not self._checks.edits.due_successors(own):
                 return
             successor = await self._pass_on_state(admission)
             if successor is not None:

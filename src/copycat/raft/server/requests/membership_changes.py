@@ -46,6 +46,7 @@ class MembershipChanges:
         why_cannot_join: Returns why the software of a joining member is incompatible, or "" if it is compatible.
         confirm: Runs a callback once a quorum has confirmed that this server is still the leader.
         removal_time: Returns the seconds since 1970, or 0 if the feature level does not allow recording them yet.
+        prepare_departure: Returns why this leader must keep its vote for now, or "" if it need not.
     """
 
     def __init__(
@@ -54,7 +55,9 @@ class MembershipChanges:
         why_cannot_join: Callable[[ChangeRequest], str],
         confirm: CallAfterLeadershipConfirmed,
         removal_time: Callable[[], int],
+        prepare_departure: Callable[[], str],
     ) -> None:
+        self._prepare_departure = prepare_departure
         self._removal_time = removal_time
         self._post_event = post
         self._why_cannot_join = why_cannot_join
@@ -92,6 +95,10 @@ class MembershipChanges:
                 self._waiters_by_configuration.setdefault(membership.body, []).append((origin, request))
             return
         if change.change == Change.PROMOTE and (why := self._why_not_promotable(raft, change.member)):
+            _send_outcome(origin, request, ChangeOutcome(error=why))
+            return
+        loses_vote = change.change in (Change.REMOVE, Change.DEMOTE) and change.member == raft.member_id
+        if loses_vote and (why := self._prepare_departure()):
             _send_outcome(origin, request, ChangeOutcome(error=why))
             return
         body = _with_removal_time(configuration, wanted, self._removal_time()).encode()
