@@ -1,6 +1,7 @@
 """An `upgrade` that raises on real data: `copycat replay` finds it, or else the leader's trial does."""
 
 import asyncio
+import gc
 import json
 import sys
 
@@ -14,6 +15,7 @@ from copycat.io.storage.storage import Storage
 from copycat.io.transport.local import LocalTransport
 from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.raft.server.server import RaftServer
+from copycat.util.collector import paused_collector
 from tests.deploy.drill import Runbook
 from tests.machines.edits.headings import UPGRADE_HEADING
 from tests.machines.edits.loading import load
@@ -218,6 +220,33 @@ def test_upgrade_gets_the_state_of_its_trial_under_commands_and_timers(members, 
 
     simulate_releases(scenario, first := load(COUNTING).Bank, members=members)
     assert second.seen == second.seen[:1] * (1 + members)
+
+
+ROWS = f"""{IMPORTS}
+from dataclasses import dataclass
+
+@dataclass
+class Row:
+    cents: int
+
+class Bank(StateMachine):
+    rows: list[Row] = []
+
+    @command
+    def add(self) -> None:
+        self.rows.append(Row(1))
+"""
+
+
+async def test_trial_frees_its_copy_without_a_garbage_collection(tmp_path):
+    async with copycat.open(tmp_path, resources=[first := load(ROWS).Bank]) as cc:
+        await (await cc.create("bank", first)).add()
+
+    second = load(edited(ROWS, {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}))
+    with paused_collector():
+        async with copycat.open(tmp_path, resources=[second.Bank], level_after=0) as cc:
+            await (await cc.create("bank", second.Bank)).add()
+            assert sum(type(each) is second.Row for each in gc.get_objects()) == 2
 
 
 async def test_single_machine_reports_the_failure_and_its_backup_asks_for_its_option(tmp_path, capsys):

@@ -112,6 +112,9 @@ class UpgradeTrials:
                 restore(copy, decode_chunks(chunks))
                 apply_levels(copy, {name: version})
                 outcomes.append(copy.context.failed_upgrades.describe(copy.machines.hosts))
+                # An executor is a reference cycle, which a quiet process may never collect.
+                for host in copy.context.user_defined_hosts.values():
+                    vars(host.machine).clear()
             except Exception as error:
                 outcomes.append(error)
 
