@@ -40,6 +40,14 @@ from copycat.io.exact.constants import ITEM_SUFFIX, find_constants, is_compared
 from copycat.io.exact.edit_finder import find_class_edits
 from copycat.io.exact.guesses import StrictTrial
 from copycat.io.exact.objects import ABSENT, _assigned_names, has_fields, is_named_tuple, record_class
+from copycat.io.exact.pickled_classes import (
+    PICKLING_METHODS,
+    added_names,
+    filters_attributes,
+    has_own_method,
+    is_nameless,
+    package_of,
+)
 from copycat.io.exact.pickled_edits import (
     CONVERSION_ADVICE,
     _methods_of,
@@ -87,8 +95,6 @@ _SAMPLE_SIZE: Final = 16
 _SAMPLE_OBJECTS: Final = 200
 _SAMPLE_BYTES: Final = 32 << 10  # the pickler writes frames of 64 KiB, so a sample ends with the first frame
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
-_PICKLING_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
-_RECORD_LIBRARIES: Final = ("builtins", "dataclasses", "attr", "msgspec", "pydantic")
 _MODEL_ATTRIBUTES: Final = (FIELDS_SET, "__pydantic_extra__")
 
 _Attributes = Sequence[tuple[str, Any, TypeHint]]
@@ -130,7 +136,7 @@ class PickleFallback:
             for name, value in [*vars(scope).items()]:
                 if type(value) is object:  # `REMOVED = object()`
                     self._named[f"marker {name}"] = value
-        self._named |= {f"factory {name}": each for name, each in factories.items() if _is_nameless(each)}
+        self._named |= {f"factory {name}": each for name, each in factories.items() if is_nameless(each)}
         self._named |= {f"attribute {name}": each for name, each in helpers.items()}
         self._named["self"] = machine
 
@@ -564,7 +570,7 @@ class _Pickler(pickle.Pickler):
         """
         holders = defaultdict[tuple[type, str], list[dict[str, Any]]](list)
         for owner, added in additions:
-            if _filters_attributes(type(owner)):
+            if filters_attributes(type(owner)):
                 state = owner.__getstate__()
                 for name in added.keys() - (state if isinstance(state, dict) else ()):
                     holders[type(owner), name].append(added)
@@ -610,7 +616,7 @@ class _Pickler(pickle.Pickler):
         self.problems = self.problems or [problem]
 
     def reduce_definition(self, value: Any) -> Any:
-        if _is_nameless(value) and is_users_module(value.__module__, self._machine):
+        if is_nameless(value) and is_users_module(value.__module__, self._machine):
             keyword = "class" if isinstance(value, type) else "def"
             raise SerializationError(
                 f"{value.__qualname__} has no name that can be imported: define it with `{keyword}` at the top of a "
@@ -634,7 +640,7 @@ class _Pickler(pickle.Pickler):
     def reduce_defaultdict(self, mapping: Any) -> Any:
         """Pickle a defaultdict whose factory is a lambda, by storing one result of the lambda in its place."""
         factory = mapping.default_factory
-        is_sampled = isinstance(factory, CopyFactory) or (_is_nameless(factory) and is_constant_factory(factory))
+        is_sampled = isinstance(factory, CopyFactory) or (is_nameless(factory) and is_constant_factory(factory))
         if id(factory) in self._names or not is_sampled:
             return NotImplemented
         return _load_defaultdict, (factory(),), None, None, iter(mapping.items())
@@ -657,7 +663,7 @@ class _Pickler(pickle.Pickler):
 
     def reduce_subclass(self, value: Any) -> Any:
         """Let the base class pickle an object, and queue the attributes of the subclass for `dump_attribute`."""
-        names = _added_names(value.__class__)
+        names = added_names(value.__class__)
         self._additions.append((value, {name: each for name, each in attributes_of(value).items() if name in names}))
         return NotImplemented
 
@@ -728,7 +734,7 @@ class _Unpickler(pickle.Unpickler):
         gained_optional = optional - stored_optional - stored if lost - optional else set()
         if gained or gained_optional:
             objects = [*self._loaded_objects([cls])]
-            sets_state = _has_own(cls, "__setstate__")
+            sets_state = has_own_method(cls, "__setstate__")
             was_record = key in self.part.fields
             yield from check_new_attributes(
                 cls,
@@ -753,7 +759,7 @@ class _Unpickler(pickle.Unpickler):
             return any(map(vars, objects.values()))
         if record_class(cls).is_model:
             return any(type(getattr(each, FIELDS_SET, None)) is not set for each in objects.values())
-        if _has_own(cls, "__setstate__") or _has_own(cls, "__reduce__") or not hasattr(cls, "__setstate__"):
+        if has_own_method(cls, "__setstate__") or has_own_method(cls, "__reduce__") or not hasattr(cls, "__setstate__"):
             return False
         fields = record_class(cls).stored_names
         used = {*fields, *_assigned_names(_methods_of(cls, self._machine))}
@@ -875,7 +881,7 @@ def _first_objects_in(value: Any, skipped: Iterable[object]) -> Iterator[Any]:
             module = type(each).__module__
             if isinstance(each, dict | list | tuple | deque):
                 found += islice(each.values() if isinstance(each, dict) else each, _SAMPLE_SIZE)
-            elif not (_package(module) in sys.stdlib_module_names or is_in_site_packages(module)):
+            elif not (package_of(module) in sys.stdlib_module_names or is_in_site_packages(module)):
                 found += attributes_of(each).values()
 
 
@@ -926,47 +932,9 @@ def _choose_reducer(cls: Any) -> Callable[[_Pickler, Any], Any] | None:
     if issubclass(cls, enum.Enum):
         return None
     is_plain_record = has_fields(cls) and (record_class(cls).is_tuple or not has_native_base(cls))
-    if is_plain_record and not any(_has_own(cls, each) for each in _PICKLING_METHODS):
+    if is_plain_record and not any(has_own_method(cls, each) for each in PICKLING_METHODS):
         return _Pickler.reduce_record
-    return _Pickler.reduce_subclass if _added_names(cls) else None
-
-
-def _has_own(cls: type, method: str) -> bool:
-    """Return whether a class has a custom method: it is neither built in, nor generated by a library for records."""
-    function = getattr(cls, method, None)
-    module = getattr(function, "__globals__", {}).get("__name__", "builtins")
-    return _package(module) not in _RECORD_LIBRARIES
-
-
-def _filters_attributes(cls: Any) -> bool:
-    """Return whether a class is pickled with a `__getstate__` that chooses among all attributes of its object."""
-    used_names = getattr(getattr(cls.__getstate__, "__code__", None), "co_names", ())
-    return cls.__reduce__ is object.__reduce__ and not {"vars", "__dict__"}.isdisjoint(used_names)
-
-
-def _package(module: object) -> str:
-    return str(module).partition(".")[0]
-
-
-def _is_nameless(definition: object) -> bool:
-    return isinstance(definition, FunctionType | type) and "<" in definition.__qualname__
-
-
-@lru_cache(maxsize=1024)
-def _added_names(cls: type) -> set[str]:
-    """Return the attributes that a class adds to a base such as Random or Counter, whose `__reduce__` omits them."""
-    base = next(each for each in cls.__mro__ if vars(each).keys() & _PICKLING_METHODS)
-    subclasses = cls.__mro__[: cls.__mro__.index(base)] if base is not object else ()
-    names = set[str]()
-    for subclass in subclasses:
-        if _package(subclass.__module__) == _package(base.__module__):  # a library knows its own subclasses
-            continue
-        for name, member in vars(subclass).items():
-            if type(member) is FunctionType:
-                names |= _assigned_names([member])
-            elif type(member) in SCALAR_OR_NONE_TYPES and not name.startswith("__"):  # a default, such as `draws = 0`
-                names.add(name)
-    return names
+    return _Pickler.reduce_subclass if added_names(cls) else None
 
 
 def _load_named(named: Mapping[str, Any], name: str) -> Any:
