@@ -143,7 +143,8 @@ def test_short_election_timeout_shortens_the_frames_of_queries():
     run(scenario, config=RaftConfig(election_timeout_ms=100))
 
 
-def test_short_election_timeout_shortens_the_blocks():
+@pytest.mark.parametrize("seed", range(3))
+def test_short_election_timeout_shortens_the_blocks(seed):
     async def scenario(cluster):
         writers = await open_reports(cluster, 12)
         log = cluster.nodes[cluster.leader()].server.driver.log
@@ -152,7 +153,7 @@ def test_short_election_timeout_shortens_the_blocks():
             await asyncio.gather(*(each.revise(5) for each in writers))
         assert max(block.count for block in log.read(first, log.last_index, 1 << 20)) <= 4
 
-    run(scenario, config=RaftConfig(election_timeout_ms=100))
+    run(scenario, config=RaftConfig(election_timeout_ms=100), seed=seed)
 
 
 @pytest.mark.parametrize("members", [1, 3])
