@@ -28,6 +28,11 @@ class Bank(FirstBank, name="bank", version=3, upgrades=1):
             raise ValueError("no")
 
 
+class CorrectedBank(Bank, name="bank", version=3, upgrades=1):
+    def upgrade(self, version: int) -> None:
+        pass
+
+
 async def create_first_version(directory):
     async with copycat.open(directory, resources=[FirstBank]) as cc:
         await (await cc.create("main", FirstBank)).audit()
@@ -37,14 +42,17 @@ async def create_first_version(directory):
 async def test_operators_see_the_active_version_while_stored_results_keep_the_first(tmp_path, caplog, capsys):
     await create_first_version(tmp_path)
     async with copycat.open(tmp_path, resources=[Bank], level_after=0) as cc:
-        with pytest.raises(ApplicationError):
+        with pytest.raises(NotYetSupportedError):
             await (await cc.get("main", Bank)).share(0)
+    async with copycat.open(tmp_path, resources=[CorrectedBank], level_after=0) as cc:
+        with pytest.raises(ApplicationError, match="by zero"):
+            await (await cc.get("main", CorrectedBank)).share(0)
         (host,) = cc.server.driver.executor.context.user_defined_hosts.values()
 
     assert host.description == "resource 'main' of type 'bank' version 1"
     assert "'bank' version 2 failed to become version 3" in caplog.text
-    assert "'bank' version 3: Bank.share raised ZeroDivisionError" in caplog.text
-    assert main(["inspect", str(tmp_path), "--at", "end", "--json", "--resources", f"{__name__}:Bank"]) == 0
+    assert "'bank' version 3: CorrectedBank.share raised ZeroDivisionError" in caplog.text
+    assert main(["inspect", str(tmp_path), "--at", "end", "--json", "--resources", f"{__name__}:CorrectedBank"]) == 0
     assert [each["version"] for each in json.loads(capsys.readouterr().out)["resources"]] == [3]
 
 

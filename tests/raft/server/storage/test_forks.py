@@ -15,7 +15,7 @@ import pytest
 import copycat
 from copycat.cli import server as cli_server
 from copycat.cli.main import main
-from copycat.errors import ConfigurationError
+from copycat.errors import ConfigurationError, SnapshotError
 from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.server import machines, memory
 from copycat.raft.server.checks.state_hasher import StateHasher
@@ -150,10 +150,20 @@ async def test_loss_that_the_child_finds_is_reported(tmp_path, children):
     async with replica(tmp_path) as cc:
         await cc.create("shop", Shop)
         (host,) = cc.server.driver.executor.machines.hosts_under_path("shop")
-        host.machine.orders[1400].cache = object()
+        host.machine.orders[1400].cache = threading.Lock()
         await cc.take_snapshot()
         assert children
         assert "cache is lost" in host.user_state.problems[0]
+
+
+async def test_loss_of_data_that_the_child_finds_fails_the_snapshot(tmp_path, children):
+    async with replica(tmp_path) as cc:
+        await cc.create("shop", Shop)
+        (host,) = cc.server.driver.executor.machines.hosts_under_path("shop")
+        host.machine.orders[1400].cache = object()  # unlike a lock, it may hold data
+        with pytest.raises(SnapshotError, match="cache is lost"):
+            await cc.take_snapshot()
+        assert children
 
 
 class OwnSnapshot(Shop, name="test.own snapshot"):

@@ -72,7 +72,7 @@ def bank_class(edit=""):
 
         @query
         def balance(self) -> int:
-            self.items[-1].reads += 1
+            self.items[-1].reads += 1  # copycat: ignore
             return self.items[-1].cents
 
     return Bank

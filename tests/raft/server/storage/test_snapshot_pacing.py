@@ -49,8 +49,8 @@ def test_steps_end_within_a_chunk_and_grow_on_a_busy_member(other_work_seconds, 
             loop.call_soon(other_work)
             yield record
 
-    def capture_slowly(*arguments):
-        return slowly((yield from capture_in_steps(*arguments)))
+    def capture_slowly(*arguments, **options):
+        return slowly((yield from capture_in_steps(*arguments, **options)))
 
     async def scenario(cluster):
         await (await cluster.client()).create("entries", DistributedMap)
