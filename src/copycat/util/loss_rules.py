@@ -13,6 +13,7 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 from collections.abc import Callable
 from decimal import Context, Rounded
 from enum import IntEnum
+from logging import Logger, LoggerAdapter
 from typing import Any, Final
 
 from copycat.errors import SnapshotError
@@ -60,6 +61,14 @@ def restores_itself(machine: Any) -> bool:
     Example: a `restore` that calls `super().restore(parts)`, and then fills the index of each record.
     """
     return bool(machine._overrides_hook("snapshot") or machine._overrides_hook("restore"))
+
+
+def is_logger(value: object) -> bool:
+    """Return whether an attribute that a state machine's `__init__` assigns is no state.
+
+    Example: `self.log = logging.getLogger("shop")`.
+    """
+    return isinstance(value, Logger | LoggerAdapter)
 
 
 def is_decimal_bookkeeping(value: object) -> bool:

@@ -35,7 +35,7 @@ from copycat.resource.checks.determinism import (
     logging_search_errors,
 )
 from copycat.resource.methods import changed_decimal_settings
-from copycat.util.loss_rules import may_hold_data, with_pickle_advice
+from copycat.util.loss_rules import is_logger, may_hold_data, with_pickle_advice
 
 _log = logging.getLogger("copycat.resource.pitfalls")
 
@@ -188,14 +188,15 @@ def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
     if cls._overrides_hook("snapshot") or cls._pickles:
         return
     exact = codec._exact(*annotations_and_modules(cls))
-    hints = state_annotations(cls)
+    loggers = {name for name, each in vars(machine).items() if is_logger(each)}
+    hints = {name: each for name, each in state_annotations(cls).items() if name not in loggers}
     plain = {name: each for name, each in hints.items() if not (isinstance(each, type) and issubclass(each, StatePart))}
     yield from (with_pickle_advice(cls.__name__, each) for each in exact.unstorable_annotations(cls.__name__, plain))
     factories = {name: each.default_factory for name, each in vars(machine).items() if type(each) is defaultdict}
     if not cls._infers_state:
         return
     for name, value in vars(machine).items():
-        if not isinstance(value, Derived | StatePart | MachineHost):
+        if name not in loggers and not isinstance(value, Derived | StatePart | MachineHost):
             try:
                 run_to_completion(
                     exact.capture(cls.__name__, [(name, value, hints.get(name, Any))], factories, _SAMPLE_SIZE)
