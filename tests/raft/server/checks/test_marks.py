@@ -392,3 +392,23 @@ def test_last_leader_with_its_code_passes_on_its_state_before_it_leaves(members)
         cashier.task.cancel()
 
     simulate(scenario, members, resources=[OLD])
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_handover_continues_after_a_follower_is_killed_in_its_repair(seed):
+    async def scenario(cluster):
+        cashier = await Cashier().start(cluster)
+        leader, short_of_memory, killed = by_role(cluster)
+        for name in (short_of_memory, killed):
+            await restart(cluster, name, "close", HARMFUL)
+        cluster.nodes[short_of_memory].server.memory.repair_shortage = lambda _size: "it has no memory"
+        followers = driver(cluster, leader).requests.state_checks.leader_repairs
+        async with asyncio.timeout(9):
+            while killed not in followers.waiting_members:  # noqa: ASYNC110 – a repair is shorter than other polls
+                await asyncio.sleep(0.0002)
+        await restart(cluster, killed, "kill", HARMFUL)
+        await cluster.until(lambda: cluster.leader() == killed, 30, "the handover")
+        assert await cashier.is_served()
+        cashier.task.cancel()
+
+    simulate(scenario, resources=[OLD], options={"check_interval": 600}, seed=seed)

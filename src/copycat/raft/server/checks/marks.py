@@ -136,5 +136,7 @@ class Marks:
 
     def _tell(self, leader: str, step: RepairStep) -> None:
         driver = self._driver
+        if driver.raft.awaits_repair and step != RepairStep.FAILED:
+            return  # the leader takes a report on the mark as proof that no repair is in progress
         self._peers.send(leader, HEADER_REPAIR.pack(Tag.REPAIR, step, driver.raft.term, driver.executor.applied_index))
         self._peers.flush()

@@ -253,7 +253,8 @@ class StateChecks:
         is_first = self._handover_index != index
         pause_ms = HANDOVER_CHECK_MS + self.check_duration_ms
         is_overdue = now >= max(self._waiting_since_ms, self.leader_repairs.last_step_ms) + pause_ms
-        if not self._is_hashing and (is_first or (is_overdue and not self.leader_repairs.waiting_members)):
+        is_repairing = any(map(self._peers.is_up, self.leader_repairs.waiting_members))
+        if not self._is_hashing and (is_first or (is_overdue and not is_repairing)):
             self._handover_index = index
             self._waiting_since_ms = now
             admission.add(ItemKind.CHECK)

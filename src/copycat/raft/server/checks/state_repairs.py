@@ -274,13 +274,14 @@ class LeaderRepairs:
         _, step, term, index = unpack(HEADER_REPAIR, frame)
         if term != self._driver.raft.term or not self._driver.raft.is_leader:
             return
+        # Every step ends the previous one. A follower that was killed in a repair only reports on its mark again.
+        self._requests.pop(member, None)
+        self.waiting_members.discard(member)
         if step in (RepairStep.MARKED, RepairStep.HAS_EDITS):
             self.edited_members.add(member)
         if step in (RepairStep.MARKED, RepairStep.UNMARKED, RepairStep.HAS_EDITS):
             self._note_mark(member, index, is_marked=step == RepairStep.MARKED)
             return
-        self._requests.pop(member, None)
-        self.waiting_members.discard(member)
         if step != RepairStep.NEEDS_CHECK:
             self.last_step_ms = self._driver.now_ms()
         if step in (RepairStep.SAVING, RepairStep.NEEDS_SNAPSHOT):
