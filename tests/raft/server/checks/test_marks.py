@@ -127,6 +127,17 @@ async def wait_until_ready(cluster, name):
     await cluster.until(lambda: status(cluster, name).why_not_ready is None, 20, "readiness")
 
 
+def delay_next_snapshot(cluster, name, seconds):
+    taker = driver(cluster, name).snapshots.taker
+    write = taker._write_next_chunks
+
+    def write_late(began_ms):
+        taker._write_next_chunks = write
+        asyncio.get_running_loop().call_later(seconds, write, began_ms)
+
+    taker._write_next_chunks = write_late
+
+
 def expected_outcome(plan, way):
     """Only a leader that is killed while no other voter has its code takes the last results with it."""
     return "refused" if way in ("kill", "takeover") and plan in ("two voters", "all at once") else "kept"
@@ -327,14 +338,7 @@ def test_slow_handover_and_slow_last_snapshots_have_no_time_limit():
         await restart(cluster, follower, "close", HARMFUL)
         for name, number in ((leader, 1), (follower, 2)):
             told = await till.ring(number)
-            taker = driver(cluster, name).snapshots.taker
-            write = taker._write_next_chunks
-
-            def write_late(began_ms, taker=taker, write=write):
-                taker._write_next_chunks = write
-                asyncio.get_running_loop().call_later(7, write, began_ms)
-
-            taker._write_next_chunks = write_late
+            delay_next_snapshot(cluster, name, 7)
             await stop(cluster, name, "close")  # the first passes on its state, and the second has no successor
             await start(cluster, name, HARMLESS if name == follower else HARMFUL)
             assert (await till.read())[number] == told
@@ -412,3 +416,23 @@ def test_handover_continues_after_a_follower_is_killed_in_its_repair(seed):
         cashier.task.cancel()
 
     simulate(scenario, resources=[OLD], options={"check_interval": 600}, seed=seed)
+
+
+def test_power_loss_right_after_the_handover_leaves_an_unmarked_member():
+    async def scenario(cluster):
+        till = (await (await cluster.client(session_timeout=60)).create("till", OLD)).with_timeout(60)
+        leader, *others = names = by_role(cluster)
+        await restart(cluster, others[0], "close", HARMLESS)
+        await stop(cluster, others[1], "close")
+        await till.ring(1)
+        await start(cluster, others[1], HARMLESS)
+        for name in others:
+            delay_next_snapshot(cluster, name, 15)  # longer than a handover may stall
+        await cluster.until(lambda: cluster.leader() in others, 20, "the handover")
+        await till.ring(2)
+        cluster.crash(*names, power=True)
+        for name in names:
+            await start(cluster, name, OLD if name == leader else HARMLESS)
+        assert await till.read() == {1: 7, 2: 7}
+
+    simulate(scenario, resources=[OLD])

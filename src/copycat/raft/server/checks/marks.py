@@ -41,6 +41,7 @@ class Marks:
         self._followers = followers
         self._refusal = (0, "")  # the latest term with a leader that serves nothing, and its reason
         self._waiting_term = self._waiting_since_ms = self._next_question_ms = 0
+        self._confirmed_index = 0
 
     @property
     def is_marked(self) -> bool:
@@ -65,8 +66,18 @@ class Marks:
             lineages.edited_index = 0
             lineages.edited_names.clear()
             # Otherwise a restart would repeat the same calls, and might find all members marked.
-            self._driver.snapshots.taker.request_early_snapshot()
+            self._confirmed_index = index
+            if (taker := self._driver.snapshots.taker).problem is None:  # retries keep their backoff
+                taker.request_early_snapshot()
             self._driver.wake()
+
+    @property
+    def _is_saving_confirmation(self) -> bool:
+        """Whether the first snapshot without the mark is due or in progress."""
+        driver = self._driver
+        taker = driver.snapshots.taker
+        is_coming = taker.is_snapshot_in_progress or taker.is_due(driver.now_ms(), driver.executor.applied_index)
+        return is_coming and taker.problem is None and taker.newest_snapshot_index < self._confirmed_index
 
     def may_serve(self, role: Leader) -> bool:
         """Return whether this new leader may serve. If not, look for a successor. Call this in each pass until then."""
@@ -138,5 +149,7 @@ class Marks:
         driver = self._driver
         if driver.raft.awaits_repair and step != RepairStep.FAILED:
             return  # the leader takes a report on the mark as proof that no repair is in progress
+        if step in (RepairStep.UNMARKED, RepairStep.HAS_EDITS) and self._is_saving_confirmation:
+            step = RepairStep.JUST_CONFIRMED
         self._peers.send(leader, HEADER_REPAIR.pack(Tag.REPAIR, step, driver.raft.term, driver.executor.applied_index))
         self._peers.flush()

@@ -249,6 +249,8 @@ class StateHandover:
             if checks.edits.has_marks:
                 needed = 1  # an unmarked leader wins a check against any number of marked members
                 equal = [each for each in candidates if followers.is_unmarked(each, index)]
+                # The successor's first call marks this member, so a power loss must not mark the successor again.
+                equal = [each for each in equal if each not in followers.saving_members]
                 needs_check = not followers.marked_members.isdisjoint(candidates)
                 checks.marks.ask_followers()
             else:
@@ -262,9 +264,9 @@ class StateHandover:
                 raise _HandoverError("too few voters can be repaired")
             if checks.undecided_index > index:
                 raise _HandoverError("too few voters are running to decide whose state is right")
-            # A repair that stalls ends by itself. Apart from that, only a replay counts, and not the repeated checks.
+            # A repair or a snapshot ends by itself. Apart from those, only a replay counts, and not repeated checks.
             applied = [min(index, followers.applied_indices.get(each, 0)) for each in candidates]
-            if applied != progress or not followers.waiting_members.isdisjoint(candidates):
+            if applied != progress or (followers.waiting_members | followers.saving_members) & {*candidates}:
                 progress = applied
                 progress_ms = driver.now_ms()
             elif driver.now_ms() > progress_ms + STALL_MS_MAX + checks.check_duration_ms:

@@ -244,6 +244,7 @@ class LeaderRepairs:
         failed_members: The followers whose latest repair has failed.
         marked_members: The followers that have last said that they are marked.
         edited_members: The followers that have said in this term that they are marked, or may become so.
+        saving_members: The followers that were confirmed, and have no snapshot without the mark yet.
         applied_indices: The applied index of each follower when it last said whether it is marked.
     """
 
@@ -252,6 +253,7 @@ class LeaderRepairs:
     ) -> None:
         self.marked_members: set[str] = set()
         self.edited_members: set[str] = set()
+        self.saving_members: set[str] = set()
         self.applied_indices: dict[str, int] = {}
         self._on_marked = on_marked
         self.equal_indices: dict[str, int] = {}
@@ -277,9 +279,12 @@ class LeaderRepairs:
         # Every step ends the previous one. A follower that was killed in a repair only reports on its mark again.
         self._requests.pop(member, None)
         self.waiting_members.discard(member)
+        self.saving_members.discard(member)
+        if step == RepairStep.JUST_CONFIRMED:
+            self.saving_members.add(member)
         if step in (RepairStep.MARKED, RepairStep.HAS_EDITS):
             self.edited_members.add(member)
-        if step in (RepairStep.MARKED, RepairStep.UNMARKED, RepairStep.HAS_EDITS):
+        if step in (RepairStep.MARKED, RepairStep.UNMARKED, RepairStep.HAS_EDITS, RepairStep.JUST_CONFIRMED):
             self._note_mark(member, index, is_marked=step == RepairStep.MARKED)
             return
         if step != RepairStep.NEEDS_CHECK:
@@ -323,6 +328,7 @@ class LeaderRepairs:
         self.failed_members.clear()
         self.marked_members.clear()
         self.edited_members.clear()
+        self.saving_members.clear()
         self.applied_indices.clear()
 
     def serve_requests(self) -> None:
