@@ -1,7 +1,9 @@
 """Loggers and cached properties are no state: snapshots and state checks omit them, and a restore builds them again."""
 
 import logging
-from functools import cached_property
+import re
+import threading
+from functools import cached_property, lru_cache
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -10,6 +12,7 @@ import copycat
 from copycat.errors import ConfigurationError, SnapshotError
 from copycat.raft.protocol.levels import NEWEST_LEVEL, Level
 from copycat.resource import StateMachine, command, query
+from copycat.util.loss_rules import LOSSY_SNAPSHOTS_ENV_VAR
 from tests.machines.members import Members
 
 
@@ -47,6 +50,121 @@ class EagerTill(Till, name="test.eager till"):
     def __init__(self) -> None:
         super().__init__()
         self.log.debug("starting with %d", self.total)
+
+
+class Shop(StateMachine, name="test.lazy shop"):
+    @cached_property
+    def orders(self) -> dict[str, int]:
+        return {}
+
+    @command
+    def order(self, item: str) -> None:
+        self.orders[item] = 1
+
+
+class RestoringShop(Shop, name="test.restoring shop"):
+    def restore(self, parts) -> None:
+        super().restore(parts)
+
+
+class SavingShop(Shop, name="test.saving shop"):
+    def snapshot(self):
+        return super().snapshot()
+
+
+class AnnotatedShop(Shop, name="test.annotated shop"):
+    orders: dict[str, int]
+
+
+class PicklingShop(Shop, name="test.pickling shop", pickle=True):
+    pass
+
+
+@pytest.mark.parametrize("level", [Level.RELEASE_1_0 - 1, NEWEST_LEVEL])
+@pytest.mark.parametrize("cls", [Shop, RestoringShop, SavingShop])
+def test_data_in_a_cached_property_fails_the_snapshot(cls, level):
+    members = Members(cls, level=level)
+    members.call(cls.order("tea"))
+    with pytest.raises(SnapshotError, match=r"cached_property 'orders'.*annotate it.*The log is kept"):
+        members.members[0].snapshot()
+    assert members.machines[0].orders == {"tea": 1}
+
+
+def test_annotated_cached_property_is_stored():
+    members = Members(AnnotatedShop)
+    members.call(AnnotatedShop.order("tea"))
+    members.restart(0, snapshots=True)
+    assert members.machines[0].orders == {"tea": 1}
+
+
+def test_accepted_loss_of_a_cached_property_is_only_reported(monkeypatch):
+    monkeypatch.setenv(LOSSY_SNAPSHOTS_ENV_VAR, "1")
+    members = Members(Shop)
+    members.call(Shop.order("tea"))
+    members.members[0].snapshot()
+    assert "cached_property 'orders'" in members.members[0].host.user_state.problems[0]
+
+
+def test_class_with_pickle_resets_any_cached_property():
+    members = Members(PicklingShop)
+    members.call(PicklingShop.order("tea"))
+    members.restart(0, snapshots=True)
+    assert members.machines[0].orders == {}
+
+
+def test_outdated_cache_fails_the_snapshot_although_the_caches_agree():
+    class Outdated(Till, name="test.outdated till"):
+        @cached_property
+        def doubled(self) -> int:
+            return 2 * self.total
+
+    members = Members(Outdated)
+    assert members.machines[0].doubled == 0
+    members.machines[0].prices.append(5)
+    with pytest.raises(SnapshotError, match="cached_property"):
+        members.members[0].snapshot()
+
+
+def test_check_of_a_property_that_adds_to_the_state_leaves_the_state_alone():
+    class Opening(Till, name="test.opening till"):
+        @cached_property
+        def first_place(self) -> int:
+            self.prices.append(0)
+            return len(self.prices)
+
+    members = Members(Opening)
+    assert members.machines[0].first_place == 1
+    with pytest.raises(SnapshotError, match="cached_property 'first_place'"):
+        members.members[0].snapshot()
+    assert members.machines[0].prices == [0]
+
+
+class Index:
+    def __init__(self, till: Till) -> None:
+        self.till = till
+        self.places = {price: place for place, price in enumerate(till.prices)}
+
+
+@pytest.mark.parametrize(
+    "compute",
+    [
+        Index,
+        lambda till: till.prices,
+        lambda till: {"add": till.add, "sum": lambda: sum(till.prices)},
+        lambda till: lru_cache(lambda price: price in till.prices),
+        lambda _: (float("nan"), re.compile("tea"), ZoneInfo("Europe/Rome")),
+        lambda _: (threading.Lock(), threading.Event(), logging.getLogger("till")),
+    ],
+)
+def test_true_cache_needs_no_equality(compute):
+    class Caching(Till, name="test.caching till"):
+        cache = cached_property(compute)
+
+    members = Members(Caching)
+    members.call(Caching.add(5))
+    cache = members.machines[0].cache
+    members.members[0].snapshot()
+    assert members.machines[0].cache is cache
 
 
 @pytest.mark.slow
