@@ -270,12 +270,12 @@ def test_last_member_with_the_earlier_code_is_repaired_only_after_its_update(lea
         for name in updated:
             await deploy(cluster, name, cls=new)
             await wait_for_state_check(cluster)
-        await hand_over(cluster, updated[0])
+        await cluster.until(lambda: cluster.leader() in updated, 5, "the handover")
         await bank.deposit()
         await asyncio.sleep(60)
         assert (repairs(cluster)[last], status(cluster, last).check_problem) == (0, None)
         if leads_again:
-            leader = cluster.nodes[updated[0]]
+            leader = cluster.nodes[cluster.leader()]
             await leader.host.start(leader.server.transfer_leadership(last))
         await deploy(cluster, last, cls=new)
         await wait_for_state_check(cluster)
