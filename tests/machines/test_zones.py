@@ -103,6 +103,19 @@ def test_arguments_and_results_keep_their_zone(hint, value, find, caplog):
     assert "zone" not in caplog.text
 
 
+def test_unannotated_result_with_checked_fields_keeps_the_form_of_release_0_18_at_level_34():
+    booking = CheckedBooking(start=datetime(2025, 3, 24, tzinfo=UTC), booked="2020-01-01")
+
+    class Desk(StateMachine):
+        last: CheckedBooking | None = None
+
+        @command
+        def book(self):
+            return booking
+
+    assert Members(Desk, level=34).call(Desk.book()) == booking.model_dump()
+
+
 def test_model_with_a_zone_is_still_validated():
     cluster = Members(cls := calendar(CheckedBooking))
 
