@@ -53,6 +53,16 @@ class Entity:
 class Note(Entity):
     at: float = field(default_factory=time.time)
 
+@attrs.define
+class Voucher:
+    _key: str = attrs.field(factory=new_id)
+
+@attrs.define
+class Coupon:
+    key: str = attrs.field()
+    @key.default
+    def _new_key(self): return new_id()
+
 class Visit(pydantic.BaseModel):
     seen_at: float = pydantic.Field(default_factory=time.time, alias="seenAt")
 
@@ -108,6 +118,8 @@ REFUSED = {
     "command def a(self): self.total = self.now()\ndef now(self): return time.time()": "calls time.time()",
     "command def a(self): self.items.append(Order('tea'))": "calls uuid.uuid4()",
     "command def a(self): self.items.append(Note(self.commit.time))": "calls uuid.uuid4()",
+    "command def a(self): self.items.append(Voucher())": "calls uuid.uuid4()",
+    "command def a(self): self.items.append(Coupon())": "calls uuid.uuid4()",
     "command def a(self): self.items.append(Visit())": "calls time.time()",
     "command def a(self): self.items.append(Stamped())": "calls datetime.now()",
     "command def a(self): self.executor.schedule(1, self.b)\ndef b(self): self.total = time.time()": "calls time",
@@ -135,6 +147,9 @@ ACCEPTED = [
     "command def a(self, order: Order): self.items.append(order); return order.id",
     "command def a(self, key: str): self.items.append(Order('tea', id=key))",
     "command def a(self): self.items.append(Note(self.commit.time, key='a'))",
+    "command def a(self): self.items.append(Voucher('a'))",
+    "command def a(self): self.items.append(Voucher(key='a'))",
+    "command def a(self): self.items.append(Coupon('a'))",
     "command def a(self): self.items.append(Visit(seenAt=self.commit.time))",
     "command def a(self, person): return person.age()",
     "command def a(self): self.total += 1; self.items.append(Ticket(self.total))",

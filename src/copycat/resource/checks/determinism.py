@@ -454,9 +454,14 @@ class _Search:
         if not self._is_new((cls, given, len(call.args)), reach):
             return
         for name in ("__init__", "__post_init__", "__attrs_post_init__", "model_post_init"):
-            yield from self._in_function(getattr(cls, name, None), reach)
-        for source, default in self._used_defaults(cls, call).values():
+            hook = getattr(cls, name, None)
+            # The `__init__` that attrs generates has a source, which calls the factories of the given fields, too.
+            if not getattr(getattr(hook, "__code__", None), "co_filename", "").startswith("<attrs generated"):
+                yield from self._in_function(hook, reach)
+        factories = {each.name: getattr(each.default, "factory", None) for each in getattr(cls, "__attrs_attrs__", ())}
+        for name, (source, default) in self._used_defaults(cls, call).items():
             yield from self._in_code(source, default, reach)
+            yield from self._in_function(factories.get(name), reach)  # such as a method with `@key.default`
 
     def _used_defaults(self, cls: type, call: ast.Call) -> dict[str, tuple[_Source, ast.expr]]:
         """Return the default of each field that a call of the class omits."""
@@ -677,11 +682,14 @@ def is_ignored(cls: type, member: str) -> bool:
 
 
 def _fields_given_by(call: ast.Call, cls: Any, fields: list[str]) -> set[str]:
-    """Return the fields that a call of a class passes by position, or under the alias of a pydantic field."""
+    """Return the fields that a call of a class passes by position, or under an alias of attrs or pydantic."""
     with suppress(TypeError, ValueError):  # without a signature, the order of the fields decides
         fields = [*inspect.signature(cls).parameters]  # it has the keyword-only fields last
     given = {*fields[: len(call.args)]}
     keywords = [each.arg for each in call.keywords]
+    for each in getattr(cls, "__attrs_attrs__", ()):  # the parameter of the field `_key` is `key`
+        if getattr(each, "alias", None) in (*given, *filter(None, keywords)):
+            given.add(each.name)
     for name, each in cls.model_fields.items() if is_pydantic_class(cls) else ():
         if each.validation_alias and each.validation_alias in keywords:
             given.add(name)
