@@ -167,7 +167,7 @@ def _is_constant_factory(factory: object) -> bool:
     code = factory.__code__
     if code.co_argcount or code.co_kwonlyargcount or code.co_freevars or CodeType in map(type, code.co_consts):
         return False
-    scope = factory.__builtins__ | factory.__globals__
+    scope = {each.__name__: each for each in _PLAIN_CLASSES} | factory.__globals__
     return all(_is_plain_class(scope.get(name)) for name in code.co_names)
 
 

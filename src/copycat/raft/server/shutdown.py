@@ -189,6 +189,7 @@ class Shutdown:
     async def _limit_snapshot(self, seconds: float | None) -> AsyncIterator[None]:
         """Raise TimeoutError after `seconds`, or after `FINAL_SNAPSHOT_SECONDS` once there is a successor."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def poll() -> None:
             nonlocal timer
