@@ -87,7 +87,7 @@ async def no_leader(cluster: SimulatedCluster, runbook: Runbook) -> None:
     assert await cluster.run_on("writer", look_alone(cluster, runbook.command("get"))) == 2
     runbook.follow("which `copycat status` names")
     cluster.start("b")
-    runbook.pass_over("If a missing member runs", "majority lost")
+    runbook.pass_over("If a missing member runs", "majority lost", "serves nothing")
 
 
 @drill

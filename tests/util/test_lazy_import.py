@@ -84,6 +84,7 @@ def test_map_command_imports_no_other_resource_types() -> None:
     assert loaded(GET, *KINDS) == {
         *("collections", "collections.map", "collections.map_machine", "collections.watching"),
         *("collections.reading", "collections.recording_dict", "adapters.key_argument"),
+        *("collections.views", "collections.prefix_history"),
         *("collections.watched_machine", "adapters", "adapters.base", "adapters.map", "adapters.json_form"),
     }
 

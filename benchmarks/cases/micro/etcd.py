@@ -27,6 +27,7 @@ class StubExecutor:
     """A stub with the parts of the executor that `EtcdMachine` uses. Its clock never advances."""
 
     time = 0
+    version = EtcdMachine.latest_version
 
     def __init__(self) -> None:
         self.operations: dict[int, Callable[..., Any]] = {}

@@ -97,7 +97,9 @@ class Releases:
         if self.members_to_upgrade == [name] and self[name].machines is self.latest.machines:
             cluster.invariants.marks.reach("one member held a level back")
         cluster.note("member upgraded", name)
-        self._replaced_releases.setdefault(name, []).append(self[name])
+        replaced = self._replaced_releases.setdefault(name, [])
+        if name in cluster.nodes:  # a member that has yet to join has run no release
+            replaced.append(self[name])
         self._release_by_member.pop(name, None)
         if to is not None:
             self._release_by_member[name] = to

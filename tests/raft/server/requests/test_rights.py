@@ -268,6 +268,7 @@ NEEDS = {
     "CHECK_VALUES": Right.READ,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "WRITE_KEEPING": Right.READ | Right.WRITE,
+    "WRITE_CHECKING": Right.READ | Right.WRITE,
     "DONE": Right.LOCK,
     "DONE_ALL": Right.LOCK,
     "START_LEASE": Right.LOCK,
