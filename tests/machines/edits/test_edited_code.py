@@ -265,8 +265,24 @@ async def test_only_the_named_variable_lifts_the_refusal_and_is_needed_once(kill
         await show(killed.with_name("stopped"), program({"total": "income"}))
     assert await show(killed, program(HARMFUL)) == 225
     assert "repeats calls with edited code (Shop.add)" in caplog.text
+    assert "accepts the results of its edited code, because COPYCAT_REPEAT_EDITED is set\n" in caplog.text
     monkeypatch.delenv("COPYCAT_REPEAT_EDITED")
     assert await show(killed, program(HARMFUL)) == 225
+
+
+@pytest.mark.slow
+async def test_refusal_has_a_step_for_code_whose_source_was_replaced(tmp_path, no_early_snapshots, monkeypatch):
+    old = program(on_disk=SOURCE.replace("+ FEE", "+ 2 * FEE"))
+    async with copycat.open(tmp_path / "stopped", resources=[old]) as cc:
+        await (await cc.create("shop", old)).add(100)
+        killed = copy_as_if_killed(tmp_path / "stopped", "killed")
+    with pytest.raises(EditedClassError, match=r"its source was replaced while it ran.*COPYCAT_REPEAT_EDITED=1"):
+        await show(killed, program())
+
+    monkeypatch.setenv("COPYCAT_REPEAT_EDITED", "1")
+    assert await show(killed, program()) == 210
+    monkeypatch.delenv("COPYCAT_REPEAT_EDITED")
+    assert await show(killed, program({"+ FEE": "+ 2 * FEE"})) == 210
 
 
 SECOND_VERSION = {"(StateMachine)": "(StateMachine, version=2, upgrades=1)"}

@@ -20,6 +20,7 @@ from copycat.raft.server.checks.state_repairs import LeaderRepairs
 from copycat.raft.server.connections import Peers
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.storage.start_check import describe_edited_calls, repeats_edited_calls
+from copycat.util.class_edits import REPEAT_EDITED_ENV_VAR
 
 _log = logging.getLogger(__name__)
 
@@ -115,7 +116,9 @@ class Marks:
         self.ask_followers()
 
     def _accept_own_state(self) -> None:
-        _log.warning("no unmarked voter is running, so %s accepts its own results", self._driver.raft.member_id)
+        raft = self._driver.raft
+        why = f"{REPEAT_EDITED_ENV_VAR} is set" + (" and no unmarked voter is running" if raft.other_voters else "")
+        _log.warning("%s accepts the results of its edited code, because %s", raft.member_id, why)
         self.confirm(self._driver.executor.applied_index)
 
     def ask_followers(self) -> None:

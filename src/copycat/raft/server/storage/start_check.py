@@ -131,7 +131,9 @@ def describe_edited_calls(names: Collection[str], *, has_peers: bool, has_unsafe
             "Under uvicorn, the lifespan must close each Copycat that has resources=: use a Supervisor there, and "
             "close the copycat of a Location"
         )
-    return f"{problem}. {steps}. If the edit changes no result, you can instead set {override}"
+    # A process whose source was replaced before `open` has recorded digests that no release matches.
+    cases = "the edit changes no result, or this is the earlier code and its source was replaced while it ran"
+    return f"{problem}. {steps}. If {cases}, you can instead set {override}"
 
 
 def _join_names(names: Collection[str]) -> str:
