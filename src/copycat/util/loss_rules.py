@@ -13,7 +13,6 @@ Source: docs/decisions/0025-the-exact-encoding.md.
 from collections.abc import Callable
 from decimal import Context, Rounded
 from enum import IntEnum
-from logging import Logger, LoggerAdapter
 from typing import Any, Final
 
 from copycat.errors import SnapshotError
@@ -68,7 +67,9 @@ def is_logger(value: object) -> bool:
 
     Example: `self.log = logging.getLogger("shop")`.
     """
-    return isinstance(value, Logger | LoggerAdapter)
+    # The replicated core imports this module, which therefore must not import `logging`.
+    bases = type(value).__mro__
+    return any(each.__module__ == "logging" and each.__name__ in ("Logger", "LoggerAdapter") for each in bases)
 
 
 def is_decimal_bookkeeping(value: object) -> bool:
