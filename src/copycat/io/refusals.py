@@ -243,8 +243,8 @@ def _advise(loss: Difference) -> str:
         name = type_name(cls)
         example = f", as in DistributedMap[str, {name}]" if loss.steps is None else ""
         return (
-            f"name {name} in the handle's type argument or in the field's annotation{example}, or register it, as in "
-            f"Serializer().register({name}, id=2000)"
+            f"name {name} in the handle's type argument or in the field's annotation{example}. Where that type is Any, "
+            f"you can also register it, as in Serializer().register({name}, id=2000)"
         )
     if loss.attributes and not is_record(loss.attributes[-1][0]):  # an object with its own serializer
         return "let its serializer store that attribute, or begin its name with an underscore if it need not be stored"
