@@ -33,6 +33,7 @@ import copycat
 from copycat import blocking
 from copycat.coordination import DistributedLeaderElection, DistributedQueue, HeldItem, PeriodicRun, Term
 from copycat.errors import ClosedError, IndeterminateError
+from copycat.raft.client.engine import TAKEOVER_WAIT_SECONDS
 from copycat.resource import StateMachine
 from copycat.testing.processes import LocalCluster
 
@@ -263,6 +264,7 @@ class Tally:
 
     exit_seconds: defaultdict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
     struck: Counter[tuple[str, str]] = field(default_factory=Counter)  # signals during a job, by style and job
+    exit_seconds_max: float = EXIT_SECONDS_MAX
     item_count: int = 0
     done: set[int] = field(default_factory=set)
     remaining: set[int] = field(default_factory=set)
@@ -273,7 +275,7 @@ class Tally:
         if lost := sorted(set(range(self.item_count)) - self.done - self.remaining):
             found.append(f"these items are lost: {lost}")
         for style, seconds in self.exit_seconds.items():
-            if max(seconds) > EXIT_SECONDS_MAX:
+            if max(seconds) > self.exit_seconds_max:
                 found.append(f"{style}: an exit took {max(seconds):.1f} s")
         if sum(map(len, self.exit_seconds.values())) >= SIGNALS_TO_REACH_EACH_STYLE:
             missed = [pair for pair in itertools.product(STYLES, JOBS) if not self.struck[pair]]
@@ -292,7 +294,7 @@ class Campaign:
         self._lock_folder = lock_folder
         self._stop = stop
         self._random = random.Random(seed)
-        self._tally = Tally()
+        self._tally = Tally(exit_seconds_max=EXIT_SECONDS_MAX + TAKEOVER_WAIT_SECONDS * (place == "takeovers"))
 
     async def run(self, signals: int) -> Tally:
         self._tally.item_count = signals * ITEMS_PER_SIGNAL
