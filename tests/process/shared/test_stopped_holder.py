@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -34,7 +35,8 @@ with blocking.open(sys.argv[1] + "/data", shared=True) as cc, cc.create("lock", 
 
 @pytest.mark.slow
 @pytest.mark.posix
-def test_file_loses_no_update_while_its_holder_is_stopped(tmp_path: Path) -> None:
+def test_file_loses_no_update_while_its_holder_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COPYCAT_KEEPER", "0")  # or the holder might be stopped while it serves the directory
     file = tmp_path / "count"
     file.write_text("0")
     with blocking.open(tmp_path / "data", shared=True) as cc:
@@ -45,7 +47,8 @@ def test_file_loses_no_update_while_its_holder_is_stopped(tmp_path: Path) -> Non
             assert holder.stdout.readline()
             os.kill(holder.pid, signal.SIGSTOP)
             try:
-                assert lock.try_lock(timeout=4 * TIMEOUT) is None
+                time.sleep(4 * TIMEOUT)
+                assert lock.try_lock() is None
             finally:
                 os.kill(holder.pid, signal.SIGCONT)
         assert holder.returncode == 0
@@ -100,7 +103,8 @@ def test_thread_keeps_its_lock_after_a_close_until_it_leaves(tmp_path: Path, mon
         try:
             assert entered.wait(60)
             closed.close()
-            assert lock.try_lock(timeout=3 * TIMEOUT) is None
+            time.sleep(3 * TIMEOUT)
+            assert lock.try_lock() is None
         finally:
             may_leave.set()
             thread.join()
