@@ -83,6 +83,8 @@ def rows(part: FlatRows, width: int) -> Iterator[Row]:
     Raises:
         ValueError: If the length of the part is not a multiple of `width`.
     """
+    if part.__class__ is list and len(part) == width:  # as in most transactions, where `zip` costs far more
+        return iter((tuple(part),))
     members = iter(part)
     return zip(*[members] * width, strict=True)
 
