@@ -93,7 +93,7 @@ class CodeEdits:
         return has_quorum and runs_earlier_code and not self.runs_same_code(member)
 
     def unedited_voters(self) -> list[str]:
-        """Return the voters whose code is no new release. With marks, the log does not say, and a quorum decides."""
+        """Return the voters that run the established code: at level 35 the majority's, and below it the log's."""
         if self.has_marks:
             return max(self._voters_by_code(), key=len, default=[])
         return [*filter(self.runs_recorded_code, self._driver.raft.voters)]

@@ -81,7 +81,7 @@ class Marks:
         return is_coming and taker.problem is None and taker.newest_snapshot_index < self._confirmed_index
 
     def may_serve(self, role: Leader) -> bool:
-        """Return whether this new leader may serve. If not, look for a successor. Call this in each pass until then."""
+        """Return whether this new leader may serve, or else look for a successor. The driver asks until it may."""
         raft = self._driver.raft
         if self.is_marked and (self._driver.now_ms() >= self._next_question_ms or self._waiting_term != raft.term):
             self._look_for_successor(role)
