@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 import operator
-import os
 import threading
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
@@ -231,7 +230,7 @@ def test_blocking_function_cannot_use_plain_handles_even_for_local_reads(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.posix
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_worker_process_that_the_function_has_forked_may_use_plain_handles(tmp_path):
     with blocking.open(tmp_path, shared=True) as cc, ProcessPoolExecutor(1, get_context("fork")) as pool:

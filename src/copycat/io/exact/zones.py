@@ -37,7 +37,7 @@ def check_named_zones(value: object) -> bool:
 
 
 def with_zones_of(original: object, copy: Any, refusal: SerializationError) -> Any:
-    """Return a copy from the ordinary encoding in which the times have the zones of the `original` again.
+    """Give the times in `copy` the zones of `original`, which the ordinary encoding has reduced to offsets.
 
     Raises:
         SerializationError: `refusal`, if times with the same text have different zones.

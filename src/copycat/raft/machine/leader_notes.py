@@ -29,12 +29,12 @@ UNBRANCHED: Final = "no branch"
 
 
 def digest_notes(subject: str, machine_type: Capability, digests: Mapping[str, str]) -> list[Capability]:
-    """Return the notes that record some digests of the leader's class."""
+    """Encode digests of the leader's class as capabilities, so that a TYPES entry can record them."""
     return [(f"{_prefix(subject, machine_type)}{name} {digest}()", 0) for name, digest in digests.items()]
 
 
 def noted_digests(subject: str, machine_type: Capability, recorded: Iterable[Capability]) -> dict[str, str]:
-    """Undo `digest_notes`."""
+    """Return the digests that `digest_notes` has recorded for a class, by name."""
     prefix = _prefix(subject, machine_type)
     notes = (text[len(prefix) : -len("()")].rpartition(" ") for text, _ in recorded if text.startswith(prefix))
     return {name: digest for name, _, digest in notes}

@@ -92,7 +92,7 @@ class StopSignals:
                 faulthandler.register(number, STANDARD_STREAMS[-1], all_threads=False, chain=True)
 
     def close(self) -> None:
-        """Close the pipes, after the actions were restored and `wait` has returned."""
+        """Close the pipes. Call this once the signals have their earlier actions again, and `wait` has returned."""
         while self._pipes:
             for descriptor in self._pipes.popitem()[1]:
                 with suppress(OSError):

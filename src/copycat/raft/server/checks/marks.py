@@ -56,7 +56,7 @@ class Marks:
 
     @property
     def refusal(self) -> str:
-        """Why the leader of the current term serves nothing, or "" unless it has said so."""
+        """The reason that the current leader has given for refusing all calls, or "" if it has given none."""
         term, reason = self._refusal
         return reason if term == self._driver.raft.term else ""
 
