@@ -13,8 +13,7 @@ import copycat
 from copycat.adapters.base import ADAPTER_CLASS_PATHS, ADAPTERS
 from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.cli.main import main
-from copycat.web import Console
-from tests.web.support import ask
+from tests.web.support import ask, console_of
 
 MODULE = """
 from copycat.io.serializer import decode_value, encode_value
@@ -102,7 +101,7 @@ async def test_new_resource_type_works_with_cli_commands_and_console(
         assert await run("get", "oil", *there) == "at 5\n"
         assert await run("put", "oil", "7", *there) == "set\n"
         assert json.loads(await run("resources", "--json", *there)) == {"path": "oil", "type": "gauge", "size": 7}
-        page = await ask(Console(cc), "/resource.json", query="path=oil")
+        page = await ask(console_of(cc), "/resource.json", query="path=oil")
         assert page.json == {"path": "oil", "type": "gauge", "version": 1, "level": 7}
         await run("export", str(data), "--output", str(export))
     assert '{"resource":"oil","value":7}' in export.read_text().splitlines()

@@ -19,11 +19,10 @@ from copycat.coordination import DistributedLeaderElection, DistributedLock, Dis
 from copycat.errors import AuthenticationError, LostError, PermissionDeniedError
 from copycat.io.transport.transport import Role
 from copycat.testing.processes import free_ports
-from copycat.web import Console
 from tests.platforms import WINDOWS
 from tests.support.certificates import Certificates, serial_of
 from tests.support.command_line import finish, first_line, start
-from tests.web.support import ask
+from tests.web.support import ask, console_of
 
 Run = Callable[..., Awaitable[tuple[int, str]]]
 
@@ -285,7 +284,7 @@ async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Ru
 
     status, shown = await run("quota", by="orders")
     async with copycat.open(f"copycat://{(tmp_path / 'members').read_text()}", tls=tmp_path / "orders.pem") as cc:
-        while not (page := (await ask(Console(cc), "/cluster.json")).json)["quotas"]:
+        while not (page := (await ask(console_of(cc), "/cluster.json")).json)["quotas"]:
             pass  # a busy host may be too late for one look
 
     assert (status, shown.splitlines()[1].split()) == (0, ["path", "shop", "-", "0", "of", "2,048", "-", "-", "0"])

@@ -7,8 +7,11 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from copycat import CopycatClient
+from copycat.cli.console import SecretPathApplication
 from copycat.cli.main import main
 from tests.support.command_line import copycat, finish, first_line, one_member, start
+from tests.web.support import ask, console_of
 
 pytestmark = pytest.mark.process
 
@@ -36,12 +39,25 @@ def test_console_serves_its_page_before_and_after_the_cluster_has_a_leader() -> 
         with pytest.raises(HTTPError, match="403") as refusal:
             read(url, "cluster.json", Host="elsewhere.example")
         refusal.value.close()
+        with pytest.raises(HTTPError, match="404") as refusal:
+            read(url.rsplit("/", 2)[0], "/cluster.json")
+        refusal.value.close()
         console.send_signal(signal.SIGINT)
         assert console.wait(150) == 0
     finally:
         finish(console)
         if server is not None:
             finish(server)
+
+
+async def test_console_is_served_only_below_a_path_that_differs_at_each_start() -> None:
+    site, other = (SecretPathApplication(console_of(CopycatClient("127.0.0.1:1"))) for _ in range(2))
+
+    assert "<title>" in (await ask(site, f"{site.path}/")).text
+    assert (await ask(site, site.path)).headers["location"] == f"{site.path}/"
+    for path in ("", "/", "/actions.json", "/é/", f"{other.path}/", f"{site.path[:-1]}/", f"{site.path}0/"):
+        response = await ask(site, path)
+        assert (response.status, site.path in response.text) == (404, False)
 
 
 @pytest.mark.parametrize("wrong", [["--port", "-1"], ["--port", "70000"], []])

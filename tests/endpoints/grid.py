@@ -34,7 +34,6 @@ from copycat.io.transport.tls import ThirdPartyServerCredentials
 from copycat.raft.server.server import RaftServer
 from copycat.testing.processes import free_ports
 from copycat.web.application import MetricsApplication
-from copycat.web.console import Console
 from copycat.web.serving import HttpServer
 from tests.endpoints import lagging
 from tests.endpoints.tables import render_tables
@@ -43,7 +42,7 @@ from tests.etcd.cluster import call
 from tests.support import forked
 from tests.support.certificates import Certificates
 from tests.support.waiting import wait_until
-from tests.web.support import HOST, ask
+from tests.web.support import HOST, ask, console_of
 
 PAGE: Final = Path(__file__).with_name("answers.md")
 
@@ -162,7 +161,7 @@ class User:
 
     async def open(self) -> None:
         self.cc = await copycat.open(self.servers.follower, tls=self.file, timeout=3, session_timeout=3)
-        self.page = Console(self.cc, acts=True)
+        self.page = console_of(self.cc, actions=True)
         self.map: DistributedMap[str, int] | None = None
         with suppress(CopycatError):
             self.map = await self.cc.get("team/map", DistributedMap[str, int])

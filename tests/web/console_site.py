@@ -9,6 +9,7 @@ from copycat import CopycatReplica
 from copycat.util.loop_thread import LoopThread
 from copycat.web import Console
 from copycat.web.serving import HttpServer
+from tests.web.support import console_of
 
 PREFIX = "/admin/copycat"
 
@@ -36,7 +37,7 @@ def serve(opened: AbstractAsyncContextManager[CopycatReplica]) -> Iterator[Site]
     def run(work: Any) -> Any:
         return asyncio.run_coroutine_threadsafe(work, thread.loop).result(60)
 
-    site = Site(Console(run(opened.__aenter__()), acts=True))
+    site = Site(console_of(run(opened.__aenter__()), actions=True))
     server = HttpServer(site, "127.0.0.1:0")
     server.start()
     site.url = f"http://{server.address}{PREFIX}/"

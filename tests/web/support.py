@@ -5,9 +5,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from copycat.io.http import Application, Message
+from copycat.web.console import Console
 
 LOCAL = ("127.0.0.1", 40_000)
 HOST = "127.0.0.1:5080"
+
+
+def console_of(cc: Any, *, actions: bool = False) -> Console:
+    """A console that everyone may look at."""
+    return Console(cc, allow=lambda _scope, action: action is None or actions)
 
 
 @dataclass

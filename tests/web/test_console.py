@@ -30,12 +30,12 @@ from copycat.io.transport.local import LocalTransport
 from copycat.raft.client.options import ClientState
 from copycat.raft.server.status import KINDS
 from copycat.resource import StateMachine, command
-from copycat.web.console import CONTENT_SECURITY_POLICY, Console
+from copycat.web.console import CONTENT_SECURITY_POLICY, Console, allow_local_requests
 from copycat.web.overview import PROBLEM_TITLES
 from tests.support.users import ClusterOfUsers
 from tests.support.virtual_time import virtual
 from tests.support.waiting import wait_until
-from tests.web.support import HOST, Response, ask
+from tests.web.support import HOST, Response, ask, console_of
 
 Cluster = tuple[CopycatReplica, Copycat]
 
@@ -68,7 +68,7 @@ async def cluster() -> AsyncIterator[Cluster]:
 def console(request: pytest.FixtureRequest, cluster: Cluster) -> Console:
     """What it shows does not depend on how it asks."""
     member, client = cluster
-    return Console(member if request.param == "its own member" else client)
+    return console_of(member if request.param == "its own member" else client)
 
 
 async def read(console: Console, name: str, /, **asked: str) -> Any:
@@ -90,11 +90,17 @@ async def read(console: Console, name: str, /, **asked: str) -> Any:
         {"headers": {"x-forwarded-for": "10.0.0.9"}},
     ],
 )
-async def test_console_refuses_remote_clients_by_default(path: str, foreign: dict[str, Any]) -> None:
-    response = await ask(Console(UNOPENED), path, **foreign)
+async def test_console_on_a_port_of_its_own_refuses_remote_clients(path: str, foreign: dict[str, Any]) -> None:
+    response = await ask(Console(UNOPENED, allow=allow_local_requests(actions=True)), path, **foreign)
 
     assert response.status == 403
     assert "of this host only" in response.text
+
+
+@pytest.mark.parametrize("options", [{}, {"allow": None}])
+def test_console_without_a_login_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(TypeError, match="allow"):
+        Console(UNOPENED, **options)
 
 
 async def test_allow_callback_controls_console_access(cluster: Cluster) -> None:
@@ -113,7 +119,7 @@ async def test_allow_callback_controls_console_access(cluster: Cluster) -> None:
 
 
 async def test_data_endpoints_reject_post_requests(cluster: Cluster) -> None:
-    assert (await ask(Console(cluster[0]), "/cluster.json", post={})).status == 405
+    assert (await ask(console_of(cluster[0]), "/cluster.json", post={})).status == 405
 
 
 # -- who may act -------------------------------------------------------------------------------------------------------
@@ -121,18 +127,19 @@ async def test_data_endpoints_reject_post_requests(cluster: Cluster) -> None:
 OWN_PAGE = {"origin": f"http://{HOST}"}
 
 
-async def test_console_actions_are_disabled_by_default(cluster: Cluster) -> None:
+async def test_console_on_a_port_of_its_own_acts_only_if_told_to(cluster: Cluster) -> None:
     end = {"action": "end session", "of": cluster[1]._client.session_id}  # type: ignore[attr-defined]  # a test may look
+    looking, acting = (Console(cluster[0], allow=allow_local_requests(actions=each)) for each in (False, True))
 
-    assert (await ask(Console(cluster[0]), "/actions.json")).json == []
-    assert (await ask(Console(cluster[0]), "/act", post=end, headers=OWN_PAGE)).status == 403
-    assert (await ask(Console(cluster[0], acts=True), "/actions.json")).json == ["hand over", "snapshot", "end session"]
-    assert (await ask(Console(cluster[0], acts=True), "/act", post=end, headers=OWN_PAGE)).status == 200
+    assert (await ask(looking, "/actions.json")).json == []
+    assert (await ask(looking, "/act", post=end, headers=OWN_PAGE)).status == 403
+    assert (await ask(acting, "/actions.json")).json == ["hand over", "snapshot", "end session"]
+    assert (await ask(acting, "/act", post=end, headers=OWN_PAGE)).status == 200
 
 
 async def test_leadership_transfer_to_an_unknown_member_is_refused(cluster: Cluster) -> None:
     asked = {"action": "hand over", "of": "nobody"}
-    response = await ask(Console(cluster[0], acts=True), "/act", post=asked, headers=OWN_PAGE)
+    response = await ask(console_of(cluster[0], actions=True), "/act", post=asked, headers=OWN_PAGE)
 
     assert (response.status, response.text) == (400, "nobody cannot lead: members with a vote are a\n")
 
@@ -164,7 +171,7 @@ async def test_allow_callback_can_permit_individual_actions(cluster: Cluster) ->
 async def test_cross_origin_or_invalid_action_requests_are_refused(
     changed: dict[str, Any], status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    response = await ask(Console(UNOPENED, acts=True), "/act", **{"post": {"action": "snapshot"}, **changed})
+    response = await ask(console_of(UNOPENED, actions=True), "/act", **{"post": {"action": "snapshot"}, **changed})
 
     assert response.status == status
     assert not caplog.records
@@ -176,7 +183,9 @@ async def test_ending_a_session_releases_its_lock_after_the_holder_stops(
 ) -> None:
     diary: list[str] = []
     held = asyncio.Event()
-    acting = Console(cluster[0] if console._backend.__class__.__name__ == "MemberBackend" else cluster[1], acts=True)
+    acting = console_of(
+        cluster[0] if console._backend.__class__.__name__ == "MemberBackend" else cluster[1], actions=True
+    )
     stuck = copycat.open("copycat://127.0.0.1:1", transport=cluster[1]._session._user_transport, session_timeout=3)
 
     async def hold(lock: DistributedLock) -> None:
@@ -218,7 +227,7 @@ async def test_console_works_in_every_process_sharing_a_directory(tmp_path: Path
     ):
         await (await one.create("users", DistributedMap[str, int])).put("ann", 41)
         for cc in (one, two):
-            console = Console(cc, acts=True)
+            console = console_of(cc, actions=True)
             assert (await read(console, "resource", path="users"))["size"] == 1
             shown = (await read(console, "sessions"))["sessions"]
             assert [(each["name"], each["member"]) for each in shown] == [
@@ -238,13 +247,13 @@ async def test_client_console_shows_resources_when_there_is_no_leader() -> None:
         await cluster.stop(leader)
         await wait_until(lambda: client.state is not ClientState.CONNECTED)
 
-        console = Console(client)
+        console = console_of(client)
         assert (await read(console, "resource", path="users"))["size"] == 1
         assert [each["path"] for each in (await read(console, "resources"))["resources"]] == ["users"]
 
 
 async def test_responses_include_content_security_policy_and_nosniff_headers(cluster: Cluster) -> None:
-    console = Console(cluster[0])
+    console = console_of(cluster[0])
     kinds = {}
     for path in ("/", "/style.css", "/script.js", "/icon.svg", "/cluster.json", "/sessions.json"):
         response = await ask(console, path)
@@ -263,7 +272,7 @@ async def test_console_can_be_mounted_under_a_path_prefix(cluster: Cluster, leav
 
     async def call(path: str) -> Response:
         async def mounted(scope: Any, receive: Any, send: Any) -> None:
-            await Console(cluster[0])({**scope, "root_path": "/admin/copycat"}, receive, send)
+            await console_of(cluster[0])({**scope, "root_path": "/admin/copycat"}, receive, send)
 
         return await ask(mounted, ("/admin/copycat" if leaves_root else "") + path)
 
@@ -291,14 +300,14 @@ def test_every_problem_type_has_a_console_title() -> None:
 async def test_console_returns_503_when_copycat_is_not_open() -> None:
     for cc in (CopycatReplica("a", "a=127.0.0.1:1", thread=False), copycat.open("copycat://127.0.0.1:1")):
         for name in ("cluster", "resources"):
-            response = await ask(Console(cc), f"/{name}.json")
+            response = await ask(console_of(cc), f"/{name}.json")
             assert response.status == 503
             assert "not open" in response.text
 
 
 def test_console_rejects_an_argument_that_is_not_a_copycat_instance() -> None:
     with pytest.raises(ConfigurationError, match="not 'data/'"):
-        Console("data/")
+        console_of("data/")
 
 
 # -- resources ---------------------------------------------------------------------------------------------------------
@@ -501,7 +510,7 @@ async def test_client_console_is_limited_by_the_permissions_of_its_certificate()
         await admin.create("salaries", DistributedMap[str, int])
         await admin.access.grant("ann", "orders", Right.READ)
         await admin.access.set_mode("on")
-        console = Console(ann, acts=True)
+        console = console_of(ann, actions=True)
 
         assert [each["path"] for each in (await read(console, "resources"))["resources"]] == ["orders/eu"]
         assert (await read(console, "resource", path="orders/eu"))["entries"][0]["key"] == "ann"
@@ -517,7 +526,7 @@ async def test_client_console_is_limited_by_the_permissions_of_its_certificate()
 async def test_member_console_shows_all_resources_and_unprivileged_client_reports_them_hidden() -> None:
     async with ClusterOfUsers(1) as cluster:
         admin, eve = await cluster.user("admin"), await cluster.user("eve")
-        server, hers = Console(cluster.servers["a"]), Console(eve)
+        server, hers = console_of(cluster.servers["a"]), console_of(eve)
         assert (await read(hers, "resources"))["hidden"] is False
         await (await admin.create("orders", DistributedMap[str, int])).put("ann", 41)
         await admin.access.set_mode("on")
@@ -538,6 +547,6 @@ async def test_member_console_shows_all_resources_and_unprivileged_client_report
 def test_console_works_with_the_blocking_api() -> None:
     with blocking.open() as cc:
         cc.create("visits", blocking.DistributedCounter).add(7)
-        found = asyncio.run(read(Console(cc), "resource", path="visits"))
+        found = asyncio.run(read(console_of(cc), "resource", path="visits"))
 
     assert found["number"] == 7

@@ -18,11 +18,10 @@ from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, 
 from copycat.errors import UnknownResourceError
 from copycat.io.transport.local import LocalTransport
 from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
-from copycat.web import Console
 from copycat.web import console as waits
 from copycat.web.console import LOCK_WAITS_SHOWN_MAX, LONG_WAIT_MS, list_long_lock_waits
 from copycat.web.overview import MemberBackend, QuerySpec
-from tests.web.support import ask
+from tests.web.support import ask, console_of
 
 NIGHT_JOB = 7
 
@@ -100,7 +99,7 @@ async def test_console_reports_a_long_wait_on_a_real_lock(monkeypatch: pytest.Mo
         await lock.lock()
         waiting = lock.lock()
         assert await lock.try_lock() is None  # which comes after that
-        found = (await ask(Console(cc), "/waits.json")).json["waits"]
+        found = (await ask(console_of(cc), "/waits.json")).json["waits"]
         waiting.cancel()
 
     assert [(each["path"], each["name"], each["waiting"]) for each in found] == [("invoices", "night-job", 1)]
@@ -114,8 +113,8 @@ async def test_console_names_the_awaited_key_among_more_holders_than_it_lists(mo
         token = await orders.lock(4711)
         waiting = orders.lock(4711)
         assert await orders.try_lock(4711) is None  # which comes after that
-        (notice,) = (await ask(Console(cc), "/waits.json")).json["waits"]
-        page = (await ask(Console(cc), "/resource.json", query="path=orders")).json
+        (notice,) = (await ask(console_of(cc), "/waits.json")).json["waits"]
+        page = (await ask(console_of(cc), "/resource.json", query="path=orders")).json
         waiting.cancel()
 
     assert notice["key"] == "4711"

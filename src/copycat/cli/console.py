@@ -1,6 +1,7 @@
 """`copycat console`: serves the web console on any computer, with the rights of the user's certificate."""
 
 import asyncio
+import secrets
 from argparse import ArgumentTypeError, Namespace
 from contextlib import AsyncExitStack
 from typing import Final, Self
@@ -17,8 +18,9 @@ from copycat.cli.command import (
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.cli.service import Service
 from copycat.client import CopycatClient
+from copycat.io.http import Application, HttpError, Receive, Scope, Send, send_error
 from copycat.util.address import Address
-from copycat.web.console import Console
+from copycat.web.console import Console, allow_local_requests
 from copycat.web.serving import HttpServer
 
 LISTEN_HOST: Final = "127.0.0.1"
@@ -28,9 +30,9 @@ PORT_MAX: Final = 65_535
 EPILOG = """\
 example: copycat console --members 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001 --tls ann.pem
 
-Open the printed address in a browser on this computer; connections from other computers are refused. The page shows the
-data that the certificate's user may see, even while the cluster has no leader. The command runs until interrupted, and
-needs uvicorn.
+Open the printed address in a browser on this computer; connections from other computers are refused. Its random path
+keeps the other users of this computer out, and changes with each start. The page shows the data that the certificate's
+user may see, even while the cluster has no leader. The command runs until interrupted, and needs uvicorn.
 
 JSON: url.
 
@@ -47,6 +49,27 @@ class ClientWithoutOpenTimeout(CopycatClient):
         return self
 
 
+class SecretPathApplication:
+    """An ASGI application that serves `application` only below a random path.
+
+    Every user of the computer can connect to the port. The path is the login of the user to whom it was printed.
+    """
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+        self.path = f"/{secrets.token_hex(16)}"
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Handle one ASGI request."""
+        if scope["type"] != "http":
+            return
+        first_segment = "/".join(scope["path"].split("/")[:2])
+        if secrets.compare_digest(first_segment.encode(errors="replace"), self.path.encode()):
+            await self._application({**scope, "root_path": self.path}, receive, send)
+        else:
+            await send_error(send, HttpError(404, "open the address that `copycat console` printed at its start"))
+
+
 class ConsoleService(Service):
     """Serves the web console until the process receives a signal."""
 
@@ -60,10 +83,11 @@ class ConsoleService(Service):
         stack = self._exit_stack
         members, client_options = await stack.enter_async_context(open_cluster_location(options))
         client = ClientWithoutOpenTimeout(members, **client_options)
-        server = HttpServer(Console(client, acts=options.actions), Address(LISTEN_HOST, options.port))
+        site = SecretPathApplication(Console(client, allow=allow_local_requests(actions=options.actions)))
+        server = HttpServer(site, Address(LISTEN_HOST, options.port))
         server.start()
         stack.push_async_callback(server.stop)
-        url = f"http://{server.address}/"
+        url = f"http://{server.address}{site.path}/"
         print_result(options, f"the console is at {url}", {"url": url})
         await stack.enter_async_context(client)
 

@@ -83,27 +83,27 @@ REMOTE_CALLER_REFUSED_MESSAGE: Final = (
 
 
 class Console:
-    """An ASGI application that shows a cluster in a browser: `app.mount("/copycat", Console(cc))`.
+    """An ASGI application that shows a cluster in a browser: `app.mount("/copycat", Console(cc, allow=is_admin))`.
 
     Args:
         cc: A Copycat from `copycat` or `copycat.blocking`, which may be opened later; a `Supervisor`; or a RaftServer.
         allow: Decides whether a request is allowed. It is called with the request's ASGI scope and the name of an
-            action, or None for read-only access, and may be a coroutine function. By default, only callers on this host
-            have access.
-        acts: Whether callers on this host may also transfer leadership, take snapshots and end sessions. It applies
-            only if `allow` is None.
+            action, or None for read-only access, and may be a coroutine function. Check the user's login: behind a
+            proxy, every request can seem to come from this host.
 
     Raises:
         ConfigurationError: If `cc` is not a Copycat.
+        TypeError: If `allow` is missing, or cannot be called with these arguments.
     """
 
-    def __init__(self, cc: Any, *, allow: AllowCallback | None = None, acts: bool = False) -> None:
+    def __init__(self, cc: Any, *, allow: AllowCallback) -> None:
+        if allow is None:
+            raise TypeError("the console shows all data, so its allow= must be a function that checks the user's login")
         check_hook(allow, "the console's allow=", ("scope", "action"))
         self._source = cc
         # A supervisor has no Copycat yet, and another one after each start.
         self._backend_by_copycat = {} if isinstance(cc, SupervisorBase) else {cc: create_backend(cc)}
         self._allow_callback = allow
-        self._actions_enabled = acts
 
     @property
     def _backend(self) -> ConsoleBackend:
@@ -184,15 +184,29 @@ class Console:
         """Raise HttpError 403 unless the caller may perform `action`, or may view the console if that is None."""
         if await self._is_allowed(scope, action):
             return
-        if self._allow_callback is None and not is_direct_local_request(scope):
-            raise HttpError(403, REMOTE_CALLER_REFUSED_MESSAGE)
         raise HttpError(403, f"you may not perform this action: {action}" if action else "you may not see the console")
 
     async def _is_allowed(self, scope: Scope, action: str | None) -> bool:
         """Return whether the caller may perform `action`, or may view the console if that is None."""
-        if self._allow_callback is None:
-            return is_direct_local_request(scope) and (action is None or self._actions_enabled)
         return bool(await ask_hook(self._allow_callback, scope, action))
+
+
+def allow_local_requests(*, actions: bool) -> AllowCallback:
+    """Return the `allow` of a console that Copycat serves on a port of its own.
+
+    It admits every user of this host, and cannot recognize a proxy that adds no headers. The caller must therefore
+    identify the user in another way.
+
+    Args:
+        actions: Whether admitted callers may also perform actions.
+    """
+
+    def allow(scope: Scope, action: str | None) -> bool:
+        if not is_direct_local_request(scope):
+            raise HttpError(403, REMOTE_CALLER_REFUSED_MESSAGE)
+        return action is None or actions
+
+    return allow
 
 
 async def _translate_errors(work: Awaitable[T]) -> T:

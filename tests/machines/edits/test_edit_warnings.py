@@ -16,13 +16,12 @@ from copycat.raft.machine.failures import EditedClassError
 from copycat.raft.server.status import KINDS as PROBLEMS
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
-from copycat.web import Console
 from tests.deploy.drill import Runbook
 from tests.machines.edits.edit_grid import EDITS, EXPECTED
 from tests.machines.edits.headings import DIFFERING, EDITED
 from tests.machines.edits.support import HARMFUL, buy, problems, program, run
 from tests.raft.server.checks.diverging import wait_until_halted
-from tests.web.support import ask
+from tests.web.support import ask, console_of
 
 IMPORTABLE = {
     "command, query": "Resource, command, query",
@@ -154,7 +153,7 @@ async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, capl
     release = program(IMPORTABLE, RENAMES, spelling=spelling)
     async with copycat.open(tmp_path / "data", resources=[release.Shop]) as cc:
         await buy(cc, release)
-        assert (await ask(Console(cc), "/resource.json", query="path=shop")).json["type"] == "Shop"
+        assert (await ask(console_of(cc), "/resource.json", query="path=shop")).json["type"] == "Shop"
         await export_state(cc, tmp_path / "export")
         for each in (release, program(IMPORTABLE, spelling=spelling)):
             await import_state(cc, tmp_path / "export", resources=[each.Handle], replace=True)
