@@ -1,12 +1,16 @@
 """Tests that the exception of a time limit reaches the program, wherever it interrupts a blocking call."""
 
+import _imp
+import asyncio
 import ctypes
 import gc
 import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib.util import find_spec
 from itertools import count
 
 import pytest
@@ -200,3 +204,31 @@ def test_finalizer_raises_nothing_if_a_time_limit_has_interrupted_the_constructo
             break
     gc.collect()
     assert errors == []
+
+
+def test_call_returns_after_a_time_limit_has_leaked_the_import_lock(monkeypatch):
+    async def import_on_loop():
+        _imp.acquire_lock()  # the first step of every import
+        _imp.release_lock()
+        return "imported"
+
+    monkeypatch.setattr(system, "SIGNAL_POLL_SECONDS", 0.01)
+    with blocking.open() as cc:
+        _imp.acquire_lock()  # as an import leaves it if a signal handler raises just after this step
+        try:
+            assert cc._bridge.start(import_on_loop).get(20) == "imported"
+        finally:
+            with suppress(RuntimeError):
+                _imp.release_lock()
+
+
+def test_call_during_an_import_leaves_the_import_lock_alone(monkeypatch):
+    class Finder:
+        def find_spec(self, name, path, target=None):
+            if name == "found_through_copycat":
+                cc._bridge.wait(asyncio.sleep, 0.05)
+
+    monkeypatch.setattr(system, "SIGNAL_POLL_SECONDS", 0.01)
+    with blocking.open() as cc:
+        monkeypatch.setattr(sys, "meta_path", [Finder(), *sys.meta_path])
+        assert find_spec("found_through_copycat") is None  # it raises RuntimeError if it has lost its lock
