@@ -7,6 +7,7 @@ checks that the effects lie between the calls that have returned and those whose
 held or lost. The program prints each problem and each logged error, and nothing if all is well.
 """
 
+import faulthandler
 import logging
 import random
 import signal
@@ -70,6 +71,8 @@ def send_signals(directory, cells, rounds, server, *, handler_seconds):
     with blocking.open(directory, shared=True) as cc:
         for cell in cells:
             call = cell.open(cc)
+            cell.row.refill(cell)
+            call()  # a first call may import modules, and Python's imports are not safe to interrupt
             for _ in range(rounds):
                 cell.row.refill(cell)
                 try:
@@ -153,6 +156,7 @@ INTERRUPTIONS = {
 
 def main(directory, interruption, rounds):
     logging.basicConfig(level=logging.ERROR, stream=sys.stdout)
+    faulthandler.dump_traceback_later(2 * HANG_SECONDS)  # a test that times out then shows where each thread waits
     command = [sys.executable, "-m", "copycat", "server", "--data", directory, "--shared"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as server:
         try:

@@ -26,6 +26,6 @@ pytestmark = [pytest.mark.long, pytest.mark.posix]
 def test_interrupted_blocking_calls(tmp_path, interruption, rounds):
     command = [sys.executable, "-m", "tests.outcomes.blocking_calls", tmp_path / "data", interruption, str(rounds)]
 
-    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False)
 
-    assert (result.returncode, result.stdout) == (0, ""), result.stdout + result.stderr
+    assert (result.returncode, result.stdout) == (0, "")
