@@ -16,11 +16,11 @@ from copycat import coordination
 from copycat.adapters.base import format_inline_value
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.cli.main import main
-from copycat.cli.shell import describe_staleness
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
 from copycat.coordination import DistributedLock, DistributedQueue, DistributedSemaphore, DistributedTopic
 from copycat.etcd.store import EtcdStore
 from copycat.handle import Copycat
+from copycat.raft.client.stale import describe_staleness
 from copycat.raft.protocol.status import StaleAnswer
 from copycat.util.process import process_name
 from tests.cli.shell import Run, Tally, User

@@ -8,9 +8,10 @@ Source: protocol §3.11.
 
 import asyncio
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from math import inf
 from types import EllipsisType
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, NamedTuple, NoReturn, Self, TypeVar
 
 import msgspec
 
@@ -76,6 +77,36 @@ async def read_stale(
     raise NoLeaderError(f"{address}: {status['id']} has no state yet: its cluster has not formed")
 
 
+class StaleSource(NamedTuple):
+    """The member whose local state was read, and its response, which shows how old that state is."""
+
+    member_id: str
+    response: StaleAnswer
+
+    def describe(self) -> str:
+        """Return the notice that the command line and the console show with the data."""
+        return f"read from {self.member_id} alone: {describe_staleness(self.response)}"
+
+
+def describe_staleness(response: StaleAnswer) -> str:
+    """Return a message that describes which recent changes a stale read may be missing."""
+    if response.age_ms is not None:
+        return f"changes of the last {_format_age(response.age_ms)} may be missing"
+    written = datetime.fromtimestamp(response.written_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+    has = f"only its newest snapshot, of {written}" if response.index else "nothing, because it has no snapshot"
+    return (
+        f"it has had no contact with a leader since it started, and shows {has}; for its latest data, run copycat "
+        "inspect DIR --at end on its host"
+    )
+
+
+def _format_age(milliseconds: int) -> str:
+    seconds = milliseconds // 1000 + 1
+    if seconds < 120:
+        return f"{seconds} s"
+    return f"{seconds // 60} min" if seconds < 7200 else f"{seconds // 3600} h"
+
+
 class StaleClient(RaftClient):
     """A read-only client without a session, which queries the local state of one member.
 
@@ -110,6 +141,11 @@ class StaleClient(RaftClient):
             await self.close()
             raise
         return self
+
+    @property
+    def source(self) -> StaleSource:
+        """The queried member, and the age of its state."""
+        return StaleSource(self.source_member_id, self.last_response)
 
     async def _choose_member(self, seconds: float) -> None:
         found: list[tuple[StaleAnswer, str, Address]] = []
