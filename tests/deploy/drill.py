@@ -16,6 +16,7 @@ class Runbook:
         section = PAGE.read_text(encoding="utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
         after = re.split(r"^\*\*Do not\*\* ", section, maxsplit=1, flags=re.MULTILINE)[1].partition("\n\n")[2]
         after = re.sub(r"\[([^\]]+)\]\([^)]+\)", r"\1", after)  # of links, what is read
+        after = re.sub(r"\bMEMBER\b", "b", after)  # the member that the drills are about
         self.steps = [" ".join(each.split()) for each in re.split(r"\n\n|\n(?=\d\. |- )", after) if each.strip()]
 
     def follow(self, words: str) -> str:
