@@ -79,7 +79,7 @@ class Celery:
     most: to how many processes it may grow. limited: whether a task has a rate limit.
     """
 
-    app: Any = SimpleNamespace(amqp=SimpleNamespace(queues=SimpleNamespace(_consume_from=None)))
+    app: Any = SimpleNamespace(conf={})
 
     def __init__(self, processes: int, *, most: int | None = None, limited: bool = False) -> None:
         self.pool = SimpleNamespace(num_processes=processes)
@@ -196,8 +196,7 @@ def test_priority_strategy_drains_first_queue_first_within_prefetch_limit(connec
     ("strategy", "worker_options", "order"),
     [
         (None, {}, "bacbac"),
-        (None, {"exclude_queues": ["d"]}, "bacbac"),
-        (None, {"queues": ["b", "a", "c"]}, "bbaacc"),
+        (None, {"queues": ["b", "a", "c"]}, "bacbac"),
         ("round_robin", {"queues": ["b", "a", "c"]}, "bacbac"),
         ("priority", {}, "bbaacc"),
         ("sorted", {}, "aabbcc"),
@@ -220,15 +219,6 @@ def test_queues_are_consumed_round_robin_unless_order_is_configured(
 
     assert sorted(worker.wait(6)[:limit]) == sorted(order[:limit])  # concurrent requests end in any order
     assert limit > 1 or "".join(worker.wait(6)) == order
-
-
-def test_selected_queues_imply_priority_order_without_celeryd_init_signal(url: str) -> None:
-    owner = Celery(1)
-    pool = Pool(kombu.Consumer(None, [], on_decode_error=owner.on_decode_error)._receive_callback)
-    with celery.Celery("shop", broker=url, set_as_current=False) as owner.app:
-        assert pool.queue_order_strategy == "round_robin"
-        owner.app.select_queues(["urgent", "celery"])
-        assert pool.queue_order_strategy == "priority"
 
 
 def test_consumer_keeps_receiving_after_prefetch_count_is_set(connect: Connect) -> None:
@@ -395,7 +385,7 @@ def test_only_tasks_in_the_pool_use_its_capacity(connect: Connect, monkeypatch, 
     queue, connection, owner = kombu.Queue(f"{kind} {eta}"), connect(delay_eta=False), Celery(1)
     owner.on_task_message = set()
     tasks = {"plain": celery.Task, "batch": SimpleNamespace(Strategy="collect")}
-    owner.app = SimpleNamespace(amqp=owner.app.amqp, tasks=tasks)
+    owner.app = SimpleNamespace(conf={}, tasks=tasks)
     for number in range(3):
         send(connection, queue, number, headers={"task": kind, "eta": eta and f"{eta}-01-01T00:00:00+00:00"})
     worker = Worker(connection, queue, limit=4, on_decode_error=owner.on_decode_error)
@@ -444,6 +434,23 @@ def test_priority_queue_delivers_highest_priority_first(connect: Connect) -> Non
     message.ack()
     assert channel.queue_purge("ranked") == 4
     channel.queue_delete("ranked")
+
+
+@pytest.mark.slow
+def test_consumer_finds_priorities_that_a_sender_adds_later(connect: Connect, monkeypatch) -> None:
+    monkeypatch.setattr("copycat.celery.consumer.PRIORITY_LEVEL_POLL_SECONDS", 0.01)
+    ranked, sender = kombu.Queue("ranked later", max_priority=3), connect()
+    worker = Worker(connect(), kombu.Queue(ranked.name), limit=1)
+    send(sender, ranked, "first", priority=1)
+    assert worker.wait(1) == ["first"]
+    send(sender, ranked, "usual")
+    send(sender, ranked, "urgent", priority=1)
+
+    for number in range(1, 4):
+        worker.wait(number)
+        worker.got[-1].ack()
+
+    assert worker.wait(3) == ["first", "urgent", "usual"]
 
 
 def test_redeclaring_queue_without_arguments_keeps_its_priorities(connect: Connect) -> None:
@@ -841,12 +848,3 @@ def test_large_broadcast_raises_too_large_error(connect: Connect) -> None:
 
     with pytest.raises(TooLargeError, match="a reply or a broadcast"):
         connect().Producer().publish(LARGE, exchange=news.exchange)
-
-
-def test_global_keyprefix_option_warns_once_and_suggests_namespace(
-    connect: Connect, caplog: pytest.LogCaptureFixture
-) -> None:
-    for _ in range(2):
-        connect(global_keyprefix="shop:").connect()
-
-    assert ['"open": {"namespace": "shop"}' in each.message for each in caplog.records] == [True]

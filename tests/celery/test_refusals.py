@@ -204,7 +204,7 @@ def test_result_waits_for_room_through_a_warm_shutdown_until_a_cold_one(app, pau
 
 def test_wait_ends_when_the_worker_fails_without_announcing_a_shutdown(app, pauses, monkeypatch):
     worker = Mock(exitcode=None)
-    monkeypatch.setattr(role, "_has_queues_option_by_worker", WeakKeyDictionary({worker: None}))
+    monkeypatch.setattr(role, "_workers", WeakKeyDictionary({worker: None}))
     pauses.append(partial(setattr, worker, "exitcode", 1))
     with pytest.raises(WorkerTerminate):
         run(app, nothing)
@@ -235,7 +235,7 @@ def test_cold_shutdown_lets_a_thread_handle_its_refusal(app, make_room, monkeypa
         make_room()
 
     worker = Mock(exitcode=exitcode)
-    monkeypatch.setattr(role, "_has_queues_option_by_worker", WeakKeyDictionary({worker: None}))
+    monkeypatch.setattr(role, "_workers", WeakKeyDictionary({worker: None}))
     monkeypatch.setattr("celery.worker.state.should_terminate", should_terminate)
     assert run(app, send).state == "SUCCESS"
 

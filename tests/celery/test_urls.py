@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import pytest
 
+from copycat.errors import ConfigurationError
 from copycat.plugins import Location
 from copycat.testing.processes import free_ports
 from tests.platforms import WINDOWS
@@ -86,6 +87,42 @@ def test_worker_fails_over_to_alternate_url_instead_of_waiting_out_outage(
 
         assert connection.as_uri() == url
     assert "broker_url: no answer from" in str(errors[0])  # the words of a call that fails fast
+
+
+def make_transport(url: Any, settings: dict[str, Any], **options: Any) -> Any:
+    """Return an application's transport, which has not connected."""
+    app = celery.Celery("shop", broker=url, set_as_current=False)
+    app.conf.update(settings, broker_transport_options=options)
+    return app.connection_for_write().transport
+
+
+@pytest.mark.parametrize("name", ["global_keyprefix", "fanout_prefix", "master_name", "broker_vhost"])
+def test_setting_that_separates_applications_is_refused_unless_it_is_the_namespace(name: str) -> None:
+    def make(url: str, **options: Any) -> Any:
+        if name == "broker_vhost":
+            return make_transport(url, {name: "/shop:"}, **options)
+        return make_transport(url, {}, **options, **{name: "/shop:"})
+
+    assert make(f"{OTHER}/shop").location.namespace == "shop"
+    assert make(OTHER, open={"namespace": "shop"}).location.namespace == "shop"
+    for url in (OTHER, f"{OTHER}/billing"):
+        with pytest.raises(ConfigurationError, match=f'Remove {name} to keep the tasks .*"namespace": "shop"'):
+            make(url)
+
+
+def test_priorities_and_certificates_of_redis_are_refused() -> None:
+    with pytest.raises(ConfigurationError, match=r"priority_steps .* task_queue_max_priority"):
+        make_transport(OTHER, {}, priority_steps=[0, 5])
+    with pytest.raises(ConfigurationError, match=r"broker_use_ssl .*\?tls=FILE"):
+        make_transport(OTHER, {"broker_use_ssl": {"ssl_ca_certs": "ca.pem"}})
+
+
+def test_settings_that_change_nothing_or_belong_to_another_broker_are_accepted() -> None:
+    harmless = {"global_keyprefix": "", "fanout_prefix": True, "visibility_timeout": 60}
+    assert make_transport(f"{OTHER}/3", {"broker_vhost": "/"}, **harmless).location.namespace == "3"
+    assert (
+        make_transport([OTHER, "memory://"], {"broker_use_ssl": True, "broker_vhost": "shop"}).location.namespace == ""
+    )
 
 
 @pytest.mark.long

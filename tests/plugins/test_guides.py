@@ -48,13 +48,13 @@ def replace(program, old, new=""):
 def open_cache(place, alias, **options):
     names = {}
     exec(blocks(DJANGO)[0] + find_block(DJANGO, '"once"'), names)
-    return Cache(str(place), {"OPTIONS": names["CACHES"][alias]["OPTIONS"] | options})
+    return Cache(str(place), {"OPTIONS": names["CACHES"][alias].get("OPTIONS", {}) | options})
 
 
 @pytest.mark.parametrize("alias", ["default", "once"])
 def test_add_reports_an_outage_instead_of_a_duplicate(place, alias):
     with outage():
-        assert Cache(str(place), {}).add("event", 1) is False
+        assert open_cache(place, alias, RAISE_ERRORS=False).add("event", 1) is False
         with pytest.raises(ConnectError):
             open_cache(place, alias).add("event", 1)
 
@@ -151,16 +151,14 @@ class Shop:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("has_setting", [False, True])
-def test_busy_queue_does_not_starve_another(tmp_path, has_setting):
-    program = blocks(CELERY)[0]
-    shop = Shop(tmp_path, program if has_setting else replace(program, '"queue_order_strategy": "round_robin"'))
+def test_busy_queue_does_not_starve_another(tmp_path):
+    shop = Shop(tmp_path, blocks(CELERY)[0])
     shop.execute("for queue in 'b' + 'a' * 40: note.apply_async([queue], queue=queue)")
 
     with shop.worker("celery --app shop worker --queues a,b"):
         notes = shop.wait_for_notes(lambda notes: "b" in notes)
 
-    assert (notes.index("b") < 20) is has_setting
+    assert notes.index("b") < 20
 
 
 @pytest.mark.nightly

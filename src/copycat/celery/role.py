@@ -1,7 +1,7 @@
 """Detects whether this process is a Celery worker or beat. Those wait through outages; other programs fail fast."""
 
 from mmap import mmap
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
 from celery import signals
@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 _permanent_roles: set[str] = set()
 """The Celery roles ("worker" or "beat") that this process keeps until it exits."""
 
-_has_queues_option_by_worker: Final["WeakKeyDictionary[WorkController, bool | None]"] = WeakKeyDictionary()
-"""The workers of this process, and whether each was started with `--queues`."""
+_workers: Final["WeakKeyDictionary[WorkController, None]"] = WeakKeyDictionary()
+"""The workers of this process. Unlike a WeakSet, this can be listed while another thread adds a worker."""
 
 _shutdown_flag = mmap(-1, 1)
 """A byte that a worker sets at its shutdown. Its forked processes share it, because Celery does not tell them."""
@@ -33,8 +33,7 @@ def is_worker_or_beat() -> bool:
 
 def get_workers() -> "list[WorkController | None]":
     """Return the workers that this process has started. None stands for a worker that has just been collected."""
-    # `keyrefs` returns a copy, so another thread may start a worker meanwhile.
-    return [worker() for worker in _has_queues_option_by_worker.keyrefs()]
+    return [worker() for worker in _workers.keyrefs()]
 
 
 def is_worker_stopping() -> bool:
@@ -47,11 +46,6 @@ def is_cold_after_warm_shutdown() -> bool:
     return _shutdown_flag[0] == _COLD_AFTER_WARM
 
 
-def has_queues_option(worker: "WorkController") -> bool | None:
-    """Return whether a worker was started with `--queues`, or None if Celery has not announced its options."""
-    return _has_queues_option_by_worker.get(worker)
-
-
 def _is_running(worker: "WorkController | None") -> bool:
     # A program that embeds a worker, such as a test suite, continues without it. A cold shutdown sends no signal.
     blueprint = getattr(worker, "blueprint", None)
@@ -59,16 +53,16 @@ def _is_running(worker: "WorkController | None") -> bool:
 
 
 @signals.celeryd_init.connect
-def _on_worker_command_started(instance: "WorkController | None" = None, options: Any = None, **others: object) -> None:
+def _on_worker_command_started(instance: "WorkController | None" = None, **options: object) -> None:
     if instance is not None:
-        _has_queues_option_by_worker[instance] = bool(options.get("queues"))
+        _workers[instance] = None
 
 
 @signals.worker_init.connect
 def _on_worker_started(sender: "WorkController", **options: object) -> None:
     global _shutdown_flag  # workers that one program has forked must not share it
     _shutdown_flag = mmap(-1, 1)
-    _has_queues_option_by_worker.setdefault(sender, None)
+    _workers[sender] = None
 
 
 @signals.worker_shutting_down.connect
@@ -81,7 +75,7 @@ def _on_worker_stopping(how: str = "Warm", **options: object) -> None:
 
 @signals.worker_ready.connect  # with settings alone, Celery may import this module after the earlier signals
 def _on_consumer_started(sender: "Consumer", **options: object) -> None:
-    _has_queues_option_by_worker.setdefault(sender.controller, None)
+    _workers[sender.controller] = None
 
 
 @signals.worker_process_init.connect
