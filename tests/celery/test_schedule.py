@@ -1,14 +1,16 @@
 """Tests of a stored Celery beat schedule that several beats, applications and releases share."""
 
+import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from tools.release.commits import COMMITS, PREVIOUS_COMMIT
 from tools.release.released import released
 
-from copycat.blocking import DistributedMap
+from copycat.blocking import DistributedLock, DistributedMap
 from copycat.errors import ConfigurationError, NoLeaderError, OverloadedError, PermissionDeniedError
 from copycat.plugins import Location
 from copycat.util.waiting import Backoff
@@ -150,7 +152,7 @@ def test_invalid_beat_schedule_name_is_rejected(site, name):
 def test_standby_beat_warns_once_about_entries_that_active_beat_never_sends(site, caplog, has_sent_before):
     if has_sent_before:
         site.deploy("invoices", main="billing")
-    sending, waiting = site.beat("report"), site.beat("invoices", "report", main="billing")
+    sending, waiting = site.beat("report"), site.beat("invoices", "report")
     site.advance(1)
     site.run(sending)
 
@@ -159,6 +161,95 @@ def test_standby_beat_warns_once_about_entries_that_active_beat_never_sends(site
     (warning,) = caplog.messages
     assert "entries: 'invoices'. " in warning
     assert "beat_schedule_name" in warning
+
+
+SECOND_CHECK = schedule.TICKS_PER_STANDBY_CHECK + 1
+
+
+@pytest.mark.parametrize("difference", ["name", "task"])
+def test_standby_beat_of_another_application_fails_at_its_second_check(site, difference):
+    site.run(site.beat("report"))
+    waiting = site.beat("invoices" if difference == "name" else "report", main="billing")
+    if difference == "task":
+        waiting.schedule["report"].task = "billing.report"
+    site.run(waiting, ticks=SECOND_CHECK - 1)
+
+    with pytest.raises(ConfigurationError, match=r"'shop:celery' .* lacks these entries: .* beat_schedule_name"):
+        waiting.tick()
+
+
+@pytest.mark.parametrize("seconds", [20, pytest.param(3600, marks=pytest.mark.nightly)])
+def test_standby_beat_with_a_further_entry_waits_an_hour_for_a_deployment(site, monkeypatch, seconds):
+    if seconds < 3600:
+        monkeypatch.setattr(schedule, "CHECKS_BESIDE_OTHER_RELEASE", 5)
+    site.run(site.beat("report"))
+    waiting = site.beat("invoices", "report")
+    site.run(waiting, ticks=round(seconds / schedule.LOCK_POLL_SECONDS))
+
+    with pytest.raises(ConfigurationError, match=r"lacks these entries: 'invoices'\. "):
+        waiting.tick()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("where", ["process", "thread"])
+def test_embedded_standby_beat_logs_the_error_each_minute_and_takes_over(site, caplog, where):
+    sending, waiting = site.beat("report"), site.beat("invoices", main="billing")
+    site.run(sending)
+    if where == "process":
+        waiting._parent_worker_pid = os.getppid()
+        site.run(waiting, ticks=SECOND_CHECK + 60)
+    else:
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(site.run, waiting, SECOND_CHECK + 60).result()
+
+    assert [each.levelname for each in caplog.records if "beat_schedule_name" in each.message] == ["ERROR"] * 2
+    sending.close()
+    site.advance(1)
+    assert site.run(waiting) == ["invoices"]
+
+
+def test_standby_beat_of_a_renamed_application_waits_if_its_entries_are_sent(site):
+    sending = site.beat("report")
+    site.run(sending)
+    sending.add(name="invoices", task="work", schedule=timedelta(days=1))
+    site.run(sending)
+
+    assert site.run(site.beat("invoices", main="store"), ticks=2 * SECOND_CHECK) == []
+
+
+def test_standby_beat_ignores_the_schedule_of_an_earlier_holder_of_the_lock(site, place):
+    site.deploy("report")
+    with place.handle(schedule.LOCK_PATH, DistributedLock).hold():  # as a beat of 0.18 does
+        assert site.run(site.beat("invoices", main="billing"), ticks=2 * SECOND_CHECK) == []
+
+
+@pytest.mark.parametrize("refusal", [PermissionDeniedError, OverloadedError])
+def test_beats_work_if_the_record_of_the_active_schedule_is_refused(site, monkeypatch, caplog, refusal):
+    def refuse(_):
+        raise refusal("not at celery/active")
+
+    monkeypatch.setattr(schedule.Scheduler, "_active_schedule", property(refuse))
+    sending, waiting = site.beat("report"), site.beat("invoices", main="billing")
+    site.advance(1)
+
+    assert [site.run(sending), site.run(waiting, ticks=SECOND_CHECK)] == [["report"], []]
+    assert "does not send these entries: 'invoices'" in caplog.text
+
+
+def test_entry_without_a_task_does_not_stop_the_others(site):
+    beat = site.beat("report")
+    beat.add(name="broken", schedule=timedelta(days=9))
+    site.advance(1)
+
+    assert site.run(beat) == ["report"]
+
+
+def test_beat_refuses_a_key_prefix_that_is_not_its_namespace(site):
+    options = {"global_keyprefix": "shop:"}
+    with pytest.raises(ConfigurationError, match="global_keyprefix is 'shop:'"):
+        site.beat(broker_transport_options=options)
+
+    assert site.beat(broker_transport_options=options | {"open": {"namespace": "shop"}}).schedule == {}
 
 
 def test_standby_beat_does_not_warn_while_active_beat_sends_its_entries(site, caplog):

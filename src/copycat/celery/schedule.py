@@ -7,8 +7,9 @@ import logging
 import os
 import re
 from collections.abc import Hashable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
+from threading import current_thread, main_thread
 from typing import TYPE_CHECKING, Any, Final
 
 from billiard.process import current_process
@@ -16,13 +17,16 @@ from celery import Celery, beat
 from celery.schedules import crontab
 
 from copycat.blocking import DistributedLock, DistributedMap
+from copycat.celery.redis_options import check_key_prefix
 from copycat.errors import (
     ConfigurationError,
     CopycatError,
+    LockLostError,
     LockTimeoutError,
     NoAnswerError,
     OverloadedError,
     PermissionDeniedError,
+    TooLargeError,
 )
 from copycat.plugins import FrameworkLocation, key_text, stored_key
 from copycat.util.fences import let_pause_end
@@ -38,6 +42,11 @@ LOCK_PATH: Final = "celery/beat"
 LAST_SENT_PATH: Final = "celery/sent"
 ENTRY_OWNERS_PATH: Final = "celery/owners"
 ENTRY_ZONES_PATH: Final = "celery/zones"
+ACTIVE_SCHEDULE_PATH: Final = "celery/active"
+ACTIVE_SCHEDULE_KEY: Final = "schedule"
+
+ActiveSchedule = tuple[int, str, dict[str, str]]
+"""What the active beat has stored: its lock's token, its application id, and the task of each entry by name."""
 
 LOCK_POLL_SECONDS: Final = 1.0
 """The interval at which a standby beat tries to acquire the scheduler lock."""
@@ -46,6 +55,14 @@ TICKS_PER_STANDBY_CHECK: Final = 5
 """How often, in scheduler ticks, a standby beat checks that the active beat is sending the tasks that are due.
 
 The interval gives the active beat time to send a task between two checks.
+"""
+
+CHECKS_PER_MINUTE: Final = round(60 / (TICKS_PER_STANDBY_CHECK * LOCK_POLL_SECONDS))
+CHECKS_BESIDE_OTHER_APPLICATION: Final = 2
+CHECKS_BESIDE_OTHER_RELEASE: Final = 60 * CHECKS_PER_MINUTE + 1
+"""The check at which a standby beat gives up if it has entries that the active beat lacks.
+
+A beat of the same application gets an hour, in which a rolling deployment stops the active beat.
 """
 
 REMOVED_ENTRY_TTL_SECONDS: Final = 90 * 86400.0
@@ -66,6 +83,7 @@ class Scheduler(beat.Scheduler):
             where = app.conf.broker_write_url
             setting = "broker_url"
         self._location = FrameworkLocation(where, app.conf.broker_transport_options.get("open"), setting=setting)
+        check_key_prefix(app.conf.broker_transport_options, self._location)
         self._path_suffix = _path_suffix_for(app.conf.get("beat_schedule_name"))
         # Use both values, because many applications have the same name or the same default queue.
         self._application_id = f"{app.main}:{key_text(app.conf.task_default_queue)}"
@@ -74,6 +92,7 @@ class Scheduler(beat.Scheduler):
         # The names whose times were loaded since the lock was acquired.
         self._loaded_entry_names: set[Hashable] | None = None
         self._standby_tick_count = 0
+        self._conflict_count = 0  # the consecutive checks at which the active beat has lacked entries of this beat
         # The entries that the last check found unsent, with their last-sent times.
         self._unsent_entries: dict[Hashable, datetime | None] = {}
         self._warned_entries: set[Hashable] = set()
@@ -87,7 +106,11 @@ class Scheduler(beat.Scheduler):
         return f"    . place -> {self._location}\n    . lock -> {LOCK_PATH}{self._path_suffix}"
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep."""
+        """Send the due tasks if this beat holds or can acquire the lock, and return the seconds to sleep.
+
+        Raises:
+            ConfigurationError: If the beat that holds the lock will not send some of this beat's entries.
+        """
         # Ask for the parent only if it matters: in Wine 8, `getppid` stops the process in the debugger.
         if self._parent_worker_pid is not None and self._parent_worker_pid != os.getppid():
             raise SystemExit("the worker that started this beat was killed")
@@ -95,21 +118,27 @@ class Scheduler(beat.Scheduler):
             if self._lock_grant is None or self._lock_grant.lost:
                 self._release_lock()
                 if not self._try_acquire_lock():
-                    self._warn_about_unsent_entries()
+                    self._check_active_beat()
                     return LOCK_POLL_SECONDS
             elif self._loaded_entry_names != self.schedule.keys():
                 self._load_last_sent_times()
             seconds: float = super().tick(*arguments, **options)
             return seconds
         except CopycatError as error:
+            if isinstance(error, ConfigurationError) and error.option == "beat_schedule_name":
+                raise  # Celery would turn a SystemExit into the status 0
             _log.warning("scheduled tasks cannot be sent at the moment: %s", error)
             self._heap = None  # Celery removes an entry from the heap before it calls `reserve`
             self._unsent_entries = {}  # the active beat was affected by the same outage
             return LOCK_POLL_SECONDS
 
+    @property
+    def _lock(self) -> DistributedLock:
+        return self._location.handle(LOCK_PATH + self._path_suffix, DistributedLock)
+
     def _try_acquire_lock(self) -> bool:
         """Try to become the active beat, and load the last-sent times. Return False if another beat holds the lock."""
-        scope = let_pause_end(self._location.handle(LOCK_PATH + self._path_suffix, DistributedLock)).hold(timeout=0)
+        scope = let_pause_end(self._lock).hold(timeout=0)
         try:
             self._lock_grant = scope.__enter__()
         except NoAnswerError:
@@ -117,6 +146,7 @@ class Scheduler(beat.Scheduler):
         except LockTimeoutError:
             return False
         self._lock_context = scope
+        self._conflict_count = 0
         self._load_last_sent_times()
         return True
 
@@ -144,6 +174,18 @@ class Scheduler(beat.Scheduler):
         """The map from each crontab entry to the time zone in which it was last scheduled."""
         return self._location.handle(ENTRY_ZONES_PATH + self._path_suffix, DistributedMap[str, str])
 
+    @property
+    def _active_schedule(self) -> DistributedMap[str, ActiveSchedule]:
+        """The map whose only value describes the schedule of the latest beat that has held the lock."""
+        return self._location.handle(ACTIVE_SCHEDULE_PATH + self._path_suffix, DistributedMap[str, ActiveSchedule])
+
+    def _store_active_schedule(self, grant: "HeldLock") -> None:
+        tasks = {stored_key(name): _task_of(entry) for name, entry in self.schedule.items()}
+        try:
+            self._active_schedule.put(ACTIVE_SCHEDULE_KEY, (grant.token, self._application_id, tasks), guard=grant)
+        except (PermissionDeniedError, OverloadedError, TooLargeError) as error:  # sending does not need it
+            _log.warning("beat cannot record its schedule, so a beat with other entries will only warn: %s", error)
+
     def _load_last_sent_times(self) -> None:
         """Read when each entry was last sent, and record which entries were added to or removed from the schedule."""
         entries = {stored_key(name): entry for name, entry in self.schedule.items()}
@@ -164,6 +206,8 @@ class Scheduler(beat.Scheduler):
         for key in owners.keys() - entries.keys():
             if self._application_id in owners[key]:
                 self._remove_entry_ownership(key, [owner for owner in owners[key] if owner != self._application_id])
+        if self._lock_grant is not None:
+            self._store_active_schedule(self._lock_grant)
         self._heap = None  # Celery rebuilds the heap from the loaded times
         self._loaded_entry_names = set(self.schedule)
 
@@ -202,11 +246,44 @@ class Scheduler(beat.Scheduler):
                 self._entry_zones.remove(key, guard=self._lock_grant)
         self._entry_owners.put(key, others, ttl=None if others else REMOVED_ENTRY_TTL_SECONDS, guard=self._lock_grant)
 
-    def _warn_about_unsent_entries(self) -> None:
-        """Warn about entries that the active beat does not know, or that were overdue at two consecutive checks."""
+    def _check_active_beat(self) -> None:
+        """Check, every few ticks, that the active beat sends this beat's entries."""
         self._standby_tick_count += 1
         if self._standby_tick_count % TICKS_PER_STANDBY_CHECK != 1:
             return
+        application_id, lacking = self._find_entries_that_active_beat_lacks()
+        self._conflict_count = self._conflict_count + 1 if lacking else 0
+        is_own = application_id == self._application_id
+        overdue = self._conflict_count - (CHECKS_BESIDE_OTHER_RELEASE if is_own else CHECKS_BESIDE_OTHER_APPLICATION)
+        if overdue < 0:
+            self._warn_about_unsent_entries()
+            return
+        message = (
+            f"a beat of the application {application_id!r} holds the lock {LOCK_PATH + self._path_suffix!r} at "
+            f"{self._location}, and lacks these entries: {', '.join(sorted(map(repr, lacking)))}. If both schedules "
+            "are needed, give this beat its own beat_schedule_name. Otherwise stop the beat with the older schedule"
+        )
+        if self._parent_worker_pid is None and current_thread() is main_thread():
+            raise ConfigurationError(message, option="beat_schedule_name")
+        if overdue % CHECKS_PER_MINUTE == 0:  # nothing would restart a beat inside a worker, or notice its exit
+            _log.error("%s", message)
+
+    def _find_entries_that_active_beat_lacks(self) -> tuple[str, list[Hashable]]:
+        """Return the active beat's application id and the entries that it lacks, or none if its schedule is unknown."""
+        # A beat of release 0.18 stores no schedule, so the stored one may be that of an earlier holder of the lock.
+        with suppress(LockLostError, PermissionDeniedError, OverloadedError):
+            if (active := self._active_schedule.get(ACTIVE_SCHEDULE_KEY)) is not None:
+                token, application_id, tasks = active
+                lacking = [
+                    name for name, each in self.schedule.items() if tasks.get(stored_key(name)) != _task_of(each)
+                ]
+                if lacking:  # this removes nothing, but fails unless the token still holds the lock
+                    self._active_schedule.remove("", guard=self._lock.guard(token))
+                return application_id, lacking
+        return "", []
+
+    def _warn_about_unsent_entries(self) -> None:
+        """Warn about entries that the active beat does not know, or that were overdue at two consecutive checks."""
         sent = self._last_sent_times.get_many(map(stored_key, self.schedule))
         times = {name: sent.get(stored_key(name)) for name in self.schedule}
         unsent = {name: when for name, when in times.items() if when is None or self._is_due_given_last_run(name, when)}
@@ -256,6 +333,10 @@ def _tolerating_refused_zones() -> Iterator[None]:
         yield
     except (PermissionDeniedError, OverloadedError) as error:
         _log.warning("beat cannot record time zones, so a change of `timezone` may repeat tasks: %s", error)
+
+
+def _task_of(entry: beat.ScheduleEntry) -> str:
+    return stored_key(str(entry.task))  # an entry without a valid task must not keep the others from being sent
 
 
 def _path_suffix_for(name: object) -> str:
