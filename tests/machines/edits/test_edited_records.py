@@ -1,5 +1,7 @@
 """Edits of unions, namesakes, defaults and flags, and classes that are hard to describe."""
 
+import os
+
 import pytest
 
 from copycat.io.serializer import Serializer
@@ -139,6 +141,61 @@ def test_new_field_needs_the_same_default_everywhere(default, name):
     assert stored_item(old, new.replace("DEFAULT", "field(default_factory=list)")).id == []
     with pytest.raises(EditedClassError, match="constant default"):
         stored_item(old, new.replace("DEFAULT", default))
+
+
+FACTORIES = """
+import collections, copy, functools
+TAGS = {"colours": ["red"]}
+Stage = enum.Enum("Stage", "NEW OLD")
+def usual_tags():
+    return {name: list(each) for name, each in TAGS.items()}
+def draw():
+    os.environ["DRAWN"] += "1"
+    return 1
+@dataclass
+class Address:
+    lines: list[str] = field(default_factory=list)
+@dataclass
+class Ticket:
+    number: int = field(default_factory=draw)
+class Parcel:
+    def __init__(self):
+        self.number = draw()
+"""
+
+
+def add_field(factory, stored="Order(5)"):
+    old = shop(FACTORIES + RECORD.format("Order"), "Order | None", stored)
+    return stored_item(old, old.replace("cents: int", f"cents: int\n    new: Any = field(default_factory={factory})"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "factory",
+    [
+        "Address",
+        "list[str]",
+        "usual_tags",
+        "TAGS.copy",
+        "lambda: copy.deepcopy(TAGS)",
+        "lambda: [Stage.NEW, Address(['here']), date(2020, 1, 1)]",
+        "lambda: dict.fromkeys(Stage, 0)",
+        "lambda: collections.defaultdict(int)",
+        "functools.partial(collections.deque, maxlen=3)",
+    ],
+)
+def test_new_field_may_have_a_factory_of_constants(factory):
+    assert add_field(factory).new is not None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("factory", ["draw", "lambda: [draw()]", "functools.partial(draw)", "Ticket", "Parcel"])
+def test_check_of_a_new_field_calls_no_factory_with_an_effect(factory, monkeypatch):
+    monkeypatch.setenv("DRAWN", "")
+    assert add_field(factory, stored="None") is None
+    assert not os.environ["DRAWN"]
+    with pytest.raises(EditedClassError, match="constant default"):
+        add_field(factory)
 
 
 @pytest.mark.parametrize("hint", ["HttpUrl", "Link"])
