@@ -189,6 +189,30 @@ def test_signal_to_a_forked_child_kills_only_the_child(site, prefix):
         assert program.wait(BLOCKING_SECONDS_MAX) == 0, site.log
 
 
+SIGNAL_DURING_FORK = """
+import ctypes
+
+def signal_the_thread_of_a_library():
+    if threading.current_thread() is threading.main_thread():
+        libc.pthread_kill(thread, int(signal.SIGTERM))
+        time.sleep(2)
+
+libc, thread = ctypes.CDLL(None), ctypes.c_void_p()
+libc.pthread_create(ctypes.byref(thread), None, ctypes.cast(libc.sleep, ctypes.c_void_p), ctypes.c_void_p(1000))
+os.register_at_fork(before=signal_the_thread_of_a_library)  # it runs after the hooks that are registered later
+open_till()
+if os.fork():
+    time.sleep(100)
+os._exit(0)
+"""
+
+
+@pytest.mark.nightly  # the handler reads the stacks of other threads, which run here, unlike in a real fork
+def test_signal_that_a_thread_in_c_takes_during_a_fork_ends_the_program(site):
+    with site.running("-c", IMPORTS + SIGNAL_DURING_FORK, is_fresh=True) as program:
+        assert program.wait(BLOCKING_SECONDS_MAX) == -signal.SIGTERM, site.log
+
+
 WORKER = """
 def sell_late(till):
     sell(till)

@@ -144,7 +144,19 @@ def _run_saves_within(seconds: float) -> bool:
 
 @cache
 def _install_fork_hooks() -> None:
-    system.at_fork(before=block_before_fork, after_in_parent=unblock_after_fork, after_in_child=_reset_in_child)
+    system.at_fork(before=_prepare_fork, after_in_parent=_resume_in_parent, after_in_child=_reset_in_child)
+
+
+def _prepare_fork() -> None:
+    if (watch := _watch) is not None:
+        watch[0].catch_on_all_threads(True)
+    block_before_fork()
+
+
+def _resume_in_parent() -> None:
+    unblock_after_fork()
+    if (watch := _watch) is not None:
+        watch[0].catch_on_all_threads(False)
 
 
 def _reset_in_child() -> None:

@@ -6,8 +6,9 @@ traceback to a file. Here that file is a pipe, and any text in it means that the
 still shows the default action, and `signal.signal` replaces the handler.
 
 That handler writes nothing on a thread that has never run Python, so a signal that such a thread takes is lost. The
-kernel picks such a thread only while the main thread is stopped or blocks the signal. With `all_threads=True` it would
-always write, but reading the stacks of running threads crashes the process now and then.
+kernel picks such a thread only while the main thread is stopped or blocks the signal. With `all_threads=True` it always
+writes, but reading the stacks of running threads crashes the process now and then. That option is therefore set only
+during a fork, which blocks the signal, and holds the GIL.
 
 Source: sigaction(2), signal-safety(7), and CPython's Modules/faulthandler.c.
 """
@@ -23,7 +24,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, Final, NoReturn
 
-from copycat.util.gate import close_descriptor, get_unpatched_attribute
+from copycat.util.gate import close_descriptor, get_unpatched_attribute, new_lock
 from copycat.util.open_files import STANDARD_STREAMS, ensure_free_descriptors
 
 STOP_SIGNALS: Final[tuple[int, ...]] = () if sys.platform == "win32" else (signal.SIGTERM, signal.SIGHUP)
@@ -49,15 +50,24 @@ class StopSignals:
             os.set_blocking(write_end, False)  # a full pipe must not stop the thread that a signal has interrupted
         self._files: dict[int, weakref.ref[_File]] = {}
         self._handler_address = _DEFAULT_ACTION
+        self._lock = new_lock()  # a fork in another thread must not register a file that has just been released
 
     def catch(self) -> None:
         """Catch each signal that has its default action now."""
         for number in find_unhandled_signals():
-            faulthandler.unregister(number)  # otherwise it would assume that a replaced handler is still installed
-            file = _File(self._pipes[number][1])
-            self._files[number] = weakref.ref(file)
-            faulthandler.register(number, file, all_threads=False)
-            self._handler_address = _read_action(number)
+            with self._lock:
+                faulthandler.unregister(number)  # otherwise it would assume that a replaced handler is still installed
+                file = _File(self._pipes[number][1])
+                self._files[number] = weakref.ref(file)
+                faulthandler.register(number, file, all_threads=False)
+                self._handler_address = _read_action(number)
+
+    def catch_on_all_threads(self, is_wanted: bool) -> None:
+        """Choose whether a thread that has never run Python reports a signal, too."""
+        with self._lock:
+            for number, reference in self._files.items():
+                if (file := reference()) is not None:
+                    faulthandler.register(number, file, all_threads=is_wanted)  # this installs no handler again
 
     def wait(self) -> int | None:
         """Block until a signal has arrived, and return its number. Return None if `release` came first."""
@@ -74,7 +84,9 @@ class StopSignals:
 
     def release(self) -> None:
         """Restore the default actions, except where the program has installed a handler since, and end `wait`."""
-        self.restore_actions()
+        with self._lock:
+            self.restore_actions()
+            self._files.clear()
         with suppress(OSError):
             _unpatched("os", "write")(self._pipes[STOP_SIGNALS[0]][1], _RELEASED)
 
