@@ -170,7 +170,7 @@ async def test_function_may_trigger_a_periodic_job():
         t.use(handles["counter"]).add()
         return await cc.trigger_periodic("job")
 
-    await cc.start_periodic("job", job, every=10**9)
+    await cc.start_periodic("job", job, every=10**9, coalesce=False)
     await asyncio.sleep(5)  # until the job's leader has stored its schedule
 
     assert await cc.transaction(function)

@@ -294,7 +294,7 @@ async def run_transaction(program, function):
 
 async def run_periodically(method, program, function):
     async def start():
-        await program.call(getattr(program.cc, method), "job", function, every=0.02)
+        await program.call(getattr(program.cc, method), "job", function, every=0.02, coalesce=False)
         await program.until(lambda: program.client.is_closing)
 
     return start()

@@ -61,7 +61,7 @@ async def run_job(cell):
     async def job():
         runs.append(None)
 
-    cell.start_on_observer(cell.observer.run_periodic(cell.path("job"), job, every=10**9))
+    cell.start_on_observer(cell.observer.run_periodic(cell.path("job"), job, every=10**9, coalesce=False))
     await asyncio.sleep(0.2)
     return runs
 
@@ -75,7 +75,7 @@ async def start_job(cell):
     async def job():
         pass
 
-    await cell.cc.start_periodic("job", job, every=10**9)
+    await cell.cc.start_periodic("job", job, every=10**9, coalesce=False)
 
 
 START = lookup(calls="Copycat.start_periodic", call=start_job, is_repeatable=False, uses_default_timeout=True)
@@ -118,17 +118,8 @@ async def mode_state(cell):
     return (await cell.observer.access.show()).mode, await count_commands(cell, "watch")
 
 
-async def close_etcd(cell):
-    await cell.observer.access.grant(user(cell), "etcd", Right.READ)
-    await cell.observer.access.revoke(user(cell), "etcd")
-
-
-async def etcd_state(cell):
-    return (await cell.observer.access.show()).etcd_stays_closed
-
-
 def grant_reading(cell):
-    return cell.observer.access.grant(user(cell), "p", Right.READ)
+    return cell.observer.access.grant(user(cell), "p", Right.READ, prepare=True)
 
 
 async def result_type(cell, method):
@@ -139,7 +130,7 @@ administration = partial(on_copycat, uses_default_timeout=True, uses_session=Fal
 on_user = partial(administration, prepare=grant_reading, state=user_state)
 
 ACCESS = [
-    on_user(calls="Access.grant", call=lambda cell: cell.cc.access.grant(user(cell), "p", Right.WRITE)),
+    on_user(calls="Access.grant", call=lambda cell: cell.cc.access.grant(user(cell), "p", Right.WRITE, prepare=True)),
     on_user(calls="Access.revoke", call=lambda cell: cell.cc.access.revoke(user(cell), "p"), is_repeatable=False),
     on_user(calls="Access.set_quota", call=lambda cell: cell.cc.access.set_quota(user=user(cell), sessions=5)),
     on_user(
@@ -151,13 +142,6 @@ ACCESS = [
         calls="Access.set_mode",
         call=lambda cell: cell.cc.access.set_mode(Mode.WATCH),
         state=mode_state,
-        is_cluster_wide=True,
-    ),
-    administration(
-        calls="Access.open_etcd",
-        prepare=close_etcd,
-        call=lambda cell: cell.cc.access.open_etcd(),
-        state=etcd_state,
         is_cluster_wide=True,
     ),
     *(

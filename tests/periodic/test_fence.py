@@ -58,7 +58,7 @@ def write_after_a_loss(write, *, has_rival):
         cluster = Replicas(*RESOURCES)
         async with await connect(cluster) as cc, await connect(cluster) as rival:
             sent = await cc.create("sent", DistributedMap[str, int])
-            worker = create_task(cc.run_periodic("job", job, every=86400, first_run_now=True))
+            worker = create_task(cc.run_periodic("job", job, every=86400, coalesce=False, first_run_now=True))
             await began.wait()
             local_client(cc).expire()
             if has_rival:  # its term has ended again by the time of the write
@@ -109,7 +109,7 @@ def test_write_that_was_queued_before_the_loss_can_be_retried_by_a_lone_worker(h
     outcomes, has_ended = [], threading.Event()
     with blocking.open() as cc:
         sent = cc.create("sent", blocking.DistributedMap[str, int])
-        cc.start_periodic("job", job, every=86400, first_run_now=True)
+        cc.start_periodic("job", job, every=86400, coalesce=False, first_run_now=True)
         block_until(has_ended.is_set)
     assert outcomes == [Outcome.NOT_APPLIED, None if has_rival else 2]
 
@@ -127,7 +127,7 @@ def test_task_of_a_finished_run_may_write_in_a_later_term():
         contexts = []
         async with await connect(Replicas(*RESOURCES)) as cc:
             sent = await cc.create("sent", DistributedMap[str, int])
-            worker = create_task(cc.run_periodic("job", job, every=86400, first_run_now=True))
+            worker = create_task(cc.run_periodic("job", job, every=86400, coalesce=False, first_run_now=True))
             await sleep(5)
             local_client(cc).expire()
             await sleep(5)

@@ -77,11 +77,46 @@ def test_overrun_delays_the_next_run_and_is_logged(caplog: pytest.LogCaptureFixt
 async def test_run_that_raises_is_recorded_with_its_error_and_not_repeated(workers: Workers) -> None:
     workers.errors = [ValueError("no paper")]
     cc = await workers.add("w1")
-    await workers.sleep_until(11)
+    await workers.sleep_until(12.5)
     assert (await read_record(cc)).error == "ValueError: no paper"
     await workers.sleep_until(21)
 
     assert (workers.started, (await read_record(cc)).error) == ([("w1", 10), ("w1", 20)], None)
+
+
+@pytest.mark.parametrize("how", ["close", "cancel"])
+@pytest.mark.parametrize(
+    ("stop_at", "shutdown_timeout", "expected"), [(10.5, 5, [10]), (12.5, 5, [10]), (12.5, 0, [10]), (13.5, 5, [])]
+)
+def test_run_that_raises_around_a_shutdown_is_repeated(
+    how: str, stop_at: float, shutdown_timeout: float, expected: list[int]
+) -> None:
+    async def scenario(workers: Workers) -> None:
+        workers.run_seconds = 1
+        workers.errors = [ValueError("the dump was killed")]
+        cc = await workers.add("w1", shutdown_timeout=shutdown_timeout)
+        await workers.sleep_until(stop_at)
+        if how == "close":
+            await cc.close()
+        else:
+            workers.tasks["w1"].cancel()
+        await workers.sleep_until(15)
+        await workers.add("w2")
+        await workers.sleep_until(16.9)  # too soon for the pause after a crash
+        assert workers.finished == expected
+
+    simulated(scenario)()
+
+
+def test_failure_does_not_delay_the_next_run(caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(workers: Workers) -> None:
+        workers.errors = [ValueError()] * 3
+        await workers.add("w1", every=1)
+        await workers.sleep_until(4.3)
+        assert ([second for _, second in workers.started], workers.finished) == ([1, 2, 3, 4], [4])
+
+    simulated(scenario)()
+    assert {each.levelname for each in caplog.records if each.name == "copycat.periodic"} == {"ERROR"}
 
 
 @simulated

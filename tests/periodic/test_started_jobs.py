@@ -43,7 +43,7 @@ async def test_close_lets_the_run_finish_and_leaves_no_task(tmp_path, thread, se
     async with copycat.open(tmp_path) as cc:
         function = job if thread else lambda: asyncio.to_thread(job)
         await cc.start_periodic(
-            "job", function, every=3600, first_run_now=True, shutdown_timeout=seconds, thread=thread
+            "job", function, every=3600, coalesce=False, first_run_now=True, shutdown_timeout=seconds, thread=thread
         )
         await wait(started)
     assert asyncio.all_tasks() == tasks
@@ -57,7 +57,7 @@ from copycat import blocking
 
 started = threading.Event()
 cc = blocking.open(sys.argv[1])
-cc.start_periodic("job", lambda: (started.set(), time.sleep(0.2)), every=3600, first_run_now=True)
+cc.start_periodic("job", lambda: (started.set(), time.sleep(0.2)), every=3600, coalesce=False, first_run_now=True)
 exec(sys.argv[2])
 """
 
@@ -88,7 +88,7 @@ def decorated_job(called):
 
 def test_decorated_function_may_have_no_parameter():
     with blocking.open() as cc:
-        cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01)
+        cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01, coalesce=False)
         assert called.wait(20)
 
 
@@ -100,7 +100,9 @@ async def test_plain_def_needs_a_thread():
         for function in (count, partial(count)):
             with pytest.raises(TypeError, match=r"count.*thread=True"):
                 await cc.start_periodic("job", function, every=1)
-        await cc.start_periodic("job", decorated_job(called := threading.Event()), every=0.01, thread=True)
+        await cc.start_periodic(
+            "job", decorated_job(called := threading.Event()), every=0.01, coalesce=False, thread=True
+        )
         await wait(called)
 
 
@@ -111,3 +113,18 @@ async def test_refusal_names_the_users_function():
     async with copycat.open() as cc:
         with pytest.raises(TypeError, match=r"not <function \S+tidy"):
             await cc.run_periodic("job", tidy, every=1)
+
+
+@pytest.mark.parametrize("method", ["run_periodic", "start_periodic"])
+@pytest.mark.parametrize("function", [lambda: None, lambda everything=False: None])
+def test_job_that_does_not_get_its_run_must_choose_whether_to_coalesce(method, function):
+    async def start():
+        async with copycat.open() as cc:
+            await getattr(cc, method)("job", function, every=1, thread=True)
+
+    with pytest.raises(ConfigurationError, match=r"coalesce=True.*coalesce=False"):
+        asyncio.run(start())
+    with blocking.open() as cc:
+        with pytest.raises(ConfigurationError, match=r"coalesce=True.*coalesce=False"):
+            getattr(cc, method)("job", function, every=1)
+        assert not cc.exists("job")

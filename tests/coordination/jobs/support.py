@@ -11,7 +11,7 @@ each_kind = pytest.mark.parametrize("kind", ["periodic", "queue", "run", "keep"]
 
 async def work(cc, kind, job, *, thread=True):
     if kind == "periodic":
-        await cc.run_periodic("job", job, every=0.01, shutdown_timeout=0.01, thread=thread)
+        await cc.run_periodic("job", job, every=0.01, coalesce=False, shutdown_timeout=0.01, thread=thread)
     elif kind == "queue":
         queue = await cc.create("job", DistributedQueue)
         await queue.put(1, id="only")

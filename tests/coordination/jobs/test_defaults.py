@@ -255,7 +255,7 @@ async def test_every_kind_of_job_keeps_its_default(kind, thread):
 def test_blocking_jobs_keep_their_defaults(caplog):
     seen = SimpleQueue()
     with blocking.open() as cc:
-        cc.start_periodic("job", lambda deep=False: seen.put(deep), every=3600, first_run_now=True)
+        cc.start_periodic("job", lambda deep=False: seen.put(deep), every=3600, coalesce=False, first_run_now=True)
         assert seen.get(timeout=20) is False
         assert cc.create("leader", blocking.DistributedLeaderElection).run(sweep) is False
     assert caplog.text.count("cannot notice") == 1

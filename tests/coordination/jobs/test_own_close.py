@@ -104,7 +104,7 @@ def test_job_inside_a_lock_may_close():
 def test_periodic_run_that_closes_is_repeated_and_is_no_crash(method):
     async def scenario(cluster):
         cc, other = await cluster.client(session_timeout=SESSION_SECONDS), await cluster.client()
-        await getattr(cc, method)("job", lambda: cc.close(), every=10**8, first_run_now=True)
+        await getattr(cc, method)("job", lambda: cc.close(), every=10**8, coalesce=False, first_run_now=True)
         await asyncio.sleep(0.9)
         record = await (await other.get("job/last-run", DistributedAtomicValue[JobRecord])).get()
         assert (cc.state.name, record.last_run, list(record.current.unreported_epochs)) == ("CLOSED", None, [])

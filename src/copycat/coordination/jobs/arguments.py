@@ -84,6 +84,16 @@ def adapt_periodic(function: Callable[..., T], path: str, *, is_started: bool) -
     return _adapt(function, path, _RUN)[0]
 
 
+def withholds_run(adapted: Callable[..., object]) -> bool:
+    """Return whether a result of `adapt_periodic` calls its function without the run.
+
+    `copycat.blocking` passes a method of its thread pool instead, and the pool has that result.
+    """
+    if type(adapted) is MethodType and type(adapted.__self__).__module__ == "copycat.blocking.function_threads":
+        adapted = vars(adapted.__self__)["_function"]
+    return isinstance(adapted, IgnoringArgument)
+
+
 def adapt_leader(function: Callable[..., T], path: str, *, is_on_thread: bool) -> Callable[[Any], T]:
     """Return a callable that takes the term, and passes it to an election's function unless that is a mistake.
 
