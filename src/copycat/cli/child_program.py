@@ -6,7 +6,7 @@ import inspect
 import os
 import signal
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from signal import Signals
@@ -16,7 +16,7 @@ from copycat.util.system import watchdog
 from copycat.util.threads import run_in_new_thread
 
 EXIT_SIGNAL_BASE: Final = 128
-"""If a signal kills the program, the exit status is this number plus the signal's number, as in shells."""
+"""If a signal kills the program, a shell shows this number plus the signal's number as the exit status."""
 
 
 class ChildProgram:
@@ -31,12 +31,29 @@ class ChildProgram:
 
     Args:
         grace_seconds: The time between SIGTERM and SIGKILL when the program must be terminated.
+        on_leftovers: Called with the names of the processes that remain in the group of a program that has exited
+            normally, and again whenever these change.
+
+    Attributes:
+        fatal_signal: The signal that has ended the program or the wait for its leftovers, or None. `wait` sets it.
+        has_missed_ctrl_c: Whether Ctrl-C has killed the program while it had the terminal, so that this process's group
+            did not get the signal. `close` sets it.
 
     Raises:
         OSError: If the program cannot be started.
     """
 
-    def __init__(self, arguments: list[str], environment: Mapping[str, str], grace_seconds: float) -> None:
+    def __init__(
+        self,
+        arguments: list[str],
+        environment: Mapping[str, str],
+        grace_seconds: float,
+        on_leftovers: Callable[[str], object] = lambda _: None,
+    ) -> None:
+        self.fatal_signal: int | None = None
+        self.has_missed_ctrl_c = False
+        self._has_forwarded_sigint = False
+        self._on_leftovers = on_leftovers
         self._loop = asyncio.get_running_loop()
         self._terminal_fd: int | None = None
         self._is_suspended = False
@@ -56,25 +73,27 @@ class ChildProgram:
 
     @property
     def is_running(self) -> bool:
-        """Whether the program has not exited yet, or the watchdog is still terminating its descendants."""
+        """Whether the program has not exited yet, or the watchdog still waits for its descendants."""
         return not self._wait_status_future.done()
 
     def send_signal(self, number: Signals) -> None:
         """Send a signal to the program's process group, or only to the program for SIGUSR1 and SIGUSR2."""
         if number in (signal.SIGTSTP, signal.SIGCONT):
             self._is_suspended = number == signal.SIGTSTP
+        self._has_forwarded_sigint |= number == signal.SIGINT
         self._watchdog.send(bytes([number]))
 
     def close(self) -> None:
         """Stop the watchdog and take back the terminal, after the program has exited."""
         self._watchdog.close()
         if self._terminal_fd is not None:
-            self._set_foreground_group((self._pid,), os.getpgrp())
+            if self._set_foreground_group((self._pid,), os.getpgrp()):
+                self.has_missed_ctrl_c = self.fatal_signal == signal.SIGINT and not self._has_forwarded_sigint
             os.close(self._terminal_fd)
             self._terminal_fd = None
 
     async def wait(self, seconds: float | None = None) -> int | None:
-        """Wait for the program to exit.
+        """Wait for the program and its leftovers to exit.
 
         Returns:
             The exit status, 128 plus the signal's number if a signal killed the program, or None if the program is
@@ -84,7 +103,10 @@ class ChildProgram:
         if not self._wait_status_future.done():
             return None
         status = os.waitstatus_to_exitcode(self._wait_status_future.result())
-        return status if status >= 0 else EXIT_SIGNAL_BASE - status
+        if status >= 0:
+            return status
+        self.fatal_signal = -status
+        return EXIT_SIGNAL_BASE - status
 
     async def terminate(self) -> None:
         """Terminate the program and its descendants with SIGTERM, followed by SIGKILL after the grace period.
@@ -104,14 +126,23 @@ class ChildProgram:
     def _wait_for_exit(self) -> int:
         """Block until the program exits, and return its wait status.
 
-        This runs on its own thread, and notifies the event loop whenever a signal stops the program.
+        This runs on its own thread, and notifies the event loop of leftovers, and of each stop of the program.
         """
-        for status in map(int, self._watchdog.reports):
-            if not os.WIFSTOPPED(status):
+        for line in self._watchdog.reports:
+            if line.startswith(watchdog.LEFTOVERS_PREFIX):
+                names = line.removeprefix(watchdog.LEFTOVERS_PREFIX).decode().strip()
+                self._loop.call_soon_threadsafe(self._report_leftovers, names)
+            elif os.WIFSTOPPED(status := int(line)):
+                self._loop.call_soon_threadsafe(partial(self._on_suspended, os.WSTOPSIG(status)))
+            else:
                 return status
-            self._loop.call_soon_threadsafe(partial(self._on_suspended, os.WSTOPSIG(status)))
         watchdog.send(-self._pid, signal.SIGKILL)  # the watchdog was killed, so nothing else would end the program
         return signal.SIGKILL
+
+    def _report_leftovers(self, names: str) -> None:
+        # A shell's steps after `&` ignore SIGINT, so Ctrl-C must reach this process again.
+        self._set_foreground_group((self._pid,), os.getpgrp())
+        self._on_leftovers(names)
 
     def _on_suspended(self, number: int) -> None:
         """Handle job control after the signal `number` has stopped the program.

@@ -7,6 +7,7 @@ queue, or revives or discards its dead-lettered items.
 import asyncio
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from copycat.adapters.base import ADAPTERS, format_inline_value, format_key
@@ -41,9 +42,11 @@ from copycat.coordination import DistributedQueue
 from copycat.coordination.items import ListedItem
 from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, DistributedLocks
 from copycat.coordination.queue_machine import LENGTHS
+from copycat.coordination.release import find_holder_to_release
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
 from copycat.errors import (
     ConfigurationError,
+    CopycatError,
     PermissionDeniedError,
     ResourceTypeError,
     UnknownResourceError,
@@ -57,7 +60,8 @@ example: copycat locks --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
          copycat locks data/
 
 Lists every lock, election, read-write lock and semaphore: who holds it, for how long and with which fencing token, and
-who is waiting. A DistributedLocks has a line for each of up to 100 held keys, first for those that have waiters.
+who is waiting. A DistributedLocks has a line for each of up to 100 held keys, first for those that have waiters. If a
+program of `copycat lock NAME` has exited, a line for NAME/leftovers names the processes that still keep its lock.
 
 JSON: path, type, holding and waiting (counts), and holders and line (the first 100 holders and waiters). Each of these
 has session, name, token and age_ms, and in a DistributedLocks also key. age_ms is null if the age is not recorded.
@@ -68,6 +72,12 @@ LOCK_TYPE_NAMES: Final = {
     name for name, kind in ADAPTERS.items() if kind.has_wait_queue and kind.has_only_session_state
 }
 SESSIONS_SHOWN_MAX: Final = 3
+
+LEFTOVERS_PATH_SUFFIX: Final = "/leftovers"
+"""Follows the path of a lock in the path of a DistributedLocks, whose held keys name the leftovers that keep the lock.
+
+Unlike a stored value, a held key ends with the session of its `copycat lock`, and needs no right to write.
+"""
 
 
 class LockState(NamedTuple):
@@ -191,7 +201,7 @@ async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[Lock
         found += [
             LockState(each.path, each.type_name, *answer)
             for each, answer in zip(some, answers, strict=True)
-            if answer is not None
+            if answer is not None and (answer[0] != 0 or not each.path.endswith(LEFTOVERS_PATH_SUFFIX))
         ]
     sessions = await shell.describe_sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
     names = {id_: name for id_, (_, name) in sessions.items() if name}
@@ -216,6 +226,27 @@ async def _list_requests(handle: Resource, what: str) -> Any:
     """Return the counts and lists of a lock's holders and waiters. For a lock table, each row ends with its key."""
     query = LIST_REQUESTS_WITH_KEYS if isinstance(handle, DistributedLocks) else LIST_REQUESTS
     return await handle.query(query, LISTED_REQUESTS_MAX, what=what)
+
+
+async def announce_leftovers(shell: ShellClient, path: str, token: int, names: str) -> None:
+    """Show, until this call is cancelled, that only the named processes keep the lock at `path`."""
+    with suppress(CopycatError):  # as for a lack of rights, which must not end the job
+        table = await shell.create(path + LEFTOVERS_PATH_SUFFIX, DistributedLocks[str])
+        async with table.hold(f"{names} of token {token}"):
+            await asyncio.get_running_loop().create_future()
+
+
+async def find_leftover_holders(shell: ShellClient, path: str) -> str:
+    """Return the names of the leftovers that keep the lock at `path`, or "" if the lock has any other holder.
+
+    Raises:
+        UnknownResourceError: If the lock has never had leftovers.
+    """
+    table = await shell.get(path + LEFTOVERS_PATH_SUFFIX, DistributedLocks[str])
+    names = {session: format_key(key) for session, *_, key in (await _list_requests(table, "leftovers"))[2]}
+    _, handle = await open_existing_resource(shell, path)
+    holders = [session for session, *_ in (await _list_requests(handle, "holders"))[2]]
+    return "; ".join(names[each] for each in holders) if names.keys() >= set(holders) else ""
 
 
 # -- release -----------------------------------------------------------------------------------------------------------
@@ -263,11 +294,7 @@ async def _release(shell: ShellClient, options: Namespace) -> int:
     adapter, handle = await open_existing_resource(shell, path)
     if not adapter.has_wait_queue:
         raise ResourceTypeError(f"{path!r} is a {adapter.name}, which cannot be held")
-    holding, _, holders, _ = await _list_requests(handle, "release")
-    matching = [(session, token, key) for session, _, _, token, *key in holders if options.token in (None, token)]
-    if len(matching) != 1:
-        raise ConfigurationError(f"{_explain_no_matching_holder(path, holding, options.token)}; nothing was released")
-    ((session, token, key),) = matching
+    session, _, _, token, *key = find_holder_to_release(path, await _list_requests(handle, "release"), options.token)
     timeout_ms, name = (await shell.describe_sessions([session])).get(session, (None, ""))
     await shell.end_session(session)
     when = "when that has timed out" if timeout_ms is None else f"in about {timeout_ms / 1000:g} s"
@@ -278,15 +305,6 @@ async def _release(shell: ShellClient, options: Namespace) -> int:
     )
     facts = {"path": path, "token": token, "session": session, "name": name or None, "within_ms": timeout_ms}
     return print_result(options, text, facts | ({"key": key_to_json(*key)} if key else {}))
-
-
-def _explain_no_matching_holder(path: str, holding: int, token: int | None) -> str:
-    if not holding:
-        return f"{path!r} is not held"
-    if token is None:
-        return f"{path!r} has {holding:,} holders: name the token of one, which copycat locks --json shows"
-    among = f" among its first {LISTED_REQUESTS_MAX} holders" if holding > LISTED_REQUESTS_MAX else ""
-    return f"{path!r} is not held by token {token}{among}: copycat locks shows who holds it now"
 
 
 # -- queue -------------------------------------------------------------------------------------------------------------

@@ -1,9 +1,11 @@
 """Tests of `copycat lock`, which runs a program while holding a distributed lock."""
 
 import asyncio
+import os
 import random
 import shutil
 import signal
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from subprocess import Popen
@@ -17,7 +19,7 @@ from copycat.io.storage.storage import find_lock_holder
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
 from copycat_trials.chaos.proxy import Link
-from tests.support.command_line import copycat, finish, first_line, start, without_load_warnings
+from tests.support.command_line import COPYCAT, copycat, finish, first_line, start, without_load_warnings
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.posix, pytest.mark.process]
@@ -215,7 +217,7 @@ async def test_sigterm_removes_a_waiting_lock_command_from_the_wait_queue(cc: Co
             while (await cc.status())["sessions"] == alone:  # noqa: ASYNC110  # of another process
                 await asyncio.sleep(0.02)
             process.send_signal(signal.SIGTERM)
-            assert await ended(process) == (143, "")
+            assert await ended(process) == (-signal.SIGTERM, "")
         finally:
             finish(process)
     async with lock.hold(timeout=0):
@@ -249,3 +251,55 @@ async def test_unrunnable_program_gives_the_shell_exit_status_126_or_127(cc: Cop
     status, output, error = await run(tmp_path, "invoices", "--", str(script))
     assert output == "hello\n" or (status == 126 and "#!/bin/sh" in error)  # macOS starts a shell by itself
     assert (await run(tmp_path, "invoices"))[0] == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["SEGV", "KILL"])
+async def test_command_releases_the_lock_and_dies_like_its_program(cc: Copycat, tmp_path: Path, name: str) -> None:
+    lock = await cc.create("job", DistributedLock)
+    script = f"ulimit -c 0; kill -{name} $$"
+    assert await run(tmp_path, "job", "--", "sh", "-c", script) == (-signal.Signals[f"SIG{name}"], "", "")
+    assert not await lock.is_locked()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog name processes")
+async def test_leftovers_are_named_and_do_not_pass_for_a_running_job(cc: Copycat, tmp_path: Path) -> None:
+    script = "sleep 3600 >/dev/null 2>&1 & echo $!; exit 3"
+    first = start("lock", "job", "--members", str(tmp_path), "--", "sh", "-c", script)
+    try:
+        pid = int(await asyncio.to_thread(first_line, first))
+        while f"sleep[{pid}]" not in (await asyncio.to_thread(copycat, "locks", str(tmp_path))).stdout:
+            assert first.poll() is None
+        status, _, error = await run(tmp_path, "job", "--timeout", "0", "--", "true")
+        assert (status, f"sleep[{pid}]" in error) == (125, True)
+        os.kill(pid, signal.SIGKILL)
+        assert (await ended(first))[0] == 3
+    finally:
+        finish(first)
+    assert "leftovers" not in (await asyncio.to_thread(copycat, "locks", str(tmp_path))).stdout
+    async with (await cc.create("job", DistributedLock)).hold():
+        assert (await run(tmp_path, "job", "--timeout", "0", "--", "true"))[0] == 124
+
+
+COUNT_SIGTERMS = """
+import signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+print("begun", flush=True)
+signal.sigwait([signal.SIGTERM])
+print("twice" if signal.sigtimedwait([signal.SIGTERM], 1.5) else "once")
+"""
+
+
+@pytest.mark.long
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets the watchdog adopt descendants")
+async def test_job_of_an_inner_lock_gets_one_sigterm(cc: Copycat, tmp_path: Path) -> None:
+    inner = [*COPYCAT, "lock", "inner", "--members", str(tmp_path), "--", sys.executable, "-c", COUNT_SIGTERMS]
+    outer = start("lock", "outer", "--members", str(tmp_path), "--", "sh", "-c", '"$@"; true', "sh", *inner)
+    try:
+        assert await asyncio.to_thread(first_line, outer) == "begun\n"
+        outer.send_signal(signal.SIGTERM)
+        assert await asyncio.to_thread(first_line, outer) == "once\n"
+        assert (await ended(outer))[0] == -signal.SIGTERM
+    finally:
+        finish(outer)

@@ -7,7 +7,7 @@ import pty
 import py_compile
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -23,9 +23,9 @@ pytestmark = pytest.mark.posix
 
 
 @contextmanager
-def running(script: str, patience: float = 30) -> Iterator[ChildProgram]:
+def running(script: str, patience: float = 30, on_leftovers: Callable[[str], object] = len) -> Iterator[ChildProgram]:
     """A shell that runs `script`."""
-    program = ChildProgram(["sh", "-c", script], dict(os.environ), patience)
+    program = ChildProgram(["sh", "-c", script], dict(os.environ), patience, on_leftovers)
     try:
         yield program
     finally:
@@ -139,13 +139,45 @@ async def test_child_that_is_cleaning_up_is_awaited_and_gets_no_second_sigterm(t
 
 
 @pytest.mark.parametrize(("end", "status"), [("exit 0", 0), ("exit 255", 255), ("kill -PIPE $$", 141)])
+@linux_only
 async def test_daemon_survives_a_normal_exit(tmp_path: Path, end: str, status: int) -> None:
     noted = tmp_path / "pids"
-    with running(f"sleep 100 & echo $! > {noted}; {end}") as program:
+    with running(f"setsid sleep 100 & echo $! > {noted}; {end}") as program:
         assert await program.wait() == status
     (pid,) = await pids_in(noted, 1)
     assert is_there(pid)
     os.kill(pid, signal.SIGKILL)
+
+
+@linux_only
+async def test_zombie_of_a_daemon_is_no_leftover(tmp_path: Path) -> None:
+    with running(f"(sleep 0.1 & exec setsid sleep 3600) & echo $! > {tmp_path}/pids") as program:
+        assert await program.wait() == 0
+    os.kill(*await pids_in(tmp_path / "pids", 1), signal.SIGKILL)
+
+
+@pytest.mark.slow
+@linux_only
+@pytest.mark.parametrize(("then", "status"), [("finish", 3), ("lose the lock", 3), ("SIGINT", 130), ("SIGTERM", 143)])
+async def test_job_ends_with_its_leftovers_and_spares_its_daemon(tmp_path: Path, then: str, status: int) -> None:
+    step = "timeout 3600 sh -c 'echo $$ >> pids; until [ -e go ]; do sleep 0.05; done'"
+    script = f"cd {tmp_path}; setsid sleep 3600 & echo $! > pids; ({step}; true) & exit 3"
+    reports: list[str] = []
+    with running(script, on_leftovers=reports.append) as program:
+        daemon, leftover = await pids_in(tmp_path / "pids", 2)
+        await wait_for_exec_of_sleep([daemon])
+        await wait_until(lambda: reports, interval=0.01)
+        assert program.is_running
+        if then == "finish":
+            (tmp_path / "go").touch()
+        elif then == "lose the lock":
+            await program.terminate()
+        else:
+            program.send_signal(signal.Signals[then])
+        assert await program.wait() == status
+    assert not is_there(leftover)
+    assert is_there(daemon)
+    os.kill(daemon, signal.SIGKILL)
 
 
 @pytest.mark.slow

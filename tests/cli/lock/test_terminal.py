@@ -18,8 +18,9 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash, for its jobs"),
 ]
 
-IN_TERMINAL = "import pty, sys; pty.spawn(sys.argv[1:])"
+IN_TERMINAL = "import pty, signal, sys; signal.signal(signal.SIGINT, signal.SIG_DFL); pty.spawn(sys.argv[1:])"
 INTERRUPT, SUSPEND = "\x03", "\x1a"
+SHOW_STATUS = "PS1='status=$? '; "  # bash drops the rest of a line after Ctrl-C
 
 
 class Terminal:
@@ -75,12 +76,22 @@ def terminal(members: str) -> Iterator[Terminal]:
 
 
 def test_locked_program_reads_terminal_input_and_receives_ctrl_c(terminal: Terminal) -> None:
-    terminal.type("lock -- sh -c 'echo beg''un; read name; echo hello-$name; read more'; echo status=$?\n")
+    terminal.type(SHOW_STATUS + "lock -- sh -c 'echo beg''un; read name; echo hello-$name; read more'\n")
     terminal.read_until("begun")
     terminal.type("ann\n")
     terminal.read_until("hello-ann")
     terminal.type(INTERRUPT)
     terminal.read_until("status=130")
+
+
+def test_ctrl_c_ends_a_calling_script_even_if_the_program_has_the_terminal(terminal: Terminal, tmp_path: Path) -> None:
+    (tmp_path / "script").write_text("lock -- sh -c 'echo begun; read name; echo hello-$name; read more'; echo went on")
+    terminal.type(f"{SHOW_STATUS}export -f lock; bash {tmp_path}/script\n")
+    terminal.read_until("begun")
+    terminal.type("ann\n")
+    terminal.read_until("hello-ann")
+    terminal.type(INTERRUPT)
+    assert "went on" not in terminal.read_until("status=")
 
 
 @pytest.mark.parametrize("first", ["", "read first; "], ids=["by the lock", "by the program"])

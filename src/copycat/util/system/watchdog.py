@@ -5,12 +5,15 @@ ended exactly when the watchdog has no children. On other systems, the job is th
 
 The watchdog reads three lines of hexadecimal words from one pipe: the grace period and the arguments, the names of the
 environment variables, and their values. Each further byte is a signal to forward. To another pipe, the watchdog writes
-lines: the program's process id or a negated errno, each wait status of a stop, and the final wait status.
+lines: the program's process id or a negated errno, each wait status of a stop, the names of the leftovers whenever they
+change, and the final wait status.
 It starts as a script with all signals blocked, and imports only the standard library.
 
 The watchdog also forwards the signals that it gets itself, as from `kill $PPID`. After a normal exit of the program, it
-leaves the descendants alone. Otherwise it waits as follows, and then sends them SIGTERM, and after the grace period
-SIGKILL:
+waits for the *leftovers*, which are the live processes of the program's group. Descendants in other sessions are then
+daemons, and no longer belong to the job. A terminating signal during that wait counts as the program's death by that
+signal. If the job ends abnormally, the watchdog waits as follows, and then sends the rest of the job SIGTERM, and after
+the grace period SIGKILL:
 
     How the job ends                    The watchdog first waits
     ----------------------------------  --------------------------------------------------------------------------
@@ -35,6 +38,12 @@ from contextlib import suppress
 END_JOB = 0
 """The byte that tells the watchdog to terminate the job. The end of the pipe has the same effect."""
 
+LEFTOVERS_PREFIX = b"leftovers "
+"""The start of a report that names the leftovers."""
+
+LEFTOVERS_REPORT_SECONDS = 0.5
+"""How long after the program's exit its leftovers are first reported. A `tee`, or a starting daemon, leaves sooner."""
+
 SERVICE_STOP_SECONDS = 0.5
 """How long after the program's exit the SIGTERM of a service manager may reach the watchdog."""
 
@@ -45,14 +54,16 @@ SURVIVABLE_SIGNALS = [each for each in signal.Signals if each.name in ("SIGINT",
 """The signals after which a program may clean up or continue. Windows imports this module, and lacks two of them."""
 
 NAMED_PROCESSES_MAX = 20
-"""How many ended descendants are named. The line must fit into one atomic write to a pipe."""
+"""How many processes are named. The line must fit into one atomic write to a pipe."""
 
 STDERR_TIMEOUT_SECONDS = 0.1
 TIMEOUT_SHORT_OPTIONS = "fk:ps:v"
 TIMEOUT_LONG_OPTIONS = ["foreground", "kill-after=", "preserve-status", "signal=", "verbose"]
 
 POLL_SECONDS = 0.02
-PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 15, 36
+LEFTOVERS_POLL_SECONDS = 0.5  # leftovers may run for hours, and each poll reads all of /proc
+PR_SET_DUMPABLE, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 4, 15, 36
+PROCESS_NAME = "lock-watchdog"
 
 
 def become_subreaper() -> bool:
@@ -63,9 +74,25 @@ def become_subreaper() -> bool:
             import ctypes
 
             prctl = ctypes.CDLL(None).prctl
-            prctl(PR_SET_NAME, b"lock-watchdog")  # so that `killall -9 python` leaves it to end the job
+            prctl(PR_SET_NAME, PROCESS_NAME.encode())  # so that `killall -9 python` leaves it to end the job
             return not prctl(PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     return False
+
+
+def die_of_signal(number: int, *, includes_group: bool) -> None:
+    """End this process with a signal, without a core dump. `copycat lock` calls this to end as its program has."""
+    import resource
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    with suppress(ImportError, OSError):
+        if sys.platform == "linux":  # which ignores the limit if it pipes core dumps to a program
+            import ctypes
+
+            ctypes.CDLL(None).prctl(PR_SET_DUMPABLE, ctypes.c_ulong(0))
+    with suppress(OSError):  # the action of SIGKILL cannot be set
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    os.kill(0 if includes_group else os.getpid(), number)
 
 
 class Process:
@@ -80,6 +107,8 @@ class Process:
         self.is_zombie = fields[0] == b"Z"
         self.parent = int(fields[1])
         self.group = int(fields[2])
+        self.session = int(fields[3])
+        self.is_in_inner_job = self.name == PROCESS_NAME  # whether a nested `copycat lock` signals this process
         self._ignored_mask = int(fields[30])
 
     def ignores(self, number: int) -> bool:
@@ -96,7 +125,9 @@ def find_descendants() -> list[Process]:
             children.setdefault(process.parent, []).append(process)
     found = children.pop(os.getpid(), [])
     for process in found:  # the loop also visits what it appends
-        found += children.pop(process.pid, [])
+        for child in children.pop(process.pid, []):
+            child.is_in_inner_job |= process.is_in_inner_job
+            found.append(child)
     return found
 
 
@@ -120,6 +151,8 @@ class Job:
         self._is_subreaper = become_subreaper()
         self._status: int | None = None
         self._exited_at = 0.0
+        self._spares_daemons = False  # from the start of the wait for leftovers on
+        self._reported_leftovers = ""
         self._interrupted_at: dict[int, float] = {}  # when each process got one of SURVIVABLE_SIGNALS
         self.ended_names: dict[int, str] = {}  # of the descendants that `_terminate` has signalled, by process id
         # When each signal was last sent to the program, to `copycat lock`, and to the watchdog.
@@ -131,12 +164,15 @@ class Job:
         report(reports, self._pid)
 
     def run(self, commands: int, own_signals: int) -> None:
-        """Forward signals until the program exits. Unless it ends normally, terminate the rest of the job."""
+        """Forward signals until the program and its leftovers have exited, or else terminate the rest of the job."""
         poller = select.poll()
         for descriptor in (commands, own_signals):
             poller.register(descriptor, select.POLLIN)
-        while self._reap():
-            ready = dict(poller.poll(None if self._status is None else POLL_SECONDS * 1000))
+        while self._has_processes() or self._find_leftovers():
+            seconds = (
+                LEFTOVERS_POLL_SECONDS if self._reported_leftovers and self._has_ended_normally() else POLL_SECONDS
+            )
+            ready = dict(poller.poll(None if self._status is None else seconds * 1000))
             if commands in ready:
                 if (number := int.from_bytes(os.read(commands, 1))) == END_JOB:
                     break
@@ -145,17 +181,54 @@ class Job:
             for number in os.read(own_signals, 4096) if ready else ():
                 if number != signal.SIGCHLD:
                     self._forward(number, self._watchdog_signalled_at, self._command_signalled_at)
-            if self._status is not None and not (self._may_service_be_stopping() or self._is_group_cleaning_up()):
+            if leftovers := self._find_leftovers():
+                self._spares_daemons = True
+                self._report_leftovers(leftovers)
+            elif self._status is not None and not (self._may_service_be_stopping() or self._is_group_cleaning_up()):
                 break
-        if not self._has_ended_normally():
+        if not self._has_ended_normally() or self._find_leftovers():
             self._terminate()
         report(self._reports, self._status or 0)
 
+    def _has_processes(self) -> bool:
+        """Collect the children that have exited, and return whether the job still has a descendant."""
+        return self._reap() and (not self._spares_daemons or any(not each.is_zombie for each in self._processes()))
+
+    def _processes(self) -> list[Process]:
+        """Return the descendants that belong to the job."""
+        descendants = find_descendants() if self._is_subreaper else []
+        return [each for each in descendants if not self._spares_daemons or each.session == os.getsid(0)]
+
+    def _find_leftovers(self) -> dict[int, str]:
+        """Return the names of the leftovers by process id, without the short-lived steps that they start."""
+        if not (self._has_ended_normally() and send(-self._pid, 0)):
+            return {}
+        if not self._is_subreaper:
+            return {self._pid: "group"}
+        # A process may fork and exit between the listing of /proc and the reading of its state, so look twice.
+        for _ in range(2):
+            if group := {
+                each.pid: each for each in self._processes() if each.group == self._pid and not each.is_zombie
+            }:
+                return {pid: each.name for pid, each in group.items() if each.parent not in group}
+        return {}
+
+    def _report_leftovers(self, leftovers: dict[int, str]) -> None:
+        names = format_names(leftovers)
+        if names != self._reported_leftovers and time.monotonic() >= self._exited_at + LEFTOVERS_REPORT_SECONDS:
+            self._reported_leftovers = names
+            with suppress(BrokenPipeError):
+                os.write(self._reports, LEFTOVERS_PREFIX + names.encode() + b"\n")
+
     def _forward(self, number: int, receiver_times: dict[int, float], other_times: dict[int, float]) -> None:
         """Record that one of the two processes got a signal. Forward it, unless the other process has just got it."""
+        ends_leftovers = number in (signal.SIGTERM, *SURVIVABLE_SIGNALS) and bool(self._find_leftovers())
         now = receiver_times[number] = time.monotonic()
+        if ends_leftovers:
+            self._status = number
+            self._exited_at = now
         is_duplicate = number in other_times and now < other_times[number] + FORWARDING_SECONDS
-        if self._status is None and not is_duplicate:
+        if ends_leftovers or (self._status is None and not is_duplicate):
             if number in SURVIVABLE_SIGNALS and self._is_subreaper:
                 # Look before sending: a handler may ignore further signals, and a later step has nothing to clean up.
                 for process in find_descendants():
@@ -203,7 +276,9 @@ class Job:
         deadline = time.monotonic() + self._grace_seconds
         is_group_stopping = self._status is not None and signal.SIGTERM in self._forwarded_at
         for target, processes in self._targets().items():
-            if target != -self._pid or not is_group_stopping:
+            # A nested `copycat lock` forwards its SIGTERM, and a second SIGTERM would abort its job's clean-up.
+            is_inner_job = bool(processes) and all(each.is_in_inner_job for each in processes)
+            if not is_inner_job and (target != -self._pid or not is_group_stopping):
                 self._record_names(processes)
                 if target > 0:
                     send(target, signal.SIGTERM)
@@ -211,7 +286,7 @@ class Job:
                     self._send_sigterm(-target)
             send(target, signal.SIGCONT)  # it may be stopped
         is_killed = False
-        while self._reap() or (not self._is_subreaper and not is_killed and send(-self._pid, 0)):
+        while self._has_processes() or (not self._is_subreaper and not is_killed and send(-self._pid, 0)):
             if is_killed := time.monotonic() >= deadline:
                 for target, processes in self._targets().items():
                     self._record_names(processes)
@@ -226,7 +301,7 @@ class Job:
         targets: dict[int, list[Process]] = {}
         if self._status is None:  # otherwise anyone may reuse the id of an empty group
             targets[-self._pid] = []
-        descendants = find_descendants()
+        descendants = self._processes()
         # A descendant may have joined a stranger's group, so a group counts only if its leader is a descendant.
         own_pids = {self._pid, *(each.pid for each in descendants)}
         for process in descendants:
@@ -271,12 +346,16 @@ def report(descriptor: int, number: int) -> None:
         os.write(descriptor, b"%d\n" % number)
 
 
-def print_ended(names: dict[int, str]) -> None:
-    """Name the ended descendants on stderr, unless it is blocked. Call this last, because it may end the process."""
+def format_names(names: dict[int, str]) -> str:
+    """Return one line that names some processes, which are given by their ids."""
     listed = ", ".join(f"{name}[{pid}]" for pid, name in list(names.items())[:NAMED_PROCESSES_MAX])
     if len(names) > NAMED_PROCESSES_MAX:
         listed += f" and {len(names) - NAMED_PROCESSES_MAX} more"
-    printable = "".join(each if each.isprintable() else "?" for each in listed)
+    return "".join(each if each.isprintable() else "?" for each in listed)
+
+
+def print_ended(names: dict[int, str]) -> None:
+    """Name the ended descendants on stderr, unless it is blocked. Call this last, because it may end the process."""
     with suppress(OSError):
         if select.select([], [2], [], 0)[1]:
             # The write can still block, as when another process fills the pipe first. Other processes share the mode
@@ -284,7 +363,7 @@ def print_ended(names: dict[int, str]) -> None:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
             signal.setitimer(signal.ITIMER_REAL, STDERR_TIMEOUT_SECONDS)
-            os.write(2, f"copycat lock: ended the job's remaining processes: {printable}\n".encode())
+            os.write(2, f"copycat lock: ended the job's remaining processes: {format_names(names)}\n".encode())
 
 
 def receive_signals() -> int:
