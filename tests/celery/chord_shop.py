@@ -5,10 +5,13 @@ As a program, it sends a chord or runs a queue's messages for each line of its i
 
 import json
 import sys
+from functools import partial
 from pathlib import Path
 
 from celery import Celery, chord
+from celery.backends.base import BaseBackend
 from celery.worker.request import Request
+from kombu.serialization import prepare_accept_content
 
 import copycat.celery
 
@@ -19,6 +22,7 @@ class Shop:
     """The application. Each run of the tasks `body` and `on_error` leaves a note in a file.
 
     Args:
+        is_counted: False sends chords as release 0.18 did by default, whose polls may still be stored.
         replacements: The functions that return what the task `replace` replaces itself with, by name.
     """
 
@@ -28,8 +32,10 @@ class Shop:
         self._notes.touch()
         options = {"open": open_options or {}}
         app.conf.broker_transport_options = options | {"delay_eta": False}  # the test decides when a poll runs
-        app.conf.result_backend_transport_options = options | {"count_chords": is_counted}
+        app.conf.result_backend_transport_options = options | {"count_chords": True}  # which 0.18 needs
         app.conf.task_publish_retry = False
+        if not is_counted:
+            self.send_polled_chords()
 
         def note(*words):
             with self._notes.open("a", encoding="utf-8") as file:
@@ -57,6 +63,10 @@ class Shop:
         self.echo, self.fail, self.body, self.on_error = map(define, (echo, fail, body, on_error))
         self.replace = define(replace, bind=True)
 
+    def send_polled_chords(self):
+        backend = self.app.backend
+        backend.apply_chord = partial(BaseBackend.apply_chord, backend)
+
     def read_notes(self):
         return [json.loads(line) for line in self._notes.read_text("utf-8").splitlines()]
 
@@ -64,7 +74,8 @@ class Shop:
         """Remove the messages that wait in a queue, and return them."""
         with self.app.connection_for_read() as connection:
             bound = self.app.amqp.queues[queue](connection.default_channel)
-            return list(iter(lambda: bound.get(no_ack=True, accept=["application/json"]), None))
+            accept = prepare_accept_content(self.app.conf.accept_content)
+            return list(iter(lambda: bound.get(no_ack=True, accept=accept), None))
 
     def run(self, *messages):
         self.app.set_current()
@@ -101,7 +112,7 @@ class Shop:
 
 
 if __name__ == "__main__":
-    shop = Shop(*sys.argv[1:])
+    shop = Shop(*sys.argv[1:3], is_counted="--polled" not in sys.argv)
     print(copycat.__version__, flush=True)  # noqa: T201
     for line in sys.stdin:
         method, *arguments = line.split()

@@ -144,11 +144,6 @@ def _set(app, case):
     return app.ResultSet([app.AsyncResult(each) for each in case.ids])
 
 
-def _text(value):
-    """Redis returns bytes. Copycat returns a value with the type that it was stored with."""
-    return value.decode(errors="replace") if isinstance(value, bytes) else None if value is None else str(value)
-
-
 def _key(app, case):
     key = "raw-" + case.ids[0]
     return key.encode() if case.flag else key
@@ -288,7 +283,9 @@ def _set_value(app, case):
 
 
 def _expire(app, case):
-    return bool(app.backend.expire(_key(app, case), [600, timedelta(days=365 * 200), -1][len(case.ids) - 1]))
+    return bool(
+        app.backend.expire(_key(app, case), [600, timedelta(days=365 * 200), -int(case.flag)][len(case.ids) - 1])
+    )
 
 
 def _method(make, name):
@@ -327,8 +324,8 @@ CALLS = {
     "reload_group_result": lambda app, case: app.backend.reload_group_result("group"),
     "cleanup": lambda app, case: (app.backend.cleanup(), app.backend.process_cleanup()),
     "as_uri": lambda app, case: app.backend.as_uri(include_password=case.flag) == app.conf.result_backend,
-    "get": lambda app, case: _text(app.backend.get(_key(app, case))),
-    "mget": lambda app, case: [_text(each) for each in app.backend.mget([_key(app, case)] * (len(case.ids) - 1))],
+    "get": lambda app, case: app.backend.get(_key(app, case)),
+    "mget": lambda app, case: app.backend.mget([_key(app, case)] * (len(case.ids) - 1)),
     "delete": lambda app, case: app.backend.delete(_key(app, case)),
     "expire": _expire,
     "incr": lambda app, case: app.backend.incr("count"),

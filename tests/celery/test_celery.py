@@ -30,7 +30,6 @@ def app(place: Location) -> Iterator[Any]:
 
     app = celery.Celery("shop", broker=f"copycat://{place}", backend=f"copycat://{place}", set_as_current=False)
     app.conf.update(broker_connection_retry_on_startup=True, worker_hijack_root_logger=False)
-    app.conf.result_chord_retry_interval = 0.05
 
     @app.task(name="add", shared=False)
     def add(one: int, other: int) -> int:

@@ -8,9 +8,11 @@ import os
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import count, product
 from multiprocessing import get_context
+from pathlib import PurePosixPath
 from uuid import uuid4
 
 import pytest
@@ -29,7 +31,8 @@ from tests.support.certificates import Certificates
 celery = pytest.importorskip("celery")
 
 from celery import chain, chord, group  # noqa: E402
-from celery.exceptions import ChordError  # noqa: E402
+from celery.app.task import Context  # noqa: E402
+from celery.exceptions import ChordError, Ignore, Reject, WorkerLostError  # noqa: E402
 
 from copycat.celery import Backend, chords, role  # noqa: E402
 from copycat.celery.queues import StoredQueues  # noqa: E402
@@ -72,7 +75,7 @@ def failing_pair(shop):
 
 
 def chord_keys(place):
-    """Return the keys of the counts and claims."""
+    """Return the keys of the counts, outcomes and claims."""
     return [key for key in place.handle("celery/results", DistributedMap).keys() if key.startswith("copycat-chord")]  # noqa: SIM118
 
 
@@ -94,14 +97,16 @@ def test_last_task_of_the_header_sends_the_body_and_the_poll_ends(shop, place):
     assert shop.read_notes() == [["body", [0, 1]]]
 
 
-@pytest.mark.parametrize(("is_counted", "options"), [(False, {}), (True, {"max_retries": 5})])
-def test_chord_is_polled_without_the_option_or_with_its_own_retry_limit(shop, place, options):
-    chord(pair(shop), shop.body.s()).apply_async(**options)
+@pytest.mark.parametrize("options", [{}, {"max_retries": 0, "interval": 0.01}])
+def test_chord_is_counted_without_a_setting_and_has_no_limit_on_polls(shop, options):
+    shop.app.backend._transport_options.pop("count_chords")
+    chord([shop.echo.s(2).set(queue="a")], shop.body.s()).apply_async(**options)
 
-    polls = shop.run_tasks()
-    assert (shop.read_notes(), chord_keys(place)) == ([], [])
-    shop.run_all(polls)
-    assert shop.read_notes() == [["body", [2, 3]]]
+    shop.run_queue("celery")
+    shop.run_queue("a")
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", [2]]]
 
 
 @pytest.mark.parametrize("ignore_result", [False, True])
@@ -115,7 +120,7 @@ def test_task_of_the_header_reads_its_state_only_if_it_has_stored_no_result(shop
     assert (len(reads), shop.read_notes()) == (ignore_result, [["body", [0]]])
 
 
-def test_redelivered_task_neither_starts_the_body_early_nor_repeats_it(shop):
+def test_redelivered_task_neither_starts_the_body_early_nor_repeats_it(shop, place):
     shop.send_chord("a", "b", "celery")
     (first,), (second,) = shop.take("a"), shop.take("b")
 
@@ -125,7 +130,9 @@ def test_redelivered_task_neither_starts_the_body_early_nor_repeats_it(shop):
     shop.run(second, second, first)
     shop.run_all(polls)
 
-    assert shop.read_notes() == [["body", [0, 1]]]
+    assert (shop.read_notes(), chord_keys(place)) == ([["body", [0, 1]]], [])
+    shop.run(first)  # no poll follows, so the task must clean up itself
+    assert chord_keys(place) == []
 
 
 def test_chords_with_the_same_frozen_header_are_counted_separately(shop):
@@ -231,11 +238,217 @@ def test_full_queue_leaves_the_body_to_the_poll(shop, place, monkeypatch):
     assert shop.read_notes() == [["body", [0]]]
 
 
+# -- outcomes ----------------------------------------------------------------------------------------------------------
+
+
+def define(shop, function, **options):
+    return shop.app.task(function, name=function.__name__, bind=True, shared=False, lazy=False, **options)
+
+
+def send_with_ids(shop, name, first, second):
+    header = [shop.echo.s(first).set(task_id="x", queue="a"), shop.echo.s(second).set(task_id="y", queue="b")]
+    return chord(header)(shop.body.s(name))
+
+
+def test_second_run_with_the_same_ids_has_its_own_results(shop):
+    for number in (1, 5):
+        result = send_with_ids(shop, "body", number, number + 1)
+        shop.run_queue("celery")  # the poll must not take the states of the first run for outcomes
+        shop.run(*shop.take("a"), *shop.take("b"))
+        shop.run_all()
+
+    assert shop.read_notes() == [["body", [1, 2]], ["body", [5, 6]]]
+    assert [each.result for each in result.parent] == [5, 6]
+
+
+def test_overlapping_chords_with_the_same_ids_have_their_own_outcomes(shop):
+    send_with_ids(shop, "first", 1, 2)
+    send_with_ids(shop, "second", 5, 6)
+    first, second = zip(shop.take("a"), shop.take("b"), strict=True)
+
+    shop.run(*first)
+    shop.run(*shop.run_tasks())
+    assert shop.read_notes() == [["first", [1, 2]]]
+    shop.run(*second)
+    shop.run_all()
+
+    assert shop.read_notes() == [["first", [1, 2]], ["second", [5, 6]]]
+
+
+@pytest.mark.parametrize("is_task_counted", [True, False])
+def test_outcome_outlasts_the_state_of_its_task(shop, is_task_counted):
+    result = shop.send_chord("a", "b", "celery")
+    if is_task_counted:
+        shop.run_queue("a")
+    else:
+        shop.app.backend.mark_as_done(result.parent[0].id, 0)
+        shop.run_queue("celery")
+    result.parent[0].forget()  # as `result_expires` does
+
+    shop.run_queue("b")
+    shop.run_all()
+
+    assert shop.read_notes() == [["body", [0, 1]]]
+
+
+def test_large_outcome_reaches_the_body_and_leaves_no_parts(shop, place):
+    def enlarge(task):
+        return "x" * (3 << 19)
+
+    def measure(task, results):
+        return len(results[0])
+
+    parts = place.handle("celery/parts/results", DistributedMap)
+    parts.clear()
+    result = chord([define(shop, enlarge).s()])(define(shop, measure).s())
+    shop.run_all()
+    result.parent[0].forget()
+
+    assert (result.result, parts.size()) == (3 << 19, 0)
+
+
+@pytest.mark.parametrize("state", ["SUCCESS", "FAILURE"])
+def test_body_gets_the_returned_value_although_a_poll_sees_the_state_that_the_task_has_stored(shop, state):
+    def report(task):
+        task.update_state(state=state, meta=KeyError() if state == "FAILURE" else "progress")
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(shop.run_queue, "celery").result()
+        return "returned"
+
+    chord([define(shop, report).s().set(queue="a")])(shop.body.s())
+    shop.run_queue("a")
+    shop.run_all()
+
+    assert shop.read_notes() == [["body", ["returned"]]]
+
+
+@pytest.mark.parametrize("ending", ["ignore", "reject", "replace"])
+def test_state_that_a_task_has_stored_is_its_outcome_unless_it_is_replaced(shop, ending):
+    def report(task):
+        task.update_state(state="SUCCESS", meta="stored")
+        if ending == "replace":
+            return task.replace(shop.echo.s("replaced"))
+        raise Ignore if ending == "ignore" else Reject(requeue=False)
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["replaced" if ending == "replace" else "stored"]]]
+
+
+def test_value_that_cannot_be_stored_fails_the_chord_although_its_task_has_stored_success(shop):
+    def report(task):
+        task.update_state(state="SUCCESS", meta="progress")
+        return object()
+
+    result = chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert "EncodeError" in str(result.result)
+
+
+def test_kill_after_the_result_is_stored_does_not_fail_the_chord(shop):
+    shop.send_chord("a", "celery")
+    (message,) = shop.take("a")
+    request = Context(id=message.headers["id"], chord=message.payload[2]["chord"])
+
+    shop.app.backend.store_result(request.id, "stored", "SUCCESS", request=request)
+    shop.app.backend.mark_as_failure(request.id, WorkerLostError(), request=request)
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["stored"]]]
+
+
+def test_groups_of_a_generator_are_flattened_unless_they_end_a_chain(shop):
+    members = [pair(shop), shop.echo.s(1) | pair(shop), group(each for each in (shop.echo.s(4), pair(shop)))]
+    chord(each for each in members)(shop.body.s())
+
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", [2, 3, [2, 3], 4, 2, 3]]]
+
+
+# -- polls -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.nightly_after(2)
+@pytest.mark.parametrize("source", ["option", "task", "route"])
+@pytest.mark.parametrize("is_chain", [False, True])
+def test_poll_and_its_retry_use_the_serializer_of_the_body(shop, source, is_chain):
+    def describe(task, results, path):
+        return [results, path.name]
+
+    shop.app.conf.accept_content = ["json", "pickle"]
+    pickled = {"serializer": "pickle"}
+    shop.app.conf.task_routes = {"describe": pickled | {"queue": "celery"}} if source == "route" else {}
+    body = define(shop, describe, **(pickled if source == "task" else {})).s(PurePosixPath("in/name"))
+    body.set(**(pickled if source == "option" else {}))
+    result = chord([shop.echo.s(1).set(queue="a", **pickled)])(body | shop.echo.s() if is_chain else body)
+
+    shop.run_queue("celery")
+    (poll,) = shop.take()
+
+    assert poll.content_type == "application/x-python-serialize"
+    shop.app.backend.mark_as_done(*(each.headers["id"] for each in shop.take("a")), 1)
+    shop.run_all([poll])
+    assert result.result == [[1], "name"]
+
+
+def test_poll_uses_the_default_serializer_if_that_of_the_body_refuses_signatures(shop):
+    pytest.importorskip("yaml")
+    shop.app.conf.accept_content = ["json", "yaml"]
+    chord([shop.echo.s(1)])(shop.body.s().set(serializer="yaml"))
+
+    shop.run_all()
+
+    assert shop.read_notes() == [["body", [1]]]
+
+
+@pytest.mark.parametrize("kind", ["chain", "group", "chord"])
+def test_poll_is_routed_like_the_first_task_of_the_body(shop, kind):
+    shop.app.conf.task_routes = [lambda name, args, *_, **__: {"queue": args[1]} if name == "body" else None]
+    first = shop.body.s("bodies")
+    bodies = {"chain": first | shop.echo.s(), "group": group(first, first), "chord": chord([first], shop.echo.s())}
+
+    chord([shop.echo.s(1).set(queue="a")])(bodies[kind])
+
+    assert ([each.headers["task"] for each in shop.take("bodies")], shop.take()) == ([chord_shop.POLL], [])
+
+
+def test_poll_is_no_child_of_the_task_that_starts_its_chord(shop):
+    def begin(task):
+        chord([shop.echo.s(1)])(shop.body.s())
+
+    result = define(shop, begin).delay()
+    shop.run_all()
+
+    assert [value for _, value in result.collect(timeout=0.01)] == [None, [1], 1]
+
+
+QUIET_WORKERS = """
+import sys, celery, copycat.celery
+for backend, options in [(sys.argv[1], {}), (None, {}), (sys.argv[1], {"count_chords": False})]:
+    app = celery.Celery(broker="memory://", backend=backend, result_backend_transport_options=options)
+    app.WorkController(pool_cls="solo", hostname="test")
+    poll = app.tasks["celery.chord_unlock"]
+    print(bool(poll.acks_late), bool(poll.reject_on_worker_lost))
+"""
+
+
+@pytest.mark.process
+def test_worker_prepares_its_backend_although_it_prints_no_banner(url):
+    done = subprocess.run([sys.executable, "-c", QUIET_WORKERS, url], capture_output=True, text=True, check=False)
+
+    assert done.stdout.splitlines() == ["True True", "False False"]
+    assert "ConfigurationError: count_chords" in done.stderr
+
+
 # -- kills -------------------------------------------------------------------------------------------------------------
 
 WRITES = [
     *((DistributedMap, name) for name in ("put_if_absent", "add", "remove")),
     (Backend, "_put"),
+    (Backend, "_delete_many"),
     (StoredQueues, "put"),
 ]
 BODIES = {
@@ -290,9 +503,10 @@ def test_body_runs_once_after_a_kill_before_each_write(shop, place, victim, kind
     make_body, notes = BODIES[kind]
     kills = 0
     for write_number in count(1 if victim == "task" else 0):  # a task that is killed before its result is lost
-        shop.app.backend._transport_options["count_chords"] = True
+        vars(shop.app.backend).pop("apply_chord", None)
         result = chord([shop.echo.s(0).set(queue="a"), shop.echo.s(1).set(queue="b")])(make_body(shop))
-        shop.app.backend._transport_options["count_chords"] = is_inner_chord_counted
+        if not is_inner_chord_counted:
+            shop.send_polled_chords()
         polls, (message,) = shop.take(), shop.take("b")
         shop.run_queue("a")
         if victim == "late poll":
@@ -308,6 +522,7 @@ def test_body_runs_once_after_a_kill_before_each_write(shop, place, victim, kind
         shop.run_all(polls)
 
         assert sorted(shop.read_notes()) == sorted(notes * (kills + 1)), write_number
+        assert chord_keys(place) == [], write_number
         if not was_killed:
             break
         kills += 1
@@ -438,8 +653,10 @@ def test_replacement_that_ends_in_a_group_of_one_has_the_same_result_as_outside_
 
 
 @pytest.mark.process
-def test_body_runs_once_in_each_mixture_with_the_previous_release(shop, url, tmp_path):
-    command = [sys.executable, chord_shop.__file__, url, tmp_path / "notes"]
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("old_options", [[], ["--polled"]])
+def test_body_runs_once_in_each_mixture_with_the_previous_release(shop, place, url, tmp_path, old_options):
+    command = [sys.executable, chord_shop.__file__, url, tmp_path / "notes", *old_options]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     environment = released(PREVIOUS_COMMIT).environment()
     environment["PYTHONPATH"] += os.pathsep + os.path.dirname(celery.__path__[0])
@@ -464,6 +681,8 @@ def test_body_runs_once_in_each_mixture_with_the_previous_release(shop, url, tmp
 
             assert shop.read_notes() == [["body", [0, 1]]] * (number + 1), mixture
             assert not shop.take("bodies"), mixture
+            assert "old" in (sender, poller) or not chord_keys(place), mixture
+            place.handle("celery/results", DistributedMap).clear()
 
 
 # -- permissions -------------------------------------------------------------------------------------------------------
@@ -518,10 +737,11 @@ def test_poll_sends_the_body_if_the_worker_of_the_header_lacks_rights_at_its_que
 @pytest.mark.process
 def test_body_fails_if_the_worker_of_the_poll_may_not_send_it_either(connect_user, tmp_path):
     worker = connect_user(tmp_path / "notes", "celery")
-    body = worker.body.s().set(queue="forbidden") | worker.body.s()
-    chord([worker.echo.s(0)], body.on_error(worker.on_error.s()), app=worker.app).delay()
+    sender = connect_user(tmp_path / "notes", "celery", "forbidden")
+    body = sender.body.s().set(queue="forbidden") | sender.body.s()
+    chord([sender.echo.s(0)], body.on_error(sender.on_error.s()), app=sender.app).delay()
 
-    worker.run_all()
+    worker.run_all(sender.take("forbidden"))
 
     assert worker.read_notes() == [["error"]]
 

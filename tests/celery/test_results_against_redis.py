@@ -76,11 +76,9 @@ def run_workflow(app, seed):
 @pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(1, 3))
-@pytest.mark.parametrize("counts_chords", [False, True])
-def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, counts_chords, caplog):
+def test_random_workflows_run_same_tasks_with_same_results_as_redis(urls, seed, caplog):
     caplog.set_level(logging.CRITICAL, "celery")  # formatting the tracebacks would take most of the time
     apps = [calls.application(each, {"task_default_queue": f"workflows-{each[0]}"}) for each in urls]
-    apps[1].conf.result_backend_transport_options = {"count_chords": counts_chords}
     tasks = [calls.add_tasks(app) for app in apps]
     differences = []
 

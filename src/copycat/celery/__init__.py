@@ -16,7 +16,7 @@ from celery.signals import celeryd_init, worker_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
-from copycat.celery import pool_exit, restart, role  # noqa: F401  # they connect to the signals of a worker
+from copycat.celery import backend_start, pool_exit, restart, role  # noqa: F401  # they connect to signals
 from copycat.util.lazy_import import lazy_module_getattr
 
 if TYPE_CHECKING:
