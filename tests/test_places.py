@@ -145,6 +145,14 @@ def test_drive_letters_have_no_meaning_on_posix() -> None:
 # -- servers -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("credentials", ["secret", ":secret", "shop:secret"])
+def test_url_with_credentials_is_refused_without_repeating_them(credentials: str) -> None:
+    with pytest.raises(ConfigurationError, match="no user or password") as raised:
+        parse_location(f"copycat://{credentials}@h1:5001/0")
+
+    assert "secret" not in str(raised.value)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
