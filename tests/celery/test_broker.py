@@ -684,6 +684,17 @@ def test_failed_binding_is_retried_on_next_declare(connect: Connect, monkeypatch
     assert queue.purge() == 1
 
 
+@pytest.mark.filterwarnings("ignore:Message could not be delivered")
+def test_unroutable_message_reaches_the_deadletter_queue_in_its_encoding(connect: Connect) -> None:
+    sender = connect(deadletter_queue="unroutable", body_encoding="base64")
+    exchange = kombu.Exchange("without queues")
+    sender.Producer().publish("lost", exchange=exchange, routing_key="nowhere", declare=[exchange])
+
+    message = connect().default_channel.basic_get("unroutable", no_ack=True)
+
+    assert (message.payload, message.properties["body_encoding"]) == ("lost", "base64")
+
+
 def test_requeued_reply_can_be_fetched_again(connect: Connect) -> None:
     """The result backend `rpc://` requeues the message that holds the state of a task."""
     queue = kombu.Queue(kombu.uuid(), durable=False, auto_delete=True)(connect())

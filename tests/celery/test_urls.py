@@ -110,11 +110,16 @@ def test_setting_that_separates_applications_is_refused_unless_it_is_the_namespa
             make(url)
 
 
-def test_priorities_and_certificates_of_redis_are_refused() -> None:
+def test_priorities_and_credentials_of_redis_are_refused() -> None:
     with pytest.raises(ConfigurationError, match=r"priority_steps .* task_queue_max_priority"):
         make_transport(OTHER, {}, priority_steps=[0, 5])
-    with pytest.raises(ConfigurationError, match=r"broker_use_ssl .*\?tls=FILE"):
-        make_transport(OTHER, {"broker_use_ssl": {"ssl_ca_certs": "ca.pem"}})
+    for name, value in {
+        "broker_use_ssl": {"ssl_ca_certs": "ca.pem"},
+        "broker_user": "a",
+        "broker_password": "b",
+    }.items():
+        with pytest.raises(ConfigurationError, match=rf"{name} .*\?tls=FILE"):
+            make_transport(OTHER, {name: value})
 
 
 def test_settings_that_change_nothing_or_belong_to_another_broker_are_accepted() -> None:

@@ -30,12 +30,13 @@ def check_redis_options(client: "Connection", location: FrameworkLocation) -> No
             "give urgent tasks the highest number, whereas Redis runs the lowest number first",
             option="priority_steps",
         )
-    if client.ssl:
-        raise ConfigurationError(
-            "broker_use_ssl does not encrypt Copycat's connections: remove it. To reach servers with TLS, append "
-            "?tls=FILE to broker_url",
-            option="broker_use_ssl",
-        )
+    for name, value in (("use_ssl", client.ssl), ("user", client.userid), ("password", client.password)):
+        if value:
+            raise ConfigurationError(
+                f"broker_{name} does not protect Copycat's connections: remove it. To encrypt them, and to "
+                "authenticate with a certificate, append ?tls=FILE to the URL of the servers",
+                option=f"broker_{name}",
+            )
 
 
 def check_key_prefix(options: Mapping[str, Any], location: FrameworkLocation) -> None:
