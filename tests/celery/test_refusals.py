@@ -172,6 +172,13 @@ def test_retry_and_successors_wait_beyond_the_soft_limit(app, place, pauses, mak
     assert count_sent(app, place) == 1
 
 
+def test_result_waits_in_a_worker_without_the_optimized_tracer(app, pauses, make_room):
+    pauses += [nothing, make_room]
+    task, task_id = app.task(nothing, shared=False), str(uuid4())
+    celery.app.trace.trace_task(app.tasks[task.name], task_id, (), {}, {"id": task_id, "delivery_info": {}}, app=app)
+    assert task.AsyncResult(task_id).successful()
+
+
 def test_ignored_result_waits_if_a_chord_needs_it(app, pauses, make_room):
     pauses += [nothing, make_room]
     assert run(app, nothing, {"chord": app.signature("body")}, ignore_result=True).state == "SUCCESS"
