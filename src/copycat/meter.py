@@ -261,7 +261,7 @@ def _storage_metrics(status: Status, measured: Measurements) -> Iterator[Metric 
 
 def _memory_metrics(server: RaftServer) -> Iterator[Metric | DurationHistogram]:
     used = server.memory.used_bytes or 0
-    limit = server.memory.limit_bytes
+    limit = server.memory.present_limit_bytes
     yield _unlabelled_metric("memory_bytes", GAUGE, "Memory used by the process; 0 if not measured", used)
     yield _unlabelled_metric(
         "memory_limit_bytes", GAUGE, "Memory use above which a leader accepts only removals; 0 for no limit", limit

@@ -29,7 +29,7 @@ from copycat.raft.server.status import KINDS
 from copycat.testing.simulator.cluster import SimulatedCluster, SimulationError, simulate
 from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import DEFAULT_DISK_LATENCY_RANGE
-from tests.raft.server.requests.access import lose_the_last_right_at_etcd, server_of
+from tests.raft.server.requests.access import server_of
 
 MIB = 1 << 20
 MEMORY_LIMIT = 100 * MIB
@@ -176,14 +176,6 @@ async def missed_backup(cluster: SimulatedCluster, leader: str) -> AsyncIterator
     server_of(cluster, leader).health.problems.report("no_backup", None)
 
 
-@asynccontextmanager
-async def opened_etcd(cluster: SimulatedCluster, leader: str) -> AsyncIterator[None]:
-    client = await cluster.client("admin")
-    await lose_the_last_right_at_etcd(cluster, client)
-    yield
-    await client.access.open_etcd()
-
-
 def ending_at(ends_at: int, ca_name: str | None = None) -> list[Expiry]:
     return [Expiry(expires_at=ends_at, warns_at=ends_at - 30 * 86_400, ca_name=ca_name)]
 
@@ -241,7 +233,6 @@ FAULTS: dict[str, Fault] = {
     "not_replaced": missing_replacement,
     "left_behind": absent_member,
     "far_apart": distance,
-    "etcd_open": opened_etcd,
     "certificate_ends": old_certificate,
     "wrong_clock": wrong_clock,
     "slow_disk": slow_disk,
@@ -254,7 +245,7 @@ FAULTS: dict[str, Fault] = {
 }
 
 
-QUICK = {"no_leader", "etcd_open", "no_backup", "low_memory", "certificate_ends", "wrong_clock"}
+QUICK = {"no_leader", "no_backup", "low_memory", "certificate_ends", "wrong_clock"}
 
 
 def test_every_health_problem_type_has_a_fault_that_triggers_it() -> None:

@@ -81,6 +81,11 @@ class Room(DiskSpace):
 class Memory:
     """Of which nothing is known: a limit is reached when a test says so."""
 
+    keeps_freed_memory = False
+
+    def free_memory(self, used: int) -> None:
+        return None
+
     def used_bytes(self) -> None:
         return None
 

@@ -205,9 +205,9 @@ async def test_user_sees_only_quotas_that_apply_to_own_calls(cluster: ClusterOfU
         await admin.access.set_quota(path=path, entries=100)
     for name in ("ann", "bob"):
         await admin.access.set_quota(user=name, sessions=5)
-    await admin.access.grant("ann", "shop/eu", Right.WRITE)
-    await admin.access.grant("bob", "", Right.METRICS)
-    await admin.access.grant("boss", "", Right.ADMINISTER)
+    await admin.access.grant("ann", "shop/eu", Right.WRITE, prepare=True)
+    await admin.access.grant("bob", "", Right.METRICS, prepare=True)
+    await admin.access.grant("boss", "", Right.ADMINISTER, prepare=True)
     await admin.access.set_mode(mode)
     whole = [*paths, "ann", "bob"]
     seen = {"ann": ["", "shop", "shop/eu", "shop/eu/carts", "ann"], "bob": ["bob"], "eve": [], "boss": whole}

@@ -1,4 +1,4 @@
-"""Transfers the leadership of a member that is short of disk space, if a quorum of the others has room.
+"""Transfers the leadership of a member that is short of disk space or memory, if a quorum of the others has room.
 
 Only the leader refuses commands, so one member's shortage would otherwise stop all writes. A member announces its
 shortage in its hello. While the leader does so, each follower that could lead at once announces its own room.
@@ -6,8 +6,8 @@ shortage in its hello. While the leader does so, each follower that could lead a
 The successor is the member of that quorum with the *least* room. If the data keeps growing, the successor therefore
 refuses commands while a quorum still has its reserves. If all members are short, the leader stays.
 
-A leader at its memory limit stays, even if its disk is low too. As a follower it would apply every entry, and grow
-until it is killed.
+A shortage of memory counts only if other programs cause it. A leader whose own data has outgrown its limit or its
+machine stays, even if its disk is low too. As a follower it would apply every entry, and grow until it is killed.
 
 Source: protocol §3.10.
 """
@@ -48,9 +48,9 @@ class RoomWatch:
         if room != identity.room:
             identity.room = room
             announce()
-        problem = driver.snapshots.disk_space.problem
-        lacks_only_space = problem is not None and memory.problem is None
-        if not lacks_only_space or not isinstance(raft.role, Leader):
+        disk_problem = driver.snapshots.disk_space.problem if memory.problem is None else None
+        problem = memory.shortage if memory.is_crowded else disk_problem
+        if problem is None or not isinstance(raft.role, Leader):
             self._waiting_since_ms = None
             return
         if self._waiting_since_ms is None:
@@ -59,9 +59,10 @@ class RoomWatch:
         if successor is not None and stalled_disks.count_attempt_if_due(raft, self._waiting_since_ms):
             self._waiting_since_ms = raft.now
             _log.warning(
-                "%s tries to transfer its leadership to %s, which has enough disk space: %s",
+                "%s tries to transfer its leadership to %s, which has enough %s: %s",
                 raft.member_id,
                 successor,
+                "memory" if memory.is_crowded else "disk space",
                 problem,
                 extra={"member": successor},
             )
@@ -79,16 +80,16 @@ def _choose_successor(raft: Raft, role: Leader, identity: Identity) -> str | Non
 def _room_to_announce(
     driver: Driver, identity: Identity, memory: MemoryMonitor, why_not_ready: Callable[[], str | None]
 ) -> int | None:
-    """Return 0 if the disk is low, the bytes until the nearest limit if this member offers to lead, or else None."""
+    """Return 0 for a shortage, the bytes until the nearest limit if this member offers to lead, or else None."""
     space = driver.snapshots.disk_space
-    if space.problem is not None:
+    if space.problem is not None or memory.is_crowded:
         return 0
     is_leader_short = identity.announced_room.get(driver.raft.leader or "") == 0
-    if not is_leader_short or memory.problem is not None:
+    in_memory = sys.maxsize if memory.room_bytes is None else memory.room_bytes
+    if not is_leader_short or memory.problem is not None or in_memory < 0:
         return None
     would_delay_sessions = driver.is_scanning or driver.raft.disk_stalled or why_not_ready() is not None
     if would_delay_sessions:
         return None
     on_disk = sys.maxsize if space.free_bytes is None else space.free_bytes - space.free_bytes_needed_for_commands
-    in_memory = sys.maxsize if memory.used_bytes is None else memory.limit_bytes - memory.used_bytes
     return max(1, min(on_disk, in_memory))

@@ -504,6 +504,20 @@ class DiskSpace:
         """
         return self._reserved_bytes + self._get_snapshot_bytes()
 
+    @property
+    def is_low(self) -> bool:
+        """Whether this member's own disk has too little free space for commands."""
+        return self._low_space_message is not None
+
+    def has_room_for_snapshots(self, size: int) -> bool:
+        """Return whether snapshots of `size` bytes leave the space that is reserved for the log."""
+        return (self.free_bytes or 0) - size >= reserved_disk_bytes(self._reserved_bytes)
+
+    def would_be_enough(self, freed_bytes: int, snapshot_bytes: int) -> bool:
+        """Return whether a shortage would end with `freed_bytes` more, and a newest snapshot of `snapshot_bytes`."""
+        needed = self._reserved_bytes + snapshot_bytes
+        return (self.free_bytes or 0) + freed_bytes >= needed + needed // HYSTERESIS_DIVISOR
+
     def has_room_for_delete_commands(self) -> bool:
         """Return whether commands that remove data or change nothing are allowed despite low disk space."""
         is_own = (

@@ -118,6 +118,11 @@ class ServerSnapshots:
         return self._files.store.newest_size_bytes
 
     @property
+    def retained_sizes_bytes(self) -> list[int]:
+        """The size of each retained snapshot, oldest first."""
+        return [file.size for file in self._files.store.files]
+
+    @property
     def problem(self) -> str | None:
         """Why the last attempt to take or receive a snapshot failed, or None once an attempt has succeeded."""
         return self.receiver.problem or self.taker.problem
@@ -311,6 +316,10 @@ class SnapshotTaker:
                 or any(each.changed_index > covered for each in context.user_defined_hosts.values())
             )
         )
+
+    def make_due(self) -> None:
+        """Make a regular snapshot due, as the end of the interval does."""
+        self._due_at_ms = 0
 
     def request_early_snapshot(self) -> None:
         self._is_early_due = True

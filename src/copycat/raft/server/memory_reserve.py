@@ -1,0 +1,241 @@
+"""The default memory rule: a leader keeps enough memory free to save its data, and to load it again.
+
+A fixed share of the machine cannot be the limit. The process may belong to a large program, other programs use the
+same host, and a snapshot of a user's class needs several times the memory of its state. The rule therefore compares
+the *free* memory with a *reserve* that follows from the state:
+
+- The state's memory is the growth of the process, but at most 16 times its encoded size, because the growth includes
+  the program's own objects.
+- The reserve is four times the state of users' classes, plus the built-in state. A sole member never holds a leader's
+  state beside its own, so a quarter of the built-in state is enough for it.
+
+A refusal helps only if the data grows. During a shortage, the leader therefore counts its data, and refuses commands
+once the data has grown by 1 MiB. Between counts, the rule assumes the worst of all growth. That estimate can start a
+count, or make commands wait for one, but only a count leads to a refusal.
+
+This module does no I/O.
+
+Source: protocol §5.3.
+"""
+
+from typing import Final, NamedTuple, Protocol
+
+MEBIBYTE: Final = 1 << 20
+
+STATE_BYTES_PER_ENCODED_BYTE_MAX: Final = 16  # small numbers and records take about ten times their encoding
+
+# The reserve, in multiples of the state's memory. See the peaks in docs/reference/limits.md.
+USERS_STATE_COPIES: Final = 4.0
+BUILTIN_STATE_COPIES: Final = 1.0
+SOLE_BUILTIN_STATE_COPIES: Final = 0.25
+
+DATA_GROWTH_BYTES_MAX: Final = MEBIBYTE  # how much the data may grow during a shortage
+
+# During a shortage, commands wait for a count once the process has grown by this share of its state or of the free
+# memory. Otherwise a fast writer would use up the reserve while the leader counts.
+URGENT_STATE_DIVISOR: Final = 32
+URGENT_FREE_DIVISOR: Final = 16
+
+NEAR_LIMIT_FRACTION: Final = 0.75  # just below the alert CopycatMemoryNearLimit, which needs an exact limit
+UNCERTAIN_LIMIT_DIVISOR: Final = 16
+
+# What live data takes, for an allocator that never returns memory: its bytes with the rounding of their blocks, and
+# for each object a header and a slot in its container.
+LIVE_BYTES_PER_ENCODED_BYTE: Final = 1.25
+LIVE_BYTES_PER_OBJECT: Final = 128
+
+
+class FreeMemory(NamedTuple):
+    """How many more bytes a process can get.
+
+    Attributes:
+        host: The available memory of the host, or None if it is unknown.
+        container: The room below the limits of the process's cgroups, or None if they have no limit.
+        total: The smallest of the host's size and those limits.
+    """
+
+    host: int | None
+    container: int | None
+    total: int
+
+    @property
+    def least(self) -> int:
+        return min(each for each in (self.host, self.container, self.total) if each is not None)
+
+
+class DataCount(NamedTuple):
+    """The encoded size of the state of users' classes, and of the built-in resources."""
+
+    users_bytes: int
+    builtin_bytes: int
+
+    @property
+    def total_bytes(self) -> int:
+        return self.users_bytes + self.builtin_bytes
+
+    def estimate_live_bytes(self, objects: int, uncounted_bytes: int) -> int:
+        """Estimate the memory of this data and of later commands, without looking at the size of the process."""
+        return int((self.total_bytes + uncounted_bytes) * LIVE_BYTES_PER_ENCODED_BYTE) + objects * LIVE_BYTES_PER_OBJECT
+
+
+class MemberFacts(NamedTuple):
+    """What the reserve depends on, besides the data. `members_on_host` includes the member itself."""
+
+    is_leader: bool
+    is_sole: bool
+    members_on_host: int
+    has_users_state: bool
+    snapshot_bytes: int
+
+
+class CountedData(Protocol):
+    """What the memory rules need of `DataCounter`, which documents these members."""
+
+    latest: DataCount | None
+
+    @property
+    def has_changed(self) -> bool: ...
+    @property
+    def is_state_being_copied(self) -> bool: ...
+    def describe_member(self) -> MemberFacts: ...
+    def request_count(self, *, is_urgent: bool = False) -> None: ...
+    def resume_commands(self) -> None: ...
+
+
+class Measurement(NamedTuple):
+    """One look at the memory.
+
+    Attributes:
+        used: The size of the process.
+        growth: How much of that size can belong to the state.
+        admitted: The total size of the commands that this member has ever accepted as a leader.
+    """
+
+    used: int
+    growth: int
+    admitted: int
+    free: FreeMemory
+
+
+class _Shortage(NamedTuple):
+    """What the first count of a shortage has found, and the least data that any count has found since."""
+
+    data_bytes: int
+    demand_bytes_max: int
+    data_bytes_min: int
+
+
+class MemoryReserve:
+    """Applies the default rule to one member.
+
+    Attributes:
+        reserve_bytes: The memory that must stay free. On a host with several members, it is the reserve of all.
+        free_bytes: The free memory of the host or of the container, whichever leaves less beyond its reserve.
+        is_refusing: Whether the leader accepts only commands that remove data.
+        is_holding: Whether commands must wait for a count.
+        is_crowded: Whether the leader is short of memory only because of other programs.
+    """
+
+    def __init__(self) -> None:
+        self.reserve_bytes = 0
+        self.free_bytes = 0
+        self.is_refusing = False
+        self.is_holding = False
+        self.is_crowded = False
+        self._state_bytes = 0
+        self._at_count: Measurement | None = None
+        self._reserve_at_count = 0
+        self._reference: Measurement | None = None  # at the start of the shortage, or at its latest count
+        self._shortage: _Shortage | None = None
+
+    @property
+    def room_bytes(self) -> int:
+        """The free memory beyond the reserve, which is negative during a shortage."""
+        return self.free_bytes - self.reserve_bytes
+
+    def update(self, now: Measurement, data: CountedData, *, has_counted: bool = False) -> None:
+        """Apply the rule to a new measurement, and request a count if one is needed.
+
+        Args:
+            has_counted: Whether `data.latest` has just been counted.
+        """
+        facts = data.describe_member()
+        if has_counted:
+            self._at_count = now
+        self._estimate_reserve(now, data.latest, facts)
+        if has_counted:
+            self._reserve_at_count = self.reserve_bytes
+        if self.room_bytes < 0 and facts.is_leader:
+            self._handle_shortage(now, data, facts, has_counted=has_counted)
+            return
+        self.is_refusing = self.is_holding = self.is_crowded = False
+        self._reference = self._shortage = None
+        limit = now.used + self.room_bytes
+        is_uncertain = self.reserve_bytes - self._reserve_at_count > max(MEBIBYTE, limit // UNCERTAIN_LIMIT_DIVISOR)
+        is_near = now.used >= limit * NEAR_LIMIT_FRACTION
+        if is_near and is_uncertain and not data.is_state_being_copied and _has_room_to_count(now, data.latest, facts):
+            data.request_count()
+
+    def _estimate_reserve(self, now: Measurement, count: DataCount | None, facts: MemberFacts) -> None:
+        builtin_copies = SOLE_BUILTIN_STATE_COPIES if facts.is_sole else BUILTIN_STATE_COPIES
+        copies_max = USERS_STATE_COPIES if facts.has_users_state else builtin_copies
+        state = now.growth
+        reserve = state * copies_max
+        if count is not None and self._at_count is not None:
+            admitted = now.admitted - self._at_count.admitted
+            grown = max(0, now.used - self._at_count.used)  # a small command can create much data
+            state = min(state, (count.total_bytes + admitted) * STATE_BYTES_PER_ENCODED_BYTE_MAX + grown)
+            state = max(state, count.total_bytes)  # the state may have reused memory that the program had freed
+            users_share = count.users_bytes / max(1, count.total_bytes)
+            copies = users_share * USERS_STATE_COPIES + (1 - users_share) * builtin_copies
+            uncounted = min(state, max(admitted, grown))
+            reserve = (state - uncounted) * copies + uncounted * copies_max
+        self._state_bytes = state
+        bounds = [(now.free.host, int(reserve) * facts.members_on_host), (now.free.container, int(reserve))]
+        known = [(free, needed) for free, needed in bounds if free is not None]
+        self.free_bytes, self.reserve_bytes = min(known, key=lambda each: each[0] - each[1])
+
+    def _handle_shortage(self, now: Measurement, data: CountedData, facts: MemberFacts, *, has_counted: bool) -> None:
+        if has_counted or self._reference is None:
+            self._reference = now
+        if has_counted and data.latest is not None:
+            self._judge_count(now, data.latest.total_bytes)
+            self.is_holding = False
+        has_room_to_count = _has_room_to_count(now, data.latest, facts)
+        is_certain = self._shortage is not None or not has_room_to_count
+        self.is_crowded = is_certain and now.used * facts.members_on_host + self.reserve_bytes <= now.free.total
+        if has_counted:
+            return
+        if self.is_refusing:
+            if data.has_changed:
+                data.request_count()
+            return
+        grown = now.used - self._reference.used
+        admitted = now.admitted - self._reference.admitted
+        urgent_bytes = min(self._state_bytes // URGENT_STATE_DIVISOR, self.free_bytes // URGENT_FREE_DIVISOR)
+        # A copy of the state explains the growth, unless the commands could have taken a quarter of the free memory.
+        may_be_data = (
+            not data.is_state_being_copied or 4 * admitted * STATE_BYTES_PER_ENCODED_BYTE_MAX >= self.free_bytes
+        )
+        self.is_holding |= grown >= max(MEBIBYTE, urgent_bytes) and may_be_data and data.has_changed
+        is_due = self._shortage is None or (max(admitted, grown) >= DATA_GROWTH_BYTES_MAX and data.has_changed)
+        if self.is_holding or (is_due and has_room_to_count):
+            data.request_count(is_urgent=self.is_holding)
+
+    def _judge_count(self, now: Measurement, data_bytes: int) -> None:
+        """Decide whether the data has grown during the shortage.
+
+        Removed data may be replaced, although the process seldom shrinks. But the new data may need more memory for
+        each encoded byte, so the replacement also ends when it has used a quarter of the memory that was free.
+        """
+        demand = now.used + self.reserve_bytes
+        first = self._shortage or _Shortage(data_bytes, demand + self.free_bytes // 4, data_bytes)
+        self._shortage = first._replace(data_bytes_min=min(first.data_bytes_min, data_bytes))
+        allowed = first.data_bytes if demand <= first.demand_bytes_max else self._shortage.data_bytes_min
+        self.is_refusing = data_bytes >= allowed + DATA_GROWTH_BYTES_MAX
+
+
+def _has_room_to_count(now: Measurement, count: DataCount | None, facts: MemberFacts) -> bool:
+    """Return whether an optional count is safe. It copies the state of users' classes, while a buffer may double."""
+    users_bytes = facts.snapshot_bytes if count is None else count.users_bytes
+    return not facts.has_users_state or now.free.least >= 2 * users_bytes
