@@ -22,7 +22,6 @@ from copycat.coordination import (
     topic,
     wait_queue,
 )
-from copycat.coordination.permit_pool import TOKENS_PER_INDEX
 from copycat.etcd import machine as etcd
 from copycat.etcd.messages import (
     UNBOUNDED_RANGE_END,
@@ -34,6 +33,7 @@ from copycat.etcd.messages import (
     encode_message,
 )
 from copycat.etcd.store import EtcdStore
+from copycat.raft.machine.skips import TOKENS_PER_INDEX
 from copycat.raft.protocol.entries import KEEP_ALIVE, ItemKind
 from copycat.raft.protocol.wire import decode_results, encode_operations
 from copycat.resource.operations import CATALOG, CREATE, DELETE, GET, TOGETHER

@@ -10,7 +10,7 @@ Source: protocol §4.3, §6.
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from copycat.coordination.wait_queue import (
     ACQUIRE,
@@ -41,14 +41,6 @@ from copycat.resource import (
     section,
 )
 from copycat.resource.state import FlatRows, Row, Section
-
-TOKENS_PER_INDEX: Final = 1 << 16
-"""The number of fencing tokens that are reserved for each log index.
-
-The first grant at a log index gets the token `index * TOKENS_PER_INDEX`, and further grants at that index count up from
-there. Tokens therefore stay below those of the next index, and keep increasing even if the resource is deleted and
-recreated.
-"""
 
 
 class PoolRequest(AcquireRequest):
@@ -208,7 +200,8 @@ class PoolMachine(WaitQueueMachine[PoolRequest]):
 
     def _grant(self, claim: PoolRequest) -> list[GrantField]:
         """Grant a request and issue its fencing token. Return the token, followed by any values for the holder."""
-        self._fencing_token = claim.token = max(self._executor.index * TOKENS_PER_INDEX, self._fencing_token + 1)
+        # Tokens stay below those of the next index, so they keep increasing even if the resource is recreated.
+        self._fencing_token = claim.token = max(self._executor._issue_token(), self._fencing_token + 1)
         self._record_grant(claim)
         return [claim.token, *self._take_from_pool(claim)]
 

@@ -13,6 +13,8 @@ header still identifies the lost block if the body is corrupt.
 that index. `synced_index` is the highest index that the writer knew to be durable. It describes the writer's disk, and
 has no meaning for a peer.
 
+A block that skips indices may need a larger count. Its record has version 2, and counts in `WIDE_COUNT_UNIT`.
+
 Source: protocol §1.1, §1.2, §10.3.
 """
 
@@ -21,11 +23,14 @@ import zlib
 
 import msgspec
 
-from copycat.errors import CorruptionError, ForeignDirectoryError, ProtocolError, broken
+from copycat.errors import CorruptionError, ForeignDirectoryError, ProtocolError, broken, check
 
 MAGIC = 0xC7CA
 MAGIC_BYTES = MAGIC.to_bytes(2, "little")
 FORMAT_VERSION = 1
+WIDE_FORMAT_VERSION = 2
+COUNT_MAX = (1 << 32) - 1
+WIDE_COUNT_UNIT = 1 << 20
 ALIGNMENT_BYTES = 8
 # Far larger than any real block. The limit only stops a corrupt length from allocating gigabytes.
 BODY_BYTES_MAX = 64 << 20
@@ -119,7 +124,13 @@ def read_chain_checksum(buffer: Buffer, offset: int) -> int:
 def encode_record(block: Block, synced_index: int) -> bytes:
     """Encode `block` as a record. `synced_index` is the highest durable index, which must precede the block."""
     body = block.body
-    if block.count < 1 or block.first_index < 1:
+    count = block.count
+    version = FORMAT_VERSION
+    if count > COUNT_MAX:
+        version = WIDE_FORMAT_VERSION
+        count, rest = divmod(count, WIDE_COUNT_UNIT)
+        check(not rest, "a wide block holds whole units of indices", block.count)
+    if count < 1 or block.first_index < 1:
         raise broken("a block holds at least one index", block.first_index)
     if not 0 <= synced_index < block.first_index:
         raise broken("a block cannot be durable before it is written", synced_index)
@@ -127,11 +138,11 @@ def encode_record(block: Block, synced_index: int) -> bytes:
         raise broken("a block body is bounded", len(body))
     head = _HEADER.pack(
         MAGIC,
-        FORMAT_VERSION,
+        version,
         block.kind,
         len(body),
         block.first_index,
-        block.count,
+        count,
         block.term,
         block.time,
         block.wall_ms,
@@ -160,7 +171,11 @@ def decode_header(buffer: Buffer, offset: int, limit_bytes: int) -> Header:
     if zlib.crc32(buffer[offset : offset + _HEADER_CHECKSUM_OFFSET]) != checksum:
         raise RecordError(f"record at byte {offset}: the header checksum does not match")
     if version != FORMAT_VERSION:
-        raise RecordVersionError(f"record at byte {offset}: format version {version}, this release knows 1")
+        if version != WIDE_FORMAT_VERSION:
+            raise RecordVersionError(f"record at byte {offset}: format version {version}, this release knows 1 and 2")
+        count *= WIDE_COUNT_UNIT
+        if count <= COUNT_MAX:
+            raise RecordError(f"record at byte {offset}: a count of {count} needs no version {version}")
     if body_bytes > limit_bytes:
         raise RecordError(f"record at byte {offset}: a body of {body_bytes} bytes exceeds the limit of {limit_bytes}")
     if first < 1 or count < 1 or synced >= first:

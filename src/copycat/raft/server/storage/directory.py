@@ -34,6 +34,7 @@ from copycat.io.storage.base import LogBase
 from copycat.io.storage.log import Log
 from copycat.io.storage.memory import MemoryLog
 from copycat.io.storage.metadata import ClockReading, Levels, Metadata, MetadataStoreProtocol, StoredLevelWait
+from copycat.io.storage.record import COUNT_MAX, WIDE_COUNT_UNIT, Block
 from copycat.io.storage.snapshot_file import SnapshotFile, SnapshotHeader
 from copycat.io.storage.snapshots import Snapshots, find_newest_snapshot
 from copycat.io.storage.storage import Storage, to_storage_error
@@ -42,14 +43,21 @@ from copycat.raft.core.log_view import LogView
 from copycat.raft.core.membership_log import Membership
 from copycat.raft.core.raft import MEMBERSHIP_BLOCK_KINDS, Raft
 from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.skips import clock_index
 from copycat.raft.machine.snapshot import restore
-from copycat.raft.protocol.entries import OWN_STARTS_MAX, Acknowledgement, MemberStart, append_to_start_history
-from copycat.raft.protocol.levels import Level, unsupported_level_reason
+from copycat.raft.protocol.entries import (
+    OWN_STARTS_MAX,
+    Acknowledgement,
+    BlockKind,
+    MemberStart,
+    append_to_start_history,
+)
+from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level, unsupported_level_reason
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Member, decode_configuration
 from copycat.raft.protocol.messages import SnapshotId
 from copycat.raft.protocol.wire import decode_chunks
 from copycat.raft.server.identity import Identity
-from copycat.raft.server.memory import MemoryMonitor, default_memory_limit
+from copycat.raft.server.memory import MemoryMonitor, total_memory_bytes
 from copycat.raft.server.storage.disk import DiskWorker
 from copycat.raft.server.storage.durability import SyncPolicy
 from copycat.raft.server.storage.start_check import (
@@ -407,8 +415,12 @@ class Directory:
         config: RaftConfig,
         random: Callable[[], float],
         now_ms: int,
+        wall_ms: int,
     ) -> Raft:
         """Recreate the Raft core from the stored metadata, the `newest` snapshot and the log.
+
+        Args:
+            wall_ms: The wall-clock time, to whose index the log of a sole member skips.
 
         Raises:
             ForeignDirectoryError: When the stored configuration shows that this member was removed.
@@ -428,6 +440,8 @@ class Directory:
         memberships = self._load_memberships(newest, log, configuration_indices, metadata)
         if self._was_formed_at_open:  # a member that has just joined needs to list only some of the others
             self._warn_of_other_member_list(decode_configuration(memberships[-1].body))
+        if isinstance(log, Log) and self._may_skip_indices(memberships):
+            _skip_to_clock_index(log, view, wall_ms)
         return Raft(
             member_id=self._member.id,
             memberships=memberships,
@@ -445,6 +459,12 @@ class Directory:
             lease_ms=promised_ms,
             peer_acknowledgements=read_peer_acks(metadata),
         )
+
+    def _may_skip_indices(self, memberships: list[Membership]) -> bool:
+        """Return whether no other member can have appended to this log, and every later member knows SKIP blocks."""
+        level = self._stored_feature_levels.in_force.get(CORE_LEVEL_NAME, Level.FIRST)
+        is_alone = not self.has_peers and [*memberships[-1].members] == [self._member.id]
+        return is_alone and level >= Level.RELEASE_1_0
 
     def _load_memberships(
         self, newest: SnapshotFile | None, log: Log | MemoryLog, configuration_indices: list[int], metadata: Metadata
@@ -488,6 +508,22 @@ class Directory:
     def close(self) -> None:
         """Unlock the directory. It is safe to call this twice."""
         self._storage.close()
+
+
+def _skip_to_clock_index(log: Log, view: LogView, wall_ms: int) -> None:
+    """Append at most two SKIP blocks up to the clock's index, because the directory may be an old copy.
+
+    They need no sync of their own, because nothing is committed before the first block of the next term is durable.
+    """
+    missing = clock_index(wall_ms) - log.last_index
+    if missing <= 0 or not log.last_index:
+        return
+    rest = missing % WIDE_COUNT_UNIT if missing > COUNT_MAX else 0
+    chain = log.last_chain_checksum
+    for count in filter(None, (missing - rest, rest)):
+        first = log.last_index + 1
+        log.append(Block(first, count, log.last_term, BlockKind.SKIP, log.last_time, wall_ms, chain, chain, b""))
+        view.append(first, count, log.last_term, chain, 0)
 
 
 def identity_from_metadata(
@@ -645,8 +681,8 @@ T = TypeVar("T")
 LARGE_STATE_BYTES: Final = 1 << 20
 """The snapshot size from which loading runs on a worker thread, so that it does not block the event loop."""
 
-MEMORY_TO_SNAPSHOT_SIZE_RATIO_MIN: Final = 32
-"""A snapshot is preloaded only if the memory limit is at least this many times the size of the snapshot file.
+MEMORY_TO_SNAPSHOT_SIZE_RATIO_MIN: Final = 40
+"""A snapshot is preloaded only if the host or container has at least this many times the size of its file.
 
 Preloading means that a standby process loads the snapshot while the active process is still running. Both copies of the
 state may then have to fit in one container. If the entries are small, each copy takes 13 times as much memory as the
@@ -692,8 +728,7 @@ def preload_snapshot(
     """
     try:
         newest = find_newest_snapshot(storage.disk, storage.directory)
-        memory_limit_bytes = default_memory_limit()
-        if newest is None or 0 < memory_limit_bytes < newest.size * MEMORY_TO_SNAPSHOT_SIZE_RATIO_MIN:
+        if newest is None or 0 < total_memory_bytes() < newest.size * MEMORY_TO_SNAPSHOT_SIZE_RATIO_MIN:
             return None
         return PreloadedSnapshot(newest.header, _load_snapshot(newest, make_executor), memory)
     except (CopycatError, OSError) as error:
