@@ -132,7 +132,7 @@ async def test_permissions_are_restored_unless_disabled_by_flag(
 ) -> None:
     async with copycat.open(tmp_path / "old") as cc:
         await (await cc.create("users", Users)).put("ann", 41)
-        await cc.access.grant("ann", "elsewhere", Right.READ)
+        await cc.access.grant("ann", "elsewhere", Right.READ, prepare=True)
         await cc.access.set_mode("on")
         await cc.backup(tmp_path / "backup")
     members = f"a=127.0.0.1:{free_ports(1)[0]}"

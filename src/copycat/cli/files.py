@@ -11,11 +11,12 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
+from datetime import timedelta
 from pathlib import Path
 from shutil import copyfileobj
 from typing import IO, Final, TextIO
 
-from copycat.cli.command import SettingError
+from copycat.cli.command import SettingError, make_boolean_setting
 from copycat.errors import CopycatError, StorageError
 from copycat.util.system.commands import is_valid_file_name, open_stream_nowait
 from copycat.util.waiting import Backoff
@@ -24,6 +25,15 @@ STDIO_NAME: Final = "-"
 
 PIPE_READER_TIMEOUT_SECONDS: Final = 10.0
 """How long to wait for a process to open a named pipe for reading, so that a nightly job fails rather than hangs."""
+
+KEEP_LIFETIMES_SETTING: Final = make_boolean_setting(
+    "keep-lifetimes", "do not shorten lifetimes and delays by the age of the file, for example if a clock is wrong"
+)
+
+
+def describe_file_age(seconds: float, expired: int) -> str:
+    """Say how old the state in a backup or an export is, and how many of its entries have expired since."""
+    return f"age {timedelta(seconds=int(seconds))}, expired entries {expired:,}"
 
 
 @contextmanager

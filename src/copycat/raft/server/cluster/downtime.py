@@ -22,15 +22,12 @@ from copycat.raft.protocol.members import DowntimeReport
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.requests.admission import Admission
 from copycat.raft.server.storage.directory import Directory
-from copycat.util.clock import Clock, boot_clock_id
+from copycat.util.clock import DOWNTIME_MS_MAX, Clock, boot_clock_id
 
 _log = logging.getLogger(__name__)
 
 READING_AGE_MS_MAX: Final = 86_400_000
 """A running member replaces its reading daily, so that its uptime cannot make a gap implausible."""
-
-WALL_CLOCK_GAP_MS_MAX: Final = 5 * 366 * 86_400_000
-"""The longest plausible stop. A longer gap more likely comes from a clock that was not set, and started in 1970."""
 
 READING_ERROR_MS_MAX: Final = 100
 """How far the clocks may drift apart before a reading is replaced. Smaller errors are the jitter of the network."""
@@ -78,7 +75,7 @@ class DowntimeTracker:
         boot_ms = self._clock.boottime_ms()
         if self._boot_id and self._boot_id == reading.boot_id and boot_ms >= reading.boot_ms:
             return reading.time - reading.boot_ms
-        if 0 <= gap_ms <= WALL_CLOCK_GAP_MS_MAX:
+        if 0 <= gap_ms <= DOWNTIME_MS_MAX:
             return reading.time + gap_ms - ROUNDING_MS - boot_ms
         _log.warning(
             "%s ignores a downtime of %.0f s, which is not plausible, so entries may expire late: check the clock",
