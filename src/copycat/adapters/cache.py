@@ -38,7 +38,7 @@ JsonCache = DistributedCache[JsonValue, JsonValue]
 
 
 class CacheAdapter(ResourceAdapter[JsonCache]):
-    """The adapter for `DistributedCache`. An export contains the cache's entries, but not its size limit."""
+    """The adapter for `DistributedCache`."""
 
     name = "cache"
     handle = DistributedCache
@@ -47,7 +47,7 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
     required_export_fields = ("key", "value")
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
-        if section in ("limit", "insertions"):  # the log indexes of insertions mean nothing to another cluster
+        if section == "insertions":  # the log indexes of insertions mean nothing to another cluster
             return []
         return ((key, held, 0) for key, held in rows(part, 2)) if section == "entries" else None
 

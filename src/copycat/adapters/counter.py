@@ -31,12 +31,11 @@ class CounterAdapter(ResourceAdapter[DistributedCounter]):
 
     name = "counter"
     handle = DistributedCounter
+    initial_value = 0
     summary_query = (counter_machine.GET,)
 
     def snapshot_entries(self, section: str, part: FlatRows) -> Iterable[SnapshotEntry] | None:
-        if section != "number":
-            return None
-        return [(SINGLE_ENTRY_KEY, encode_value(part[0]), 0)] if part[0] else []
+        return [(SINGLE_ENTRY_KEY, encode_value(part[0]), 0)] if section == "number" else None
 
     def entry_from_json(self, *json_fields: JsonValue) -> tuple[None, bytes]:
         (number,) = json_fields

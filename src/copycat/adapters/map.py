@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
+from typing import Any
 
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
@@ -82,6 +83,10 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             for key, data in zip(keys[: reader.rows_per_page], values, strict=False)
         ]
         return {"size": size, "entries": entries, "after": reader.next_page_cursor(last, keys)}
+
+    async def console_rows_of_key(self, reader: ConsolePageReader, target: int, key: bytes) -> dict[str, list[Any]]:
+        data = await reader.run_query(target, map_machine.GET, key)
+        return {} if data is None else {"entries": [{"key": format_key(key), **value_preview(data)}]}
 
     async def get(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:

@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
+from typing import Any
 
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
@@ -71,6 +72,9 @@ class SetAdapter(ResourceAdapter[JsonSet]):
             "members": [*map(format_key, keys[: reader.rows_per_page])],
             "after": reader.next_page_cursor(last, keys),
         }
+
+    async def console_rows_of_key(self, reader: ConsolePageReader, target: int, key: bytes) -> dict[str, list[Any]]:
+        return {"members": [format_key(key)]} if await reader.run_query(target, set_machine.CONTAINS, key) else {}
 
     async def get(self, handle: JsonSet, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         if arguments.key is None:

@@ -65,7 +65,6 @@ OMITTED_DATA_LABELS: Final = {
     "elections": "elections",
     "topics": "topics",
     "timers": "timers of your own state machines",
-    "kept ids": "kept ids of finished queue items",
 }
 """The label in the summary for each category of data that an export omits."""
 
@@ -123,6 +122,8 @@ def _export_backup(backup: str, target: AtomicFileWriter | None, options: Namesp
 def _write_to_stdout(lines: bytes) -> None:
     if sys.stdout is None:
         raise StorageError("stdout is closed: name a file with --output")
+    if sys.stdout.isatty():
+        lines = b"\n".join(map(_escape_for_terminal, lines.split(b"\n")))
     try:
         sys.stdout.buffer.write(lines)
         sys.stdout.buffer.flush()
@@ -130,6 +131,14 @@ def _write_to_stdout(lines: bytes) -> None:
         raise
     except OSError as error:
         raise StorageError(f"stdout cannot be written: {error.strerror}; the export is incomplete") from error
+
+
+def _escape_for_terminal(line: bytes) -> bytes:
+    """Return equivalent JSON without the control characters and bidirectional overrides that JSON allows in text."""
+    text = line.decode()
+    if text.isprintable():
+        return line
+    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text).encode()
 
 
 def format_summary(result: Export, options: Namespace) -> str:

@@ -20,7 +20,7 @@ from copycat.cli.command import (
     print_result,
     suppress_logging,
 )
-from copycat.cli.files import rereadable_input_path
+from copycat.cli.files import KEEP_LIFETIMES_SETTING, describe_file_age, rereadable_input_path
 from copycat.cli.servers import open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
@@ -39,7 +39,8 @@ SETTINGS = (
         default=(),
         help="a custom resource class that implements import_state; may be repeated",
     ),
-    make_boolean_setting("skip", "skip resources of types that cannot be imported"),
+    make_boolean_setting("skip", "skip what the cluster cannot store, such as resources of unknown types"),
+    KEEP_LIFETIMES_SETTING,
     make_timeout_setting(30.0, "how long to wait for each response, once connected (default: 30)"),
 )
 
@@ -48,9 +49,9 @@ example: copycat import state.jsonl 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
 
 The whole file is verified before anything is written. Existing resources must be empty, or have no entries that are
 not in the file, unless --merge or --replace is given. If it is interrupted, the command says how to continue.
-Resources that are not in the file are not changed.
+Resources that are not in the file are not changed. Lifetimes and delays are shortened by the age of the file.
 
-JSON: resources, entries and skipped.
+JSON: resources, entries, skipped, age (in seconds) and expired.
 
 exit status: 0 success; 1 failed (the message says whether any data was written); 2 usage error; 3 the cluster refused,
 or did not respond.
@@ -108,10 +109,18 @@ def import_(options: Namespace) -> int:
         progress.clear()
     skipped = f"; skipped: {', '.join(done.skipped)}" if done.skipped else ""
     text = f"{options.file}: written; resources {done.resources:,}, entries {done.entries:,}{skipped}"
+    if not options.keep_lifetimes:
+        text += f"; {describe_file_age(done.age, done.expired)}"
     print_result(
         options,
         escape_unprintable(text),
-        {"resources": done.resources, "entries": done.entries, "skipped": done.skipped},
+        {
+            "resources": done.resources,
+            "entries": done.entries,
+            "skipped": done.skipped,
+            "age": done.age,
+            "expired": done.expired,
+        },
     )
     return 0
 
@@ -129,6 +138,7 @@ async def _import(options: Namespace, source: str, progress: ImportProgress) -> 
                 replace=options.replace,
                 resources=import_resource_classes(options.resources),
                 skip=options.skip,
+                keep_lifetimes=options.keep_lifetimes,
                 on_progress=progress.update,
             )
         except BaseException as error:

@@ -139,7 +139,11 @@ class ItemMetadataTable:
         if mark.key is not None:
             del self._item_ids_by_key[mark.key]
             if is_done and mark.keep_ms:
-                self._reserved_keys[mark.key] = executor.schedule(mark.keep_ms, self._on_key_expired, mark.key).id
+                self.reserve_key(executor, mark.key, mark.keep_ms)
+
+    def reserve_key(self, executor: Executor, key: bytes, keep_ms: int) -> None:
+        """Keep a deduplication key that no item has in use for `keep_ms`."""
+        self._reserved_keys[key] = executor.schedule(keep_ms, self._on_key_expired, key).id
 
     def end_reservation(self, executor: Executor, key: bytes) -> None:
         """Free a deduplication key before its time, if a completed item has reserved it."""
