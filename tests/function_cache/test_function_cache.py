@@ -609,7 +609,7 @@ def test_user_who_may_only_read_gets_hits_and_computes_misses(caplog: pytest.Log
         gated.gate.set()
         admin = await cluster.client("admin")
         await gated.on(admin)(1)
-        await admin.access.grant("guest", "functions", Right.READ)
+        await admin.access.grant("guest", "functions", Right.READ, prepare=True)
         await admin.access.set_mode("on")
         function = gated.on(await open_unprivileged_client(cluster, "admin", "guest"))
 
