@@ -17,13 +17,7 @@ settings.configure(  # yours are in settings.py
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
     INSTALLED_APPS=["copycat.django"],  # checks the next two
-    CACHES={
-        "default": {
-            "BACKEND": "copycat.django.Cache",
-            "LOCATION": DATA,
-            "OPTIONS": {"RAISE_ERRORS": True},  # an outage is not a miss
-        }
-    },
+    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": DATA}},
     SESSION_ENGINE="copycat.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
     LOGGING={  # without DEBUG, Django does not print why a request failed

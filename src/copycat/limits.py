@@ -21,6 +21,7 @@ from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, OverloadedError
 from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, check_framework, stored_key, stored_ttl
 from copycat.util.combining import Combiner
+from copycat.util.redis_options import check_redis_options
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
@@ -31,6 +32,7 @@ except ImportError:
 
 HIT_COUNTERS_PATH: Final = "limits/hits"
 MOVING_WINDOWS_PATH: Final = "limits/windows"
+REDIS_DEFAULT_KEY_PREFIX: Final = "LIMITS"
 EXPIRY_KEY_SUFFIX: Final = " ends"
 """Appended to a rate-limit key to form a second key, which stores the time at which the fixed window ends."""
 KEY_BYTES_MAX_BEFORE_SUFFIX: Final = 4095 - len(EXPIRY_KEY_SUFFIX)
@@ -58,6 +60,10 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         socket_timeout: The seconds after which calls fail while the cluster is unreachable or unresponsive.
             Unless it is given, calls wait up to 10 seconds for a takeover of the directory.
         durable: With False, hits in a data directory do not wait for the disk, and a power loss resets all limits.
+
+    Raises:
+        ConfigurationError: For an option of Redis that would be ignored with harm, such as a `key_prefix` that is not
+            the namespace.
     """
 
     STORAGE_SCHEME: ClassVar[list[str]] = ["copycat"]
@@ -74,6 +80,15 @@ class CopycatStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     ) -> None:
         super().__init__(uri, wrap_exceptions, **options)
         self._location = FrameworkLocation(uri or "", open, setting="storage_uri", patience=socket_timeout)
+        check_redis_options(options, "storage_options")
+        # The prefix cannot become the namespace, because the hits that are stored outside it would be forgotten.
+        prefix = options.get("key_prefix")
+        if prefix and prefix != REDIS_DEFAULT_KEY_PREFIX and not self._location.is_namespaced_by(prefix):
+            raise ConfigurationError(
+                f"storage_options: key_prefix={prefix!r} does not separate applications in Copycat. Remove it to keep "
+                f'the present counts, or add "open": {{"namespace": {prefix.strip(":/")!r}}} to count separately',
+                option="key_prefix",
+            )
         if not isinstance(durable, bool):
             raise ConfigurationError(
                 f"storage_options: durable must be True or False, not {durable!r}", option="durable"

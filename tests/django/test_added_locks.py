@@ -45,7 +45,8 @@ def connect(tmp_path_factory):
     opened = []
 
     def connect(live_copy=False):
-        pair = [Cache(folder, {"OPTIONS": {"OPEN": {"name": name}, "LIVE_COPY": live_copy}}) for name in "ab"]
+        options = {"LIVE_COPY": live_copy, "RAISE_ERRORS": False}
+        pair = [Cache(folder, {"OPTIONS": {"OPEN": {"name": name}, **options}}) for name in "ab"]
         pair[0]._stale_keys._try_to_remove_all(pair[0]._entries)
         pair[0].clear()
         pair[0].delete("lock")
@@ -239,7 +240,7 @@ settings.configure()
 from copycat.django import Cache
 from copycat.errors import CopycatError
 
-cache = Cache(sys.argv[1], {"OPTIONS": {"SOCKET_TIMEOUT": 0.3}})
+cache = Cache(sys.argv[1], {"OPTIONS": {"SOCKET_TIMEOUT": 0.3, "RAISE_ERRORS": False}})
 log = os.open(sys.argv[2], os.O_WRONLY | os.O_APPEND)
 while True:
     token = os.urandom(8)

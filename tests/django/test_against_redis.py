@@ -190,15 +190,10 @@ def documented_result(call: Call, theirs: Any, ours: Any, *, has_extensions: boo
     if name == "touch" and (theirs, ours) == (False, True) and call.options.get("timeout") is None:
         return "touch without a timeout"
     if name in ("incr", "decr"):
-        if isinstance(theirs, Exception) and isinstance(ours, ValueError | TypeError):
-            return "incr of what is not a number"
-        if (
-            call.name == name
-            and not has_extensions
-            and isinstance(theirs, Exception)
-            and not isinstance(theirs, ValueError)
-        ):
-            return "incr of other numbers"
+        if isinstance(ours, TypeError):
+            # django-redis, and Django's `aincr`, read and write what Redis refuses to increment.
+            may_rewrite = has_extensions or call.name != name
+            return "incr of other numbers" if may_rewrite or isinstance(theirs, Exception) else None
         if has_extensions and type(theirs) is type(ours) is int and abs(ours) > 2**53:
             return "incr of other numbers"  # django-redis rounds its result, which passes through Lua
     if name in ("incr_version", "decr_version") and has_extensions and isinstance(theirs, ValueError):
@@ -461,7 +456,7 @@ def test_calls_across_server_restart_raise_like_redis_or_leave_no_stale_value(tm
     with Server(tmp_path) as server, session_settings(redis_server.url(), server.url, 3):
         redis = DjangoRedisCache(redis_server.url(1), {"TIMEOUT": None})
         cache, copied, other = (
-            Cache(server.url, {"TIMEOUT": None, "OPTIONS": {"SOCKET_TIMEOUT": 3, **options}})
+            Cache(server.url, {"TIMEOUT": None, "OPTIONS": {"SOCKET_TIMEOUT": 3, "RAISE_ERRORS": False, **options}})
             for options in ({}, {"LIVE_COPY": True, "PATH": "copied"}, {"OPEN": {"name": "another process"}})
         )
         for each in (redis, cache, copied):

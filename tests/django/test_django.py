@@ -65,9 +65,8 @@ def test_basic_cache_operations_work_in_sync_and_async_form() -> None:
 
     asyncio.run(use())
     assert cache.get_many("abcd") == {"a": 3, "c": None}
-    for key, what in (("b", "not found"), ("c", "does not hold a number")):
-        with pytest.raises(ValueError, match=what):
-            cache.incr(key)
+    with pytest.raises(ValueError, match="not found"):
+        cache.incr("b")
 
 
 @pytest.mark.slow

@@ -48,9 +48,9 @@ configure_django()
 
 @pytest.fixture(params=[False, True], ids=["plain", "live copy"])
 def cache(request: pytest.FixtureRequest, place: Location) -> Iterator[Cache]:
-    """A cache with the entries "price" and "other"."""
+    """A cache that ignores outages, with the entries "price" and "other"."""
     path = f"cache {request.param}"
-    cache = Cache(str(place), {"OPTIONS": {"PATH": path, "LIVE_COPY": request.param}})
+    cache = Cache(str(place), {"OPTIONS": {"PATH": path, "LIVE_COPY": request.param, "RAISE_ERRORS": False}})
     cache.clear()
     cache.set_many({"price": 10, "other": 1})
     yield cache
@@ -127,8 +127,8 @@ def test_failed_write_hides_old_value_and_removes_it_after_outage(cache, entries
 
 @pytest.fixture
 def raising(cache: Cache, place: Location) -> Cache:
-    """The same cache, with `RAISE_ERRORS`."""
-    return Cache(str(place), {"OPTIONS": {"PATH": cache._path, "RAISE_ERRORS": True}})
+    """The same cache, with the default options."""
+    return Cache(str(place), {"OPTIONS": {"PATH": cache._path}})
 
 
 @pytest.mark.slow
@@ -143,8 +143,8 @@ def test_refused_write_removes_the_old_value_before_it_raises(raising, entries, 
 
 
 @pytest.mark.slow
-def test_only_raise_errors_makes_calls_report_an_outage(raising, place) -> None:
-    ignoring = Cache(str(place), {"OPTIONS": {"PATH": raising._path, "IGNORE_EXCEPTIONS": False}})
+def test_calls_report_an_outage_unless_the_cache_ignores_errors(raising, place) -> None:
+    ignoring = Cache(str(place), {"OPTIONS": {"PATH": raising._path, "RAISE_ERRORS": False}})
     calls = {"add": ["new", 1], "get": ["cold"], "get_many": [["cold"]], "has_key": ["cold"], "set": ["price", 1]}
     with (
         patch.object(Cache, "_entries", side_effect=ConnectError("connection refused")),
@@ -241,7 +241,7 @@ def test_write_that_fails_to_connect_still_invalidates_old_value(tmp_path) -> No
     cache.set("price", 10)
     cache._location.copycat.close()
 
-    with patch("copycat.plugins.open_copycat", side_effect=ConnectError("connection refused")):
+    with patch("copycat.plugins.open_copycat", side_effect=ConnectError("refused")), pytest.raises(ConnectError):
         cache.set("price", 20)
 
     block_until(lambda: not cache._stale_keys._is_retrying)

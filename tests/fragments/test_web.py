@@ -368,7 +368,7 @@ def test_workers_give_no_visit_number_twice_through_kills(example, home, start):
 def test_added_django_settings_keep_the_arguments_of_open(key, alias):
     arguments = {"namespace": "shop", "tls": "shop.pem"}
     exec(text_of("use-django/1"), settings := {})
-    settings["CACHES"]["default"]["OPTIONS"]["OPEN"] = dict(arguments)
+    settings["CACHES"]["default"]["OPTIONS"] = {"OPEN": dict(arguments)}
 
     exec(text_of(f"use-django#{key}"), settings)
 

@@ -3,7 +3,6 @@
 `make judges` installs their dependencies and runs this file. The tests come from the PyPI source archives of the
 installed releases. Only the name of the backend is changed. Tests that do not apply are listed below, with the reasons.
 The Celery and kombu suites also run against three servers, whose leader is killed every ten seconds.
-Celery's suite for chains, groups and chords runs with and without `count_chords`.
 """
 
 import asyncio
@@ -97,8 +96,6 @@ DJANGO_CACHE = """
 
     @override_settings(CACHES=place())
     class CopycatTests(BaseCacheTests, TestCase):
-        incr_decr_type_error = ValueError
-
         def tearDown(self):
             from django.core.cache import cache
             cache.clear()
@@ -152,14 +149,11 @@ CHANNELS_NOT = {
 }
 
 CELERY = """
-    import os
-
     import copycat.celery
     from celery.app.backends import BACKEND_ALIASES
 
     class Backend(copycat.celery.Backend):
         def __init__(self, app, url=None, **options):
-            app.conf.result_backend_transport_options = {"count_chords": os.environ["COUNT_CHORDS"] == "True"}
             super().__init__(app, url=url.replace("redis-notes", "copycat"), **options)
 
     BACKEND_ALIASES["redis-notes"] = "on_copycat:Backend"
@@ -181,9 +175,6 @@ CANVAS_NOT = {
     "test_nested_chord_header_link_error": "fails with Celery's own results in files, too",
     "(test_chord and test_generator)": "the header is known when the chord begins; with Redis, tasks are sent earlier",
     "(test_error_propagates_from_chord and not test_error_propagates_from_chord2)": "fails on Redis, too",
-}
-POLLED_CANVAS_NOT = CANVAS_NOT | {
-    "(test_chord and test_parent_ids)": "a task of Celery's begins the body, and not the last one of the header",
 }
 
 
@@ -275,16 +266,14 @@ def notebook(tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    ("suites", "counts_chords", "without", "least"),
+    ("suites", "without", "least"),
     [
-        pytest.param(("inspect", "tasks"), False, CELERY_NOT, 50, id="tasks"),
-        pytest.param(("canvas",), False, POLLED_CANVAS_NOT, 200, marks=pytest.mark.timeout(3600), id="canvas-polled"),
-        pytest.param(("canvas",), True, CANVAS_NOT, 200, marks=pytest.mark.timeout(3600), id="canvas-counted"),
+        pytest.param(("inspect", "tasks"), CELERY_NOT, 50, id="tasks"),
+        pytest.param(("canvas",), CANVAS_NOT, 200, marks=pytest.mark.timeout(3600), id="canvas"),
     ],
 )
 def test_upstream_celery_integration_tests_pass_on_copycat(
     suites: Iterable[str],
-    counts_chords: bool,
     without: Iterable[str],
     least: int,
     tmp_path: Path,
@@ -301,7 +290,7 @@ def test_upstream_celery_integration_tests_pass_on_copycat(
     files = [f"t/integration/test_{suite}.py" for suite in suites]
 
     options = (*plugins, "-o", "python_classes=test_*")
-    passed = judged(folder, *options, *files, without=without, COUNT_CHORDS=str(counts_chords), **places, **notes)
+    passed = judged(folder, *options, *files, without=without, **places, **notes)
 
     assert passed >= least
 

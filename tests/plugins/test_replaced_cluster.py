@@ -69,7 +69,7 @@ def server(tmp_path):
 @pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("live_copy", [False, True])
 def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
-    cache = Cache(server.url, {"OPTIONS": {"OPEN": OPEN, "LIVE_COPY": live_copy}})
+    cache = Cache(server.url, {"OPTIONS": {"OPEN": OPEN, "LIVE_COPY": live_copy, "RAISE_ERRORS": False}})
     block_until(lambda: cache.set("old", 1) or cache.get("old") == 1)
     done = Event()
 
@@ -85,7 +85,7 @@ def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
             with pytest.raises(CopycatError):
                 cache.delete("lock")
             server.start()
-            other = Cache(server.url, {"OPTIONS": {"OPEN": {"name": "another process"}}})
+            other = Cache(server.url, {"OPTIONS": {"OPEN": {"name": "another process"}, "RAISE_ERRORS": False}})
             block_until(lambda: other.add("lock", "theirs") or other.get("lock"))
             block_until(lambda: cache.set("new", 2) or other.get("new") == 2)
             block_until(lambda: not cache._stale_keys.snapshot())

@@ -65,8 +65,8 @@ def server(tmp_path, monkeypatch):
 def make_calls(directory, **timeout):
     """Return a call of each plug-in by name. `timeout` is empty, or has a `socket_timeout`."""
     options = {name.upper(): seconds for name, seconds in timeout.items()}
-    cache = Cache(directory, {"OPTIONS": {"RAISE_ERRORS": True, **options}})
-    plain_cache = Cache(directory, {"OPTIONS": options})
+    cache = Cache(directory, {"OPTIONS": options})
+    plain_cache = Cache(directory, {"OPTIONS": {"RAISE_ERRORS": False, **options}})
     caches = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": directory}}
     with override_settings(CACHES=caches, **{f"COPYCAT_{name}": seconds for name, seconds in options.items()}):
         session = SessionStore()
@@ -100,9 +100,9 @@ def find_outcomes(futures):
 def test_only_calls_without_a_timeout_of_the_user_wait_for_a_takeover(server, tmp_path, monkeypatch, is_first_use):
     patient = make_calls(tmp_path)
     hasty = make_calls(tmp_path, socket_timeout=1.5)
-    cache = Cache(tmp_path, {})
+    cache = Cache(tmp_path, {"OPTIONS": {"RAISE_ERRORS": False}})
     location = Location(tmp_path, setting="OWN", patience=1.5)
-    hasty["cache without RAISE_ERRORS"] = partial(cache.delete_many, ["page"])
+    hasty["cache that ignores errors"] = partial(cache.delete_many, ["page"])
     hasty["Location"] = lambda: location.handle("hits", blocking.DistributedCounter).add()
     caches = {"default": {"BACKEND": "copycat.django.Cache", "LOCATION": tmp_path, "OPTIONS": {"SOCKET_TIMEOUT": 1.5}}}
     with override_settings(CACHES=caches, COPYCAT_SOCKET_TIMEOUT=None):
@@ -121,7 +121,7 @@ def test_only_calls_without_a_timeout_of_the_user_wait_for_a_takeover(server, tm
             call()
     app = Celery(backend=f"copycat://{tmp_path}", set_as_current=False)
     hasty["result"] = partial(app.AsyncResult("missing").get, timeout=0.1)
-    strict_cache = Cache(tmp_path, {"OPTIONS": {"RAISE_ERRORS": True, "PATH": "unused"}})
+    strict_cache = Cache(tmp_path, {"OPTIONS": {"PATH": "unused"}})
     is_loop_free = threading.Event()
 
     async def read_beside_other_work():

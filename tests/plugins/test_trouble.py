@@ -57,7 +57,7 @@ class Shop:
         url = f"copycat://{self.address}"
         from copycat.django import Cache  # which asks for the settings
 
-        self.cache = Cache(url, {"OPTIONS": {"SOCKET_TIMEOUT": PATIENCE}})
+        self.cache = Cache(url, {"OPTIONS": {"SOCKET_TIMEOUT": PATIENCE, "RAISE_ERRORS": False}})
         self.place = Location(url, setting="SHOP")
         self.layer = Layer(url, socket_timeout=PATIENCE)
         self.storage = limits.storage.storage_from_string(url, socket_timeout=PATIENCE)

@@ -40,7 +40,7 @@ settings.configure(
     SECRET_KEY="test",
     ROOT_URLCONF=__name__,
     ALLOWED_HOSTS=["*"],
-    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": DATA, "OPTIONS": {"RAISE_ERRORS": True}}},
+    CACHES={"default": {"BACKEND": "copycat.django.Cache", "LOCATION": DATA}},
     SESSION_ENGINE="copycat.django",
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
 )

@@ -1,6 +1,6 @@
 """Tracks the cache keys whose entries are stale because a write from this process failed.
 
-`cache.set` does not raise during an outage, so the old value would be served again when the cluster is back. The
+If `cache.set` fails during an outage, the old value would be served again when the cluster is back. The
 process therefore remembers the key, treats reads of it as misses, and removes the entry as soon as it can.
 
 A removal must never delete a later write of this process. Two rules ensure that. First, a write waits until its key is
