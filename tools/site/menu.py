@@ -58,7 +58,7 @@ MENU: Final[Entries] = [
         "Reference": [
             *_pages("reference", "python", "command-line", "settings", "messages", "refusals", "limits", "performance"),
             *_pages("reference", "state-machines", "class-edits", "repairs", "certificates", "celery", "plug-ins"),
-            *_pages("reference", "web-servers", "metrics", "export-format", "local-reads", "models"),
+            *_pages("reference", "redis-options", "web-servers", "metrics", "export-format", "local-reads", "models"),
             *_pages("reference", "promises", "locks", "glossary", "coming-from"),
             {"Changelog": "changelog.md"},
             "reference/upgrade-notes.md",
