@@ -192,14 +192,6 @@ async def add_spare_data(scene: DrillCluster, mebibytes: int) -> None:
             await adverts.put(os.urandom(MIB // 2))
 
 
-async def force_snapshots(scene: DrillCluster, step: str) -> None:
-    """Run the commands of the last step of `low_space` for each member."""
-    for name in scene.members:
-        commands = step.replace("transfer a", f"transfer {name}")
-        await type_all(scene, commands)
-        await type_all(scene, commands.partition("`copycat resources`")[0])
-
-
 async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
     runbook = Runbook("low_memory")
     async with started(DrillCluster(tmp_path, ["--memory-limit", "80"])) as scene, backlog(scene, "low_memory"):
@@ -249,9 +241,8 @@ async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> 
     async with started(SmallDisks(tmp_path, 64, a=172, b=172, c=172)) as scene:
         await add_spare_data(scene, 30)
         async with backlog(scene, "low_space") as client:
-            step = Runbook("low_space").follow("then the first two commands again")
+            Runbook("low_space").follow("frees the space by itself")
             await (await client.get("adverts", DistributedQueue)).clear()
-            await force_snapshots(scene, step)
 
 
 @asynccontextmanager
@@ -268,18 +259,16 @@ async def disks_with_spare_data(home: Path) -> AsyncIterator[SmallDisks]:
         yield scene
 
 
-async def test_low_space_ends_after_a_backup_that_finds_no_room(tmp_path: Path) -> None:
+async def test_low_space_ends_although_no_snapshot_fits_at_first(tmp_path: Path) -> None:
     runbook = Runbook("low_space")
     async with disks_with_spare_data(tmp_path) as scene, backlog(scene, "low_space") as client:
-        step = runbook.follow("a backup finds no room, first do step 4")
+        runbook.follow("or the problem remains, do step 4")
         await (await client.get("adverts", DistributedQueue)).clear()
         await scene.leave_free(38)
         assert "no room" in await scene.type(["backup", "scratch.backup", "--force"], status=1)
 
         runbook.follow("4. If the disk still has")
         await restart_each(scene, "--free-space-min", "16")
-        await scene.problem("low_space")
-        await force_snapshots(scene, step)
 
 
 async def test_low_space_ends_although_the_leader_has_less_than_half_of_its_reserve(tmp_path: Path) -> None:
@@ -288,7 +277,7 @@ async def test_low_space_ends_although_the_leader_has_less_than_half_of_its_rese
         disks_with_spare_data(tmp_path) as scene,
         backlog(scene, "low_space", block_jobs=lambda: scene.leave_free(38)) as client,
     ):
-        step = runbook.follow("If the removal is refused")
+        runbook.follow("If the removal is refused")
         adverts = await client.get("adverts", DistributedQueue)
         with pytest.raises(OverloadedError):
             await adverts.clear(timeout=3)
@@ -298,4 +287,3 @@ async def test_low_space_ends_although_the_leader_has_less_than_half_of_its_rese
         await restart_each(scene, "--free-space-min", "16")
         await scene.problem("low_space")
         await adverts.clear()
-        await force_snapshots(scene, step)

@@ -1,0 +1,265 @@
+"""Tests of the default memory rule, and of members whose process is larger than their data.
+
+Source: protocol §5.3.
+"""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from copycat.collections import DistributedMap
+from copycat.errors import OverloadedError
+from copycat.raft.protocol.members import Change
+from copycat.raft.server.memory import MemoryMonitor
+from copycat.raft.server.memory_reserve import DataCount, FreeMemory, Measurement, MemberFacts, MemoryReserve
+from copycat.raft.server.options import MemberOptions
+from copycat.resource import StateMachine, command
+from copycat.testing import simulate
+from copycat.testing.simulator.node import SimulatedMemory
+
+MIB = 1 << 20
+PAGE = bytes(MIB // 4)
+LIMIT = 800 * MIB
+
+
+def fake_data(users=0, builtin=0, *, is_sole=True, members_on_host=1):
+    """Return a counter whose latest count has these sizes in MiB, and which records the urgency of each request."""
+    facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, snapshot_bytes=0)
+    requests = []
+    return SimpleNamespace(
+        latest=DataCount(users * MIB, builtin * MIB),
+        has_changed=True,
+        is_state_being_copied=False,
+        describe_member=lambda: facts,
+        requests=requests,
+        request_count=lambda is_urgent=False: requests.append(is_urgent),
+    )
+
+
+def look(used, *, host=None, container=None, admitted=0):
+    free = FreeMemory(host and host * MIB, container and container * MIB, 1 << 40)
+    return Measurement(used * MIB, used * MIB, admitted * MIB, free)
+
+
+@pytest.mark.parametrize(
+    ("data", "free", "expected"),
+    [
+        ({"builtin": 100}, "host", 50),
+        ({"builtin": 100, "is_sole": False}, "host", 200),
+        ({"users": 100}, "host", 800),
+        ({"users": 25, "builtin": 75, "is_sole": False}, "host", 350),
+        ({"builtin": 100, "is_sole": False, "members_on_host": 3}, "host", 600),
+        ({"builtin": 100, "is_sole": False, "members_on_host": 3}, "container", 200),
+        ({"users": 1}, "host", 64),  # the rest of the process is the program's own
+        ({"builtin": 400}, "host", 100),  # the state has reused the program's free memory
+    ],
+)
+def test_reserve_follows_from_the_state_and_the_members(data, free, expected):
+    rule = MemoryReserve()
+    rule.update(look(200, **{free: 5000}), fake_data(**data), has_counted=True)
+    assert rule.reserve_bytes == expected * MIB
+
+
+def test_removed_data_may_be_replaced_unless_the_new_data_takes_more_memory():
+    rule = MemoryReserve()
+
+    def is_refused(data, used):
+        rule.update(look(used, host=440 - used), fake_data(builtin=data), has_counted=True)
+        return rule.is_refusing
+
+    steps = [(300, 400), (301, 400), (100, 400), (300, 400), (301, 400), (100, 400), (150, 420), (100, 420)]
+    assert [is_refused(*each) for each in steps] == [False, True, False, False, True, False, True, False]
+
+
+def test_peak_of_a_snapshot_refuses_nothing_and_holds_only_a_fast_writer():
+    rule, data = MemoryReserve(), fake_data(users=100)
+    rule.update(look(100, host=700), data, has_counted=True)
+    data.is_state_being_copied = True
+    rule.update(look(200, host=600), data)
+    rule.update(look(300, host=500, admitted=1), data)
+    assert rule.room_bytes < 0
+    assert not rule.is_holding
+    rule.update(look(320, host=480, admitted=20), data)
+    assert (rule.is_holding, rule.is_refusing) == (True, False)
+    data.is_state_being_copied = False
+    rule.update(look(120, host=680, admitted=20), data)
+    assert (rule.is_holding, rule.is_refusing) == (False, False)
+
+
+def test_optional_count_needs_room_for_a_copy_of_the_users_state():
+    rule, data = MemoryReserve(), fake_data(users=100)
+    rule.update(look(100, host=700), data, has_counted=True)
+    rule.update(look(100, host=150), data)
+    assert (data.requests, rule.is_crowded) == ([], True)
+    rule.update(look(100, host=250), data)
+    assert data.requests == [False]
+
+
+async def set_memory(cluster, *, used, free, total=1000, names=None):
+    for name in names or cluster.nodes:
+        memory = cluster.nodes[name].memory
+        memory.used, memory.free = used * MIB, FreeMemory(int(free * MIB), None, total * MIB)
+    await asyncio.sleep(3)
+
+
+async def fill(write, first, pages_max=20):
+    """Write new pages slowly, and return how many were accepted."""
+    for number in range(pages_max):
+        try:
+            await write(first + number, PAGE)
+        except OverloadedError:
+            return number
+        await asyncio.sleep(0.5)
+    return pages_max
+
+
+class Album(StateMachine, name="test.album"):
+    pages: dict[int, bytes] = {}  # noqa: RUF012
+
+    @command
+    def put(self, number: int, page: bytes) -> None:
+        self.pages[number] = page
+
+    @command
+    def add_blank(self, number: int) -> None:
+        self.pages[number] = bytes(MIB // 2)
+
+    @command(frees=True)
+    def remove(self, number: int) -> None:
+        del self.pages[number]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", [DistributedMap, Album])
+def test_shortage_refuses_only_growing_data_and_ends_with_removals(kind):
+    async def scenario(cluster):
+        pages = await (await cluster.client()).create("pages", kind)
+        assert await fill(pages.put, 0, 8) == 8
+        await set_memory(cluster, used=100, free=6)
+        assert await fill(lambda _, page: pages.put(0, page), 0, 12) == 12
+        accepted = await fill(pages.put, 8)
+        assert 4 <= accepted <= 9
+        with pytest.raises(OverloadedError, match=r"6 MiB are free, but it keeps \d+ MiB free .*\(memory_limit\)"):
+            await pages.put(-1, b"")
+        for number in range(accepted + 2):
+            await pages.remove(number)
+        await asyncio.sleep(2)
+        assert 6 <= await fill(pages.put, 100) <= 11  # the process has not shrunk
+        await set_memory(cluster, used=100, free=900)
+        await pages.put(-1, PAGE)
+
+    simulate(scenario, 1, resources=[Album])
+
+
+@pytest.mark.long
+def test_large_program_with_little_data_has_a_small_reserve():
+    async def scenario(cluster):
+        album = await (await cluster.client()).create("album", Album)
+        await set_memory(cluster, used=900, free=100)
+        assert await fill(lambda _, page: album.put(0, page), 0) == 20
+        monitor = cluster.nodes["a"].server.memory
+        assert 900 * MIB < monitor.present_limit_bytes < 1000 * MIB
+        assert not monitor.is_crowded
+
+    simulate(scenario, 1, resources=[Album])
+
+
+@pytest.mark.long
+def test_data_that_small_commands_create_is_refused_too():
+    async def scenario(cluster):
+        album = await (await cluster.client()).create("album", Album)
+        await album.add_blank(-1)
+        await set_memory(cluster, used=100, free=10)
+
+        async def add(number, _page):
+            await album.add_blank(number)
+            cluster.nodes["a"].memory.used += MIB // 2
+
+        assert 2 <= await fill(add, 0) <= 5
+
+    simulate(scenario, 1, resources=[Album])
+
+
+@pytest.mark.long
+def test_commands_that_wait_for_a_count_are_applied_in_order():
+    async def scenario(cluster):
+        pages = await (await cluster.client()).create("pages", DistributedMap)
+        await fill(pages.put, 0, 4)
+        await set_memory(cluster, used=100, free=1)
+        node = cluster.nodes["a"]
+        node.memory.used += 2 * MIB
+        await pages.put("turn", 0)
+        node.server.memory.poll()
+        admission = node.server.driver.requests.admission
+        node.server.driver.requests.data.is_active = False  # so that the commands arrive before the count
+        assert node.server.memory.is_holding
+        calls = [pages.put("turn", number + 1) for number in range(3)]
+        await asyncio.sleep(0.05)
+        assert admission._deferred_batches
+        assert await asyncio.gather(*calls, pages.get("turn")) == [0, 1, 2, 3]
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("total", "short", "stays"), [(1000, "a", False), (101, "a", True), (1000, "abc", True)], ids=str
+)
+def test_leader_hands_over_only_if_other_programs_take_its_memory_and_a_quorum_has_room(total, short, stays):
+    async def scenario(cluster):
+        cluster.membership.request_change_if_safe(Change.TRANSFER, "a")
+        await cluster.until(lambda: cluster.leader() == "a", 5, "a to lead")
+        pages = await (await cluster.client()).create("pages", DistributedMap)
+        await pages.put(0, PAGE)
+        await set_memory(cluster, used=100, free=900)
+        await set_memory(cluster, used=100, free=1, total=total, names=short)
+        await asyncio.sleep(15)
+        assert (cluster.leader() == "a") is stays
+
+    simulate(scenario)
+
+
+@pytest.mark.long
+def test_limit_of_zero_turns_the_default_rule_off_also_for_a_keeper():
+    async def scenario(cluster):
+        pages = await (await cluster.client()).create("pages", DistributedMap)
+        await set_memory(cluster, used=100, free=0)
+        assert await fill(pages.put, 0, 12) == 12
+
+    simulate(scenario, 1, options={"memory_limit": 0})
+    assert MemberOptions("a", "a=h:1", memory_limit=0).numeric_settings == {"memory_limit": 0}
+    assert MemberOptions("a", "a=h:1").numeric_settings == {}
+
+
+@pytest.mark.long
+def test_process_that_never_shrinks_is_judged_by_its_live_data():
+    async def scenario(cluster):
+        cluster.nodes["a"].memory.keeps_freed_memory = True
+        pages = await (await cluster.client()).create("pages", DistributedMap)
+        await pages.put(0, PAGE)
+        await set_memory(cluster, used=300, free=700)  # far above the hard limit, as after a snapshot
+        assert 8 <= await fill(pages.put, 1) <= 14
+        await pages.clear()
+        await asyncio.sleep(8)
+        await pages.put(0, PAGE)
+
+    simulate(scenario, 1, options={"memory_limit": 4 * MIB})
+
+
+@pytest.mark.parametrize(("loaded", "has_room"), [(100, False), (920, True), (1100, False)])
+def test_memory_that_a_restart_adds_does_not_use_up_the_reserve_of_consumers(loaded, has_room):
+    memory = SimulatedMemory()
+    monitor = MemoryMonitor(LIMIT, "a", memory)
+    monitor.record_admitted_bytes(1)
+    memory.used, memory.count = loaded * MIB, 1000
+    monitor.poll()
+    memory.used = max(loaded, 920) * MIB + LIMIT // 32
+    monitor.poll()
+    assert (monitor.problem is not None, monitor.has_room_for_consumers) == (True, has_room)
+    memory.count = 800
+    monitor.poll()
+    assert (monitor.problem is None) is has_room
+    memory.used += LIMIT // 32
+    monitor.poll()
+    assert not monitor.has_room_for_consumers
