@@ -30,7 +30,7 @@ from copycat.io.transport.local import LocalTransport
 from copycat.raft.client.options import ClientState
 from copycat.raft.server.status import KINDS
 from copycat.resource import StateMachine, command
-from copycat.web.console import CONTENT_SECURITY_POLICY, Console, allow_local_requests
+from copycat.web.console import ACTION_REQUEST_BYTES_MAX, CONTENT_SECURITY_POLICY, Console, allow_local_requests
 from copycat.web.overview import PROBLEM_TITLES
 from tests.support.users import ClusterOfUsers
 from tests.support.virtual_time import virtual
@@ -164,8 +164,10 @@ async def test_allow_callback_can_permit_individual_actions(cluster: Cluster) ->
         ({"post": {"action": "delete all"}, "headers": OWN_PAGE}, 400),
         ({"post": ["snapshot"], "headers": OWN_PAGE}, 400),
         ({"post": {"action": "end session", "of": "billing"}, "headers": OWN_PAGE}, 400),
+        ({"post": {"action": "end session", "of": 2**64}, "headers": OWN_PAGE}, 400),
+        ({"post": {"action": "end session", "of": 7, "grant": ["invoices"]}, "headers": OWN_PAGE}, 400),
         ({"post": {"action": "end session", "of": True}, "headers": OWN_PAGE}, 400),
-        ({"post": {"action": "snapshot", "of": "x" * 5_000}, "headers": OWN_PAGE}, 413),
+        ({"post": {"action": "snapshot", "of": "x" * ACTION_REQUEST_BYTES_MAX}, "headers": OWN_PAGE}, 413),
     ],
 )
 async def test_cross_origin_or_invalid_action_requests_are_refused(
@@ -315,7 +317,13 @@ def test_console_rejects_an_argument_that_is_not_a_copycat_instance() -> None:
 
 async def test_resource_list_shows_the_type_and_summary_of_each_resource(console: Console, cluster: Cluster) -> None:
     _, cc = cluster
-    assert await read(console, "resources") == {"resources": [], "more": False, "hidden": False}
+    assert await read(console, "resources") == {
+        "resources": [],
+        "more": False,
+        "hidden": False,
+        "total": 0,
+        "is_total_exact": True,
+    }
 
     users = await cc.create("users", DistributedMap[str, int])
     await users.put("ann", 41)
@@ -508,7 +516,7 @@ async def test_client_console_is_limited_by_the_permissions_of_its_certificate()
         admin, ann = await cluster.user("admin"), await cluster.user("ann")
         await (await admin.create("orders/eu", DistributedMap[str, int])).put("ann", 41)
         await admin.create("salaries", DistributedMap[str, int])
-        await admin.access.grant("ann", "orders", Right.READ)
+        await admin.access.grant("ann", "orders", Right.READ, prepare=True)
         await admin.access.set_mode("on")
         console = console_of(ann, actions=True)
 

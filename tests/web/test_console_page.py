@@ -31,8 +31,8 @@ from copycat.raft.server.status import KINDS, PUBLIC_STATUS_FIELDS
 from copycat.resource import StateMachine, command
 from copycat.resource.operations import LIST
 from copycat.testing.processes import free_ports
-from copycat.web import console as waits
-from copycat.web.overview import RUNBOOK_OVERRIDES, QuerySpec
+from copycat.web import pages as waits
+from copycat.web.overview import RUNBOOK_OVERRIDES, QuerySpec, ReadResults
 from tests.web.console_site import MARKUP, Site, serve
 
 pytestmark = [
@@ -44,7 +44,7 @@ pytestmark = [
 PICTURES = os.environ.get("PICTURES")
 PICTURE_BYTES_MAX = 150_000
 PATIENT = RaftConfig(election_timeout_ms=2_000, heartbeat_ms=200, lease_ms=1_000)  # for a busy host
-READY = """document.querySelector('#member-list td') && document.querySelector('#content *')
+READY = """document.querySelector('#member-list td') && document.querySelector('#content * *')
     && document.querySelector('#session-list td')"""
 
 
@@ -221,12 +221,15 @@ def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser:
             break
     browser.press(ENTER)
     assert "cannot be cancelled" in browser.wait_for("document.querySelector('dialog[open]')?.innerText")
+    browser.wait_for("document.getElementById('ask-text').innerText.includes('It holds no other')")
     picture(browser, "console-release")
     browser.press(ESCAPE)
     assert browser.run("return document.querySelector('dialog[open]')") is None
     assert browser.run("return document.activeElement.textContent") == "Release…"
 
-    browser.press(ENTER + TAB + ENTER)
+    browser.press(ENTER)
+    browser.wait_for("!document.getElementById('ask-yes').disabled")
+    browser.press(TAB + ENTER)
     browser.wait_for("document.getElementById('content').innerText.includes('billing-2 holds it')")
     assert browser.console_messages() == []
 
@@ -257,7 +260,7 @@ def test_queue_page_shows_taken_ready_and_delayed_items(site: Site, browser: Bro
     browser.wait_for("document.getElementById('content')?.innerText.includes('Taken')")
 
     rows = browser.run("return [...document.querySelectorAll('#content tbody tr')].map(row => row.innerText)")
-    taken, ready, later = (row.split("\t") for row in rows)
+    taken, ready, later = ([cell.strip() for cell in row.split("\t")[1:]] for row in rows)
     assert (taken[:2], taken[3:]) == (['"to ann"', "scheduler"], ["1 time", "Release…"])
     assert (ready[::2], later[0], later[2][:3]) == (['"to bob"', "Now"], '"to carol"', "In ")
     assert browser.console_messages() == []
@@ -268,9 +271,9 @@ def test_map_page_supports_search_and_pagination(site: Site, browser: Browser) -
     browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
 
-    browser.run("document.querySelector('[data-id=next]').click()")
+    browser.run("document.querySelector('#content [data-id=next]').click()")
     browser.wait_for("document.getElementById('content').innerText.includes('26 to 50 of 1,204')")
-    browser.run("document.querySelector('[data-id=search]').focus()")
+    browser.run("document.getElementById('key').focus()")
     browser.press("user-11")
     browser.wait_for("document.getElementById('content').innerText.includes('user-1100')")
     assert browser.run("return document.activeElement.value") == "user-11"
@@ -290,11 +293,11 @@ def test_pagination_follows_the_server_page_size_and_backs_out_of_empty_pages(
         browser.run("document.querySelector('#content [data-id=next]').click()")
         browser.wait_for("document.getElementById('content').innerText.includes(arguments[0])", f"{numbers} of 1,204")
     # Act as if the entries of the next page had been deleted.
-    browser.run("selection.pages.push({ after: 'ff', number: 1205 }); scheduleRefresh(showResource)")
-    browser.wait_for("selection.pages.length === 3 && refreshTimers.has(showResource)")
+    browser.run("keyPaging.pages.push({ after: 'ff', first: 1205 }); resourcePanel.refreshIn()")
+    browser.wait_for("keyPaging.pages.length === 3 && resourcePanel.fitsSelection")
     assert "21 to 30 of 1,204" in browser.text
-    browser.run("sessionPaging.cursors.push(1e9); scheduleRefresh(showSessions)")
-    browser.wait_for("sessionPaging.cursors.length === 1")
+    browser.run("sessionPaging.pages.push({ after: 1e17, first: 26 }); sessionsPanel.refreshIn()")
+    browser.wait_for("sessionPaging.pages.length === 1")
     assert browser.console_messages() == []
 
 
@@ -304,9 +307,9 @@ def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, br
     network = {"latency": 0, "downloadThroughput": -1, "uploadThroughput": -1}
 
     browser.devtools("Network.emulateNetworkConditions", offline=True, **network)
-    browser.wait_for("document.body.innerText.includes('This browser cannot connect to it.')")
+    browser.wait_for("document.body.innerText.includes('server cannot be reached.')")
     browser.devtools("Network.emulateNetworkConditions", offline=False, **network)
-    browser.wait_for("!document.body.classList.contains('stale')")
+    browser.wait_for("!document.body.innerText.includes('Old data')")
     browser.wait_for("document.body.innerText.includes('one more loss stops them')")
     browser.console_messages()  # of what it could not reach
 
@@ -322,11 +325,11 @@ def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(
         seen = {name: answer for name, answer in answers.items() if is_status_of_reachable_member(answer)}
         return "", {name: {field: answer[field] for field in PUBLIC_STATUS_FIELDS} for name, answer in seen.items()}
 
-    async def refuse(questions: Sequence[QuerySpec]) -> list[Any]:
-        return [[] if query == LIST else PermissionDeniedError("eve may not") for _, query, *_ in questions]
+    async def refuse(questions: Sequence[QuerySpec], _earlier: object) -> ReadResults:
+        return [[] if query == LIST else PermissionDeniedError("eve may not") for _, query, *_ in questions], None
 
     monkeypatch.setattr(source, "fetch_statuses", public)
-    monkeypatch.setattr(source, "run_queries", refuse)
+    monkeypatch.setattr(source, "read", refuse)
     browser.open(site.url)
     browser.wait_for("document.body.innerText.includes('There are none that you may see.')")
     browser.wait_for("document.getElementById('state').innerText.includes('Only users who may administer')")
@@ -399,9 +402,9 @@ def test_page_lists_and_opens_every_built_in_type_and_an_unknown_type(
 
     for name, (_, text) in TEXT_BY_TYPE.items():
         browser.run("document.querySelector(`[data-id='${arguments[0]}']`).click()", name)
-        browser.wait_for("$('content') && $('resource').querySelector('h3').firstChild.data === arguments[0]", name)
+        browser.wait_for("$('resource-title').firstChild.data === arguments[0]", name)
         assert text in browser.run("return $('resource').innerText"), name
-        has_search = browser.run("return Boolean($('resource').querySelector('input'))")
+        has_search = browser.run("return !$('key').hidden")
         assert has_search == (name in ("copycat.map", "copycat.set", "copycat.etcd")), name
     assert browser.run("return $('script-error').innerText") == ""
 
@@ -423,11 +426,10 @@ def test_page_shows_a_script_error_and_does_not_blame_the_member(
 ) -> None:
     browser.open(site_with_every_type.url)
     browser.wait_for(READY)
-    browser.run(f"{broken} = () => {{ throw new TypeError('on purpose'); }}; $('resource-list').renderedData = null")
-    browser.run("scheduleRefresh(showResources); scheduleRefresh(showCluster)")
+    browser.run(f"{broken} = () => {{ throw new TypeError('on purpose'); }}; refreshAll()")
 
     browser.wait_for("$('script-error').innerText.includes('TypeError: on purpose')")
-    assert "cannot connect" not in browser.text
+    assert "cannot be reached" not in browser.text
     assert any("on purpose" in each for each in browser.console_messages())
     browser.open("about:blank")  # stops the errors
     browser.console_messages()

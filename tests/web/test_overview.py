@@ -3,7 +3,7 @@
 from typing import Any
 
 from copycat.raft.inquiry import summary
-from copycat.raft.server.status import KINDS
+from copycat.raft.server.status import KINDS, _format_possibly_resolved
 from copycat.web.overview import collect_incidents, collect_problems, quotas_as_json
 
 
@@ -97,11 +97,11 @@ def test_simultaneous_incidents_on_several_members_are_merged() -> None:
         for late, member in enumerate("abc")
     ]
 
-    assert [(each["title"], each["text"], each["is_bad"]) for each in collect_incidents(answers)] == [
-        ("Memory limit reached at a, b and c", "A takes 92 MiB; b takes 92 MiB; c takes 92 MiB", True),
+    assert [(each["title"], each["text"], each["is_bad"]) for each in collect_incidents(answers, {*"abc"})] == [
+        ("Memory limit reached at a, b and c", "a takes 92 MiB; b takes 92 MiB; c takes 92 MiB", True),
         ("night-job had its session ended", "", False),
         ("a, b and c: memory again after 29.0 s", "", False),
-        ("Memory limit reached at a, b and c", "A takes 91 MiB; b takes 91 MiB; c takes 91 MiB", True),
+        ("Memory limit reached at a, b and c", "a takes 91 MiB; b takes 91 MiB; c takes 91 MiB", True),
     ]
 
 
@@ -119,7 +119,7 @@ def test_leader_change_is_listed_once_although_members_report_it_at_different_ti
         for member, at, text in heard
     ]
 
-    assert [(each["time_ms"], each["title"], each["text"]) for each in collect_incidents(answers)] == [
+    assert [(each["time_ms"], each["title"], each["text"]) for each in collect_incidents(answers, {*"abc"})] == [
         (95_000, "b leads again, in term 3", ""),
         (40_000, "b leads term 2, before it a", "connection refused"),
         (1_000, "a leads term 1", ""),
@@ -133,3 +133,20 @@ def test_quotas_are_shown_with_usage_limits_and_refusals() -> None:
         {"team": "path shop", "shares": {"entries": [7, 10], "commands a second": [2, 5]}, "refusals": 3},
         {"team": "callers without a certificate", "shares": {"sessions": [4, 4]}, "refusals": 0},
     ]
+
+
+def test_member_id_keeps_its_case_at_the_start_of_a_description() -> None:
+    (problem,) = shown(a="connection refused", b="connection refused")
+
+    assert problem["text"] == "a: connection refused; b: connection refused"
+
+
+def test_problem_that_seems_to_be_over_says_so_in_its_title() -> None:
+    present = "no spare: one more loss stops all writes; not reached c: connection refused"
+    answer = member("a", ("no_spare", present))
+    assert shown(answer)[0]["text"] == "No contact with c: connection refused"
+
+    answer["problems"][0] |= {"text": _format_possibly_resolved(present), "seems_over": True}
+    (problem,) = shown(answer)
+    assert problem["title"] == "Seems to be over: “Writes work, but one more loss stops them”"
+    assert problem["text"] == "Until a moment ago: no contact with c: connection refused"

@@ -18,15 +18,15 @@ from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, 
 from copycat.errors import UnknownResourceError
 from copycat.io.transport.local import LocalTransport
 from copycat.resource.operations import CATALOG, LIST, PAGE_ITEMS_MAX, SESSIONS_BY_ID
-from copycat.web import console as waits
-from copycat.web.console import LOCK_WAITS_SHOWN_MAX, LONG_WAIT_MS, list_long_lock_waits
-from copycat.web.overview import MemberBackend, QuerySpec
+from copycat.web import pages as waits
+from copycat.web.overview import QuerySpec, Reading
+from copycat.web.pages import LONG_WAIT_MS, list_long_lock_waits
 from tests.web.support import ask, console_of
 
 NIGHT_JOB = 7
 
 
-class Held(MemberBackend):
+class Held(Reading):
     """A cluster that has these resources: path, type, for how long one has held it, and another has waited."""
 
     def __init__(self, *rows: tuple[str, str, int | None, int | None]) -> None:
@@ -57,7 +57,6 @@ async def test_long_wait_notice_includes_holder_age_and_waiter_count() -> None:
         "waits": [
             {"path": "invoices", "holding": 1, "waiting": 1, "session": 7, "name": "night-job", "age_ms": 17 * 60_000}
         ],
-        "more": 0,
     }
 
 
@@ -87,7 +86,7 @@ async def test_long_waits_inspects_a_bounded_number_of_locks() -> None:
     )
     found = await list_long_lock_waits(source)
 
-    assert (len(found["waits"]), found["more"]) == (LOCK_WAITS_SHOWN_MAX, PAGE_ITEMS_MAX - LOCK_WAITS_SHOWN_MAX)
+    assert len(found["waits"]) == PAGE_ITEMS_MAX
     assert len(source.asked) == PAGE_ITEMS_MAX + 2
 
 

@@ -62,4 +62,4 @@ $("runbook-close").addEventListener("click", () => $("runbook").close());
 
 // Open the runbook that the URL names, as when a link was opened in another tab or sent to a colleague.
 const linkedRunbook = new URLSearchParams(location.search).get("runbook");
-if (linkedRunbook) showCluster().catch(() => {}).then(() => showRunbook(linkedRunbook));
+if (linkedRunbook) loaded.then(() => showRunbook(linkedRunbook));

@@ -7,10 +7,10 @@ const SVG = "http://www.w3.org/2000/svg";
 function el(name, attributes, ...children) {
   const node = ["svg", "path", "line"].includes(name) ? document.createElementNS(SVG, name) : document.createElement(name);
   for (const [key, value] of Object.entries(attributes || {})) {
-    if (typeof value === "function") node.addEventListener(key, value);
+    if (typeof value === "function") node[`on${key}`] = value;
     else if (value !== null && value !== undefined) node.setAttribute(key, value);
   }
-  node.append(...children.flat().filter(each => each !== null && each !== undefined));
+  node.append(...children.flat(Infinity).filter(each => each !== null && each !== undefined));
   return node;
 }
 
@@ -20,6 +20,8 @@ const formatNumber = value => value.toLocaleString("en");
 const pluralize = (count, one, many) => `${formatNumber(count)} ${count === 1 ? one : many}`;
 const formatTime = ms => new Date(ms).toLocaleTimeString("en-GB", { hour: "2-digit", minute: "2-digit" });
 const withFullStop = text => (text && !/[.!?]$/.test(text) ? `${text}.` : text);
+const sentence = text => withFullStop(text.replace(/^(the|there|it|invalid|you)\b/, capitalize));  // never a member's id
+const quoteForShell = text => (/^[\w./:@%+=,-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 const capitalize = text => (text === "etcd" ? text : text.charAt(0).toUpperCase() + text.slice(1));
 
 function formatDuration(ms) {
@@ -38,27 +40,49 @@ function formatBytes(size) {
   return `${at && size < 10 ? size.toFixed(1) : Math.round(size)} ${units[at]}`;
 }
 
-function renderTable(heads, rows, className) {
+// Text of users, which may be long, and may break anywhere.
+const userText = (text, tag = "span") => el(tag, { class: "name" }, text);
+
+// `ids` identify the rows, so that a row keeps its nodes when other rows come and go.
+function renderTable(heads, rows, className, ids = []) {
   return el("table", { class: className },
     el("thead", {}, el("tr", {}, heads.map(head => el("th", { scope: "col" }, head)))),
-    el("tbody", {}, rows.map(cells => el("tr", {}, cells.map((cell, at) => el("td", { "data-name": heads[at], class: { Key: "key", "": "act" }[heads[at]] }, cell ?? []))))));
+    el("tbody", {}, rows.map((cells, row) => el("tr", { "data-id": ids[row] },
+      cells.map((cell, at) => el("td", { "data-name": heads[at], class: { Key: "key", "": "act" }[heads[at]] }, cell ?? []))))));
 }
 
-// Re-renders the container only if its data has changed, and preserves keyboard focus and scroll position.
-function updateIfChanged(container, data, render) {
-  const text = JSON.stringify(data);
-  if (container.renderedData === text) return;
-  container.renderedData = text;
-  const focused = container.contains(document.activeElement) ? document.activeElement.dataset.id : undefined;
-  const top = container.scrollTop;
+// Gives `parent` these children, but keeps each existing node that has the same name and `data-id`. A refresh therefore
+// preserves the focus, selected text, scroll positions, and a click that is in progress.
+function setChildren(parent, children) {
+  const identity = node => `${node.nodeName} ${node.dataset?.id}`;
+  const unused = [...parent.childNodes];
+  const nodes = [...el("div", {}, children).childNodes].map(wanted => {
+    const at = unused.findIndex(each => identity(each) === identity(wanted));
+    return at < 0 ? wanted : updateNode(unused.splice(at, 1)[0], wanted);
+  });
+  unused.forEach(each => each.remove());
+  nodes.forEach((node, at) => { if (parent.childNodes[at] !== node) parent.insertBefore(node, parent.childNodes[at] ?? null); });
+}
+
+function updateNode(node, wanted) {
+  if (node.nodeType === Node.TEXT_NODE) {
+    if (node.data !== wanted.data) node.data = wanted.data;
+    return node;
+  }
+  for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name);
+  for (const { name, value } of wanted.attributes) if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+  node.onclick = wanted.onclick;
+  setChildren(node, [...wanted.childNodes]);
+  return node;
+}
+
+function show(id, render) {
   try {
-    container.replaceChildren(...[render(data)].flat());
+    setChildren($(id), render());
   } catch (error) {  // the other sections are still updated
-    container.replaceChildren(el("p", { class: "bad-text" }, "This section cannot be shown: see the error at the top of the page."));
+    setChildren($(id), el("p", { class: "bad-text" }, "This section cannot be shown: see the error at the top of the page."));
     showScriptError(error);
   }
-  container.scrollTop = top;
-  if (focused) [...container.querySelectorAll("[data-id]")].find(each => each.dataset.id === focused)?.focus();
 }
 
 function showScriptError(error) {
@@ -81,15 +105,15 @@ class RequestError extends Error {}
 // JavaScript rounds integers above 2^53, such as a large counter. They are only displayed, so keep them as text.
 const keepLargeInteger = (_, value, parsed) => (!Number.isSafeInteger(value) && /^-?\d+$/.test(parsed?.source) ? formatNumber(BigInt(parsed.source)) : value);
 
-async function fetchJson(name, parameters = {}) {
+async function request(url, seconds, options = {}) {
   let response, text;
   try {
-    response = await fetch(`${name}?${new URLSearchParams(parameters)}`, { signal: AbortSignal.timeout(FETCH_TIMEOUT_SECONDS * 1000) });
+    response = await fetch(url, { ...options, signal: AbortSignal.timeout(seconds * 1000) });
     text = await response.text();
   } catch (error) {  // the browser's own messages are too technical
-    throw new RequestError(error.name === "TimeoutError" ? `It has not responded for ${FETCH_TIMEOUT_SECONDS} s` : "This browser cannot connect to it");
+    throw new RequestError(`The console's server ${error.name === "TimeoutError" ? `has not responded for ${seconds} s` : "cannot be reached"}`);
   }
-  if (!response.ok) throw Object.assign(new RequestError(text.trim()), { isHttpError: true });
+  if (!response.ok) throw Object.assign(new RequestError(text.trim() || `HTTP status ${response.status}`), { status: response.status });
   try {
     return JSON.parse(text, keepLargeInteger);
   } catch {
@@ -97,54 +121,241 @@ async function fetchJson(name, parameters = {}) {
   }
 }
 
+const fetchJson = (name, parameters = {}) => request(`${name}?${new URLSearchParams(parameters)}`, FETCH_TIMEOUT_SECONDS);
+
+// -- panels -----------------------------------------------------------------------------------------------------------
+
+const panels = [];
+const LATE_SECONDS = 5;  // a response that is so much overdue makes the previous one old
+
+// One JSON endpoint, which is fetched again and again. If that fails, the panel keeps its data, and shows how old it is.
+class Panel {
+  found = null;  // the latest response
+  foundFor = "";  // its parameters
+  error = null;  // of the latest request
+  loadedAt = 0;
+  requestNumber = 0;
+
+  // `render` shows a response, and `renderError` a message in its place.
+  constructor(name, seconds, { parameters = () => ({}), render, renderError = () => {} }) {
+    Object.assign(this, { name, seconds, parameters, render, renderError });
+    panels.push(this);
+  }
+
+  get fitsSelection() {
+    return this.foundFor === JSON.stringify(this.parameters());
+  }
+
+  get isLate() {
+    return this.found !== null && (this.error !== null || Date.now() - this.loadedAt > (this.seconds + LATE_SECONDS) * 1000);
+  }
+
+  get isOld() {
+    return this.isLate || Boolean(this.found?.stale);
+  }
+
+  refreshIn(ms = 0) {
+    this.requestNumber += 1;  // discards a response that is on its way
+    clearTimeout(this.timer);
+    this.timer = setTimeout(() => this.refresh(), ms);
+  }
+
+  async refresh() {
+    const number = ++this.requestNumber;
+    try {
+      const parameters = this.parameters();
+      // The title of a hidden tab still shows the cluster's state.
+      if (parameters === null || (document.hidden && this !== clusterPanel)) return;
+      const outcome = await fetchJson(`${this.name}.json`, parameters).then(found => ({ found, foundFor: JSON.stringify(parameters), error: null, loadedAt: Date.now() }), error => ({ error }));
+      if (number !== this.requestNumber) return;
+      Object.assign(this, outcome);
+      if (this.error && this !== clusterPanel && (this.error.status < 500 || !this.fitsSelection)) this.found = null;
+      this.draw();
+    } finally {
+      if (number === this.requestNumber) this.refreshIn(this.seconds * 1000);
+    }
+  }
+
+  draw() {
+    if (this.found === null && this.error) this.renderError(el("p", { class: "soft" }, sentence(this.error.message)));
+    else if (this.found !== null && this.fitsSelection) this.render(this.found, this.isOld);
+    showAges();
+  }
+
+  describeAge() {
+    const stale = this.found?.stale;
+    if (!this.isLate) return stale ? `Old data, ${stale}.` : "";
+    const why = this.error && !clusterPanel.error ? ` ${sentence(this.error.message)}` : "";  // else the headline says why
+    return `Old data, loaded ${formatDuration(Date.now() - this.loadedAt)} ago.${why}${stale ? ` It was ${stale}.` : ""}`;
+  }
+}
+
+const refreshAll = () => panels.forEach(panel => panel.refreshIn());
+
+// Fills the notes that stand above the panels' data. The stylesheet dims whatever follows a note.
+function showAges() {
+  for (const note of document.querySelectorAll("[data-age]")) setChildren(note, panels.find(each => each.name === note.dataset.age).describeAge() || []);
+  const cluster = clusterPanel.found;
+  if (cluster === null) return;
+  const when = panels.some(each => each.isOld) ? "old data" : new Date(cluster.time_ms).toLocaleTimeString("en-GB");
+  setChildren($("seen"), `${cluster.seen_from ? `seen from ${cluster.seen_from}, ` : ""}${when}`);
+}
+
+const ageNote = name => el("p", { class: "age", "data-age": name, "data-id": "age" });
+
+// -- paging -----------------------------------------------------------------------------------------------------------
+
+// The position in one list. A page has 25 rows, or fewer if they are large, so each page records its cursor and the
+// number of its first row.
+class Paging {
+  constructor(name, onTurn) {
+    Object.assign(this, { name, onTurn });
+    this.reset();
+  }
+
+  reset() {
+    this.pages = [{ after: "", first: 1 }];
+  }
+
+  get after() {
+    return this.pages.at(-1).after;
+  }
+
+  // Goes back if the rows of this page have disappeared, and returns whether it did.
+  leaveIfEmpty(rows) {
+    if (rows.length || this.pages.length === 1) return false;
+    this.pages = this.pages.slice(0, -1);
+    this.onTurn();
+    return true;
+  }
+
+  // `next` is the cursor of the following page, or null. Without an exact total, the pager shows a lower bound.
+  render(count, next, total, isTotalExact = true) {
+    const { pages } = this, { first } = pages.at(-1), last = first + count - 1;
+    const all = isTotalExact ? formatNumber(total) : next === null ? formatNumber(last) : `at least ${formatNumber(Math.max(total, last))}`;
+    const button = (label, to) => el("button", { "data-id": label.toLowerCase(), disabled: to ? null : "", click: () => { this.pages = to; this.onTurn(); } }, label);
+    const hasPages = pages.length > 1 || next !== null;
+    return el("div", { class: "pager", "data-id": `${this.name} pager` },
+      hasPages ? [button("Back", pages.length > 1 && pages.slice(0, -1)), button("Next", next !== null && [...pages, { after: next, first: last + 1 }])] : null,
+      el("span", { class: "soft" }, hasPages || last < total ? `${formatNumber(first)} to ${formatNumber(last)} of ${all}` : `${all} in all`));
+  }
+
+  // Renders one page of rows that the browser already has, with its pager.
+  renderPageOf(rows, renderRows, { size = 25, total = rows.length } = {}) {
+    this.pages = this.pages.filter(page => page.first <= Math.max(rows.length, 1));
+    const start = this.pages.at(-1).first - 1, some = rows.slice(start, start + size), isLast = start + size >= rows.length;
+    return some.length ? [renderRows(some), this.render(some.length, isLast ? null : "", total), isLast && rows.length < total ? renderListingLimit() : null] : [];
+  }
+}
+
+const renderListingLimit = () => el("p", { class: "soft" }, "The members list only the beginning of such a long list.");
+
 // -- actions ----------------------------------------------------------------------------------------------------------
 
-const allowedActions = new Set();  // the actions that this user may perform
+const ACTION_TIMEOUT_SECONDS = 70;  // longer than the server waits for a snapshot
+let allowedActions = [];  // the names of the actions that this user may perform
 const endingSessions = new Set();  // sessions that were ended, but have not expired yet
+let openAction = null;  // the action that the dialog asks about
 
-function actionButton(action, of, label, confirmation) {
-  if (!allowedActions.has(action)) return null;
-  return el("button", { "data-id": `${action} ${of}`, "aria-label": `${label}: ${confirmation.about}`, click: () => confirmAction(action, of, confirmation) }, label);
+function actionButton(label, action) {
+  if (!allowedActions.includes(action.request.action)) return null;
+  const { action: name, of, grant = [] } = action.request;
+  return el("button", { "data-id": [name, of, ...grant].join(" "), "aria-label": `${label}: ${action.about}`, click: () => confirmAction({ ...action }) }, label);
 }
 
 // For a dangerous action, Cancel is the highlighted button, so that a hurried user does not confirm by accident.
-function confirmAction(action, of, { title, text, warning = "", confirmLabel, onSuccess = () => {} }) {
-  const box = $("ask"), yes = $("ask-yes"), error = $("ask-error");
+function confirmAction(action) {
+  openAction = action;
+  const { title, text = "", warning = "", confirmLabel } = action;
   for (const [id, label] of [["ask-title", title], ["ask-text", text], ["ask-warning", warning], ["ask-error", ""], ["ask-yes", confirmLabel]]) $(id).textContent = label;
-  yes.className = warning ? "danger" : "go";
+  $("ask-yes").className = warning ? "danger" : "go";
   $("ask-no").className = warning ? "go" : "";
-  yes.disabled = false;
-  yes.onclick = async () => {
-    yes.disabled = true;
-    error.textContent = "";
-    try {
-      const response = await fetch("act", { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify({ action, of }) });
-      if (!response.ok) throw new Error((await response.text()).trim());
-      onSuccess();
-      box.close();
-      REFRESH_SECONDS.forEach((_, refresh) => scheduleRefresh(refresh));
-    } catch (problem) {
-      error.textContent = withFullStop(problem.message);
-      yes.disabled = false;
-    }
-  };
-  box.showModal();
+  $("ask-no").textContent = "Cancel";
+  $("ask-yes").onclick = () => performAction(action);
+  $("ask").showModal();
+  prepareAction(action);
 }
 
-function endSessionButton(label, id, name, timeout) {
+const isAsking = action => openAction === action && $("ask").open;
+
+// Enables the confirmation once the dialog has looked up what the action would affect.
+async function prepareAction(action) {
+  $("ask-yes").disabled = Boolean(action.lookUp);
+  if (!action.lookUp) return;
+  try {
+    const { text, expected } = await action.lookUp();
+    if (!isAsking(action)) return;
+    action.request = { ...action.request, ...expected };
+    $("ask-text").textContent = text;
+    $("ask-yes").disabled = false;
+  } catch (error) {
+    if (!(error instanceof RequestError)) throw error;
+    if (!isAsking(action)) return;
+    $("ask-text").textContent = "";
+    $("ask-error").textContent ||= sentence(error.message);
+  }
+}
+
+async function performAction(action) {
+  $("ask-yes").disabled = true;
+  $("ask-no").textContent = "Close";  // the action can no longer be cancelled
+  $("ask-error").textContent = "";
+  try {
+    await request("act", ACTION_TIMEOUT_SECONDS, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(action.request) });
+    if (action.request.action === "end session") endingSessions.add(action.request.of);
+    if (isAsking(action)) $("ask").close();
+    showOutcome(action.done);
+  } catch (error) {
+    const isAnswer = error.status && ![502, 504].includes(error.status);  // those come from a proxy
+    const why = sentence(error.message) + (isAnswer ? "" : " It is unknown whether the action was performed: check that before you retry.");
+    if (isAsking(action)) {
+      $("ask-error").textContent = why;
+      prepareAction(action);
+    } else showOutcome(`${action.title} ${why}`, "bad-text");
+  }
+  refreshAll();
+}
+
+function showOutcome(text, className) {
+  setChildren($("outcome"), [el("span", { class: className }, text), el("button", { click: () => $("outcome").replaceChildren() }, "Dismiss")]);
+}
+
+// `grant` is the path and the token to release, or undefined to end the session as such.
+function endSessionButton(id, name, grant) {
   if (endingSessions.has(id)) return el("span", { class: "soft" }, "Ending…");
   const who = name || `session ${id}`;
   const [, program, process, host] = /^(.*)\[(\d+)\]@(.+)$/.exec(name) || [];  // the format of default client names
-  return actionButton("end session", id, label, {
+  return actionButton(grant ? "Release…" : "End…", {
+    request: { action: "end session", of: id, grant },
     about: who,
-    title: `End the session of ${who}?`,
-    text: `The client stops its work, and loses everything that it holds. The next in line follows${timeout ? `, within about ${formatDuration(timeout)}` : ""}.`,
+    title: grant ? `Release ${grant[0]}, token ${grant[1]}, from ${who}?` : `End the session of ${who}?`,
+    text: "Looking up what its session holds…",
+    lookUp: async () => {
+      const { holds, are_holds_complete, timeout_ms, stale } = await fetchJson("session.json", { id });
+      const others = holds.filter(path => path !== grant?.[0]);
+      const rest = grant ? " else" : "";
+      const held = others.length ? `It ${grant ? "also " : ""}holds ${others.join(", ")}${are_holds_complete ? "" : ", and perhaps more"}.`
+        : are_holds_complete ? `It holds no${grant ? " other" : ""} lock, leadership or item.` : `There is too much to search for what${rest} it holds.`;
+      return {
+        expected: { holds },
+        text: `This ends the client's session: it stops its work, and loses everything that it holds. ${held} `
+          + (stale ? `This is old data, ${stale}.` : `The next in line follows within about ${formatDuration(timeout_ms)}.`),
+      };
+    },
     warning: "If you are not sure, end its process first"
       + (host ? `: it is process ${process} (${program}) on ${host}. ` : ". ")
       + "Threads, blocking code and programs that it has started cannot be cancelled from here: they may keep working next to the following holder.",
     confirmLabel: "End session",
-    onSuccess: () => endingSessions.add(id),
+    done: `The session of ${who} is ended. What it holds passes on once the session has timed out.`,
   });
+}
+
+async function loadAllowedActions() {
+  allowedActions = await fetchJson("actions.json").catch(() => {
+    setTimeout(loadAllowedActions, 5000);
+    return [];
+  });
+  panels.forEach(panel => panel.draw());
 }
 
 // -- the cluster ------------------------------------------------------------------------------------------------------
@@ -171,30 +382,36 @@ function renderHeadline({ problems, leader, others, hidden }) {
       : el("div", {}, el("strong", {}, "All members are healthy"), el("p", {}, `${leader} leads${others ? `, and ${pluralize(others, "other member follows", "other members follow")}` : ""}.`))];
 }
 
+const waitPaging = new Paging("waits", () => waitsPanel.draw());
+
 // Lists long-held locks, which can block a program even though the cluster is healthy.
-function renderWaits({ waits: found, more }) {
-  if (!found.length) return [];
+function renderWaits({ waits }, isOld) {
+  if (!waits.length) return [];
   const who = each => each.name || `session ${each.session}`;
   const since = each => (each.age_ms === null ? "since before this member started" : `for ${formatDuration(each.age_ms)}`);
-  const held = each => (each.holding === 1 ? `${who(each)} has held it ${since(each)}` : `${formatNumber(each.holding)} hold it, ${who(each)} ${since(each)}`);
+  const holder = each => `${who(each)} ${isOld ? "had" : "has"} held it ${since(each)}`;
+  const held = each => (each.holding === 1 ? holder(each) : `${formatNumber(each.holding)} hold it, ${who(each)} ${since(each)}`);
   const link = each => el("a", { href: `?${new URLSearchParams({ open: each.path })}#resources`, "data-id": `wait ${each.path}`, click: event => {
     event.preventDefault();
     openResource(each.path);
-    $("resource").scrollIntoView({ block: "center" });
+    selection.wantsScroll = true;
   } }, each.path);
-  return el("div", { class: "notice" },
-    found.map(each => el("p", {}, link(each), "key" in each
-      ? [", key ", el("code", {}, each.key), `: ${who(each)} has held it ${since(each)}, and another client waits.`]
-      : `: ${held(each)}, and ${pluralize(each.waiting, "waits", "wait")}.`)),
-    el("p", {}, more ? `${formatNumber(more)} more are in the same state. ` : null, runbookLink("nothing-is-wrong-and-a-program-waits", "What to do if that is too long")));
+  const line = each => el("p", { "data-id": each.path }, link(each), "key" in each
+    ? [", key ", el("code", {}, each.key), `: ${holder(each)}, and another client waits.`]
+    : `: ${held(each)}, and ${pluralize(each.waiting, "waits", "wait")}.`);
+  const size = 5;
+  return el("div", { class: "notice" }, ageNote("waits"),
+    waits.length > size ? waitPaging.renderPageOf(waits, some => some.map(line), { size }) : waits.map(line),
+    el("p", {}, runbookLink("nothing-is-wrong-and-a-program-waits", "What to do if that is too long")));
 }
 
-async function showWaits() {
-  updateIfChanged($("waits"), await fetchJson("waits.json"), renderWaits);
-}
+const waitsPanel = new Panel("waits", 10, {
+  render: (found, isOld) => show("waits", () => renderWaits(found, isOld)),
+  renderError: () => setChildren($("waits"), []),
+});
 
 function renderIncident(each) {
-  return el("li", { class: each.is_bad ? "bad" : null }, el("time", { datetime: new Date(each.time_ms).toISOString() }, formatTime(each.time_ms)),
+  return el("li", { class: each.is_bad ? "bad" : null, "data-id": `${each.time_ms} ${each.title}` }, el("time", { datetime: new Date(each.time_ms).toISOString() }, formatTime(each.time_ms)),
     el("div", {}, el("b", {}, each.title), each.text ? el("div", { class: "soft" }, each.text) : null));
 }
 
@@ -248,14 +465,14 @@ function renderCharts({ history, hidden, marks: found }) {
 }
 
 function roleLabel(member, cluster) {
-  if (member.role === "leader") return `Leader, term ${formatNumber(cluster.term)}`;
+  if (member.role === "leader") return `Leader, term ${cluster.term}`;
   if (member.role === "passive") return "Passive (no vote)";
   return capitalize(member.role);
 }
 
 // The optional columns of the member table: heading, JSON field and formatter.
 const MEMBER_COLUMNS = [
-  ["Log", "lag", lag => (lag < 100 ? "Up to date" : `${formatNumber(lag)} behind`)],
+  ["Log", "lag", (lag, _, member) => (lag >= 100 ? `${formatNumber(lag)} behind` : member.has_leader ? "Up to date" : "Unknown")],
   ["Flush, p99", "flush_ms", ms => (ms < 0.1 ? "< 0.1 ms" : `${ms.toFixed(1)} ms`)],
   ["Free disk", "free_bytes", formatBytes],
   ["Memory", "memory_bytes", formatBytes],
@@ -269,51 +486,76 @@ function renderMembers(cluster) {
   return renderTable(["Member", "Role", ...columns.map(([title]) => title), ""], cluster.members.map(member => {
     const lost = ["unreachable", "halted"].includes(member.role);
     return [
-      [el("span", { class: lost ? "mark lost" : "mark" }), el("b", {}, member.id), el("span", { class: "soft" }, ` ${member.address}`)],
+      [el("span", { class: lost ? "mark lost" : "mark" }), userText(member.id, "b"), el("span", { class: "soft" }, ` ${member.address}`)],
       el("span", { class: lost ? "bad-text" : null, title: member.why }, roleLabel(member, cluster)),
-      ...columns.map(([, name, format]) => (hasField(member, name) ? format(member[name], cluster.time_ms) : null)),
-      [member.role === "follower" ? actionButton("hand over", member.id, "Let it lead", {
-        about: member.id, title: `Let ${member.id} lead?`, text: "Writes pause for less than a second.", confirmLabel: "Let it lead",
+      ...columns.map(([, name, format]) => (hasField(member, name) ? format(member[name], cluster.time_ms, member) : null)),
+      [member.role === "follower" ? actionButton("Let it lead", {
+        request: { action: "hand over", of: member.id }, about: member.id, title: `Let ${member.id} lead?`,
+        text: "Writes pause for less than a second.", confirmLabel: "Let it lead", done: `${member.id} has become the leader.`,
       }) : null,
-      member.id === cluster.seen_from ? actionButton("snapshot", null, "Snapshot", {
-        about: member.id, title: `Take a snapshot on ${member.id}?`, text: "The member keeps serving meanwhile, and can compact its log afterwards.", confirmLabel: "Take snapshot",
-      }) : null].filter(Boolean)];
-  }), "stack");
+      member.id === cluster.seen_from ? actionButton("Snapshot", {
+        request: { action: "snapshot", of: member.id }, about: member.id, title: `Take a snapshot on ${member.id}?`,
+        text: "The member keeps serving meanwhile, and can compact its log afterwards.", confirmLabel: "Take snapshot", done: `${member.id} has taken a snapshot.`,
+      }) : null]];
+  }), "stack", cluster.members.map(member => member.id));
 }
 
 function renderQuotas(found) {
   const units = [...new Set(found.flatMap(each => Object.keys(each.shares)))];
   return renderTable(["Team", ...units.map(capitalize), "Refused"], found.map(each => [
-    el("b", {}, capitalize(each.team)),
+    userText(capitalize(each.team), "b"),
     ...units.map(unit => {
       if (!each.shares[unit]) return null;
       const [used, limit] = each.shares[unit];
       return el("span", { class: used >= limit ? "bad-text" : null }, `${formatNumber(used)} of ${formatNumber(limit)}`);
     }),
-    each.refusals ? formatNumber(each.refusals) : null]), "stack");
+    each.refusals ? formatNumber(each.refusals) : null]), "stack", found.map(each => each.team));
 }
 
 let addresses = "";  // the members' addresses, in the format of --members
 
-async function showCluster() {
-  const cluster = await fetchJson("cluster.json");
-  addresses = cluster.members.every(each => each.address) ? cluster.members.map(each => `${each.id}=${each.address}`).join(",") : "";
-  $("cluster").textContent = cluster.cluster;
-  document.title = `${cluster.problems.length ? cluster.problems[0].title : cluster.cluster} · Copycat`;
-  $("seen").textContent = `${cluster.seen_from ? `seen from ${cluster.seen_from}, ` : ""}${new Date(cluster.time_ms).toLocaleTimeString("en-GB")}`;
-  updateIfChanged($("state"), { problems: cluster.problems, leader: cluster.leader, others: cluster.members.length - 1, hidden: cluster.hidden }, renderHeadline);
-  updateIfChanged($("incidents"), cluster.hidden ? null : cluster.incidents, found => (found ? found.map(renderIncident) : el("p", { class: "soft" }, "You may not see this.")));
-  updateIfChanged($("charts"), { history: cluster.history, hidden: cluster.hidden, marks: incidentMarkers(cluster) }, renderCharts);
-  updateIfChanged($("member-list"), { ...cluster, problems: null, incidents: null, history: null, quotas: null, actions: [...allowedActions] }, renderMembers);
-  $("quotas").hidden = !cluster.quotas.length;
-  updateIfChanged($("quota-list"), cluster.quotas, renderQuotas);
+const [incidentPaging, memberPaging, quotaPaging] = ["incidents", "members", "quotas"].map(name => new Paging(name, () => clusterPanel.draw()));
+
+function showHeadline(cluster) {
+  document.title = `${cluster.problems[0]?.title ?? cluster.cluster} · Copycat`;
+  show("state", () => renderHeadline(cluster));
 }
+
+// The page may be served by a member, by `copycat console`, or by a program that is only a client of the cluster.
+function showUnreachable() {
+  const member = clusterPanel.found?.seen_from;
+  showHeadline({ problems: [{
+    title: `${member ? `Member ${member}` : "The console's server"} does not answer`,
+    text: sentence(clusterPanel.error.message),
+    todo: member ? "Check whether this member is running, and open another member's console."
+      : "The cluster may be healthy: ask copycat status. If you start copycat console again, open the new address that it prints.",
+    runbook: member ? "a-member-does-not-answer" : "",
+    stops_writes: true,
+  }] });
+}
+
+function showCluster(cluster) {
+  addresses = cluster.members.every(each => each.address) ? cluster.members.map(each => `${each.id}=${each.address}`).join(",") : "";
+  setChildren($("cluster"), cluster.cluster);
+  if (clusterPanel.error) showUnreachable();
+  else showHeadline({ ...cluster, others: cluster.members.length - 1 });
+  show("incident-list", () => (cluster.hidden ? el("p", { class: "soft" }, "You may not see this.")
+    : incidentPaging.renderPageOf(cluster.incidents, some => el("ol", { id: "incidents" }, some.map(renderIncident)))));
+  show("charts", () => renderCharts({ ...cluster, marks: incidentMarkers(cluster) }));
+  show("member-list", () => memberPaging.renderPageOf(cluster.members, members => renderMembers({ ...cluster, members })));
+  $("quotas").hidden = !cluster.quotas.length;
+  show("quota-list", () => quotaPaging.renderPageOf(cluster.quotas, renderQuotas));
+}
+
+const clusterPanel = new Panel("cluster", 2, { render: showCluster, renderError: showUnreachable });
 
 // -- periodic jobs ----------------------------------------------------------------------------------------------------
 
 const isJobInTrouble = job => job.state === "failing" || job.state === "overdue";
 
-function renderJobs({ jobs, more, time_ms }) {
+const jobPaging = new Paging("jobs", () => jobsPanel.refreshIn());
+
+function renderJobs({ jobs, more, total, time_ms }) {
   const when = time => {
     const ago = time_ms - Date.parse(time);
     return time && el("time", { datetime: time, title: new Date(time).toString() }, ago < 0 ? `in ${formatDuration(-ago)}` : `${formatDuration(ago)} ago`);
@@ -322,32 +564,41 @@ function renderJobs({ jobs, more, time_ms }) {
   const run = each => withDetail(each.running ? ["Started ", when(each.started_at)] : "Waits to be repeated",
     ["Due ", when(each.scheduled_at), `, attempt ${each.attempts}${each.crashes ? `, ${each.crashes} crashed` : ""}`]);
   const rows = jobs.map(job => [
-    withDetail(el("b", {}, job.path), capitalize(job.state), isJobInTrouble(job) ? "bad-text" : "soft"),
-    job.schedule, job.worker, job.current_run && run(job.current_run), when(job.last_success),
+    withDetail(userText(job.path, "b"), capitalize(job.state), isJobInTrouble(job) ? "bad-text" : "soft"),
+    job.schedule, job.worker && userText(job.worker), job.current_run && run(job.current_run), when(job.last_success),
     job.last_error && withDetail(el("code", {}, job.last_error), when(job.last_error_at)),
     job.overdue_seconds >= 1 ? `${formatDuration(job.overdue_seconds * 1000)} overdue` : when(job.next_run)]);
-  return [renderTable(["Job", "Schedule", "Worker", "Current run", "Last success", "Last error", "Next run"], rows, "stack"),
-    more ? el("p", { class: "soft" }, "There are more jobs: ", el("code", {}, "copycat jobs"), " lists all.") : null].filter(Boolean);
+  return [renderTable(["Job", "Schedule", "Worker", "Current run", "Last success", "Last error", "Next run"], rows, "stack", jobs.map(job => job.path)),
+    jobPaging.render(jobs.length, more ? jobs.at(-1).path : null, total)];
 }
 
 function renderJobNotice(count) {
   if (!count) return [];
-  return el("div", { class: "notice" }, el("p", {}, el("a", { href: "#jobs" }, pluralize(count, "job is", "jobs are"), " failing or overdue"), ". ",
+  return el("div", { class: "notice" }, ageNote("jobs"), el("p", {}, el("a", { href: "#jobs" }, pluralize(count, "job is", "jobs are"), " failing or overdue"), ". ",
     runbookLink("a-job-is-overdue-or-failing", "What to do")));
 }
 
-async function showJobs() {
-  const found = await fetchJson("jobs.json");
-  $("jobs").hidden = $("jobs-link").hidden = !found.jobs.length;
-  updateIfChanged($("job-notice"), found.jobs.filter(isJobInTrouble).length, renderJobNotice);
-  updateIfChanged($("job-list"), found, renderJobs);
-}
+const jobsPanel = new Panel("jobs", 5, {
+  parameters: () => ({ after: jobPaging.after }),
+  render: found => {
+    if (jobPaging.leaveIfEmpty(found.jobs)) return;
+    $("jobs").hidden = $("jobs-link").hidden = !found.total;
+    show("job-notice", () => renderJobNotice(found.in_trouble));
+    show("job-list", () => renderJobs(found));
+  },
+  renderError: message => {
+    setChildren($("job-notice"), []);
+    setChildren($("job-list"), message);
+  },
+});
 
 // -- resources --------------------------------------------------------------------------------------------------------
 
-// A page has 25 entries, or fewer if they are large. Each page therefore records the preceding key and its first row number.
-const FIRST_PAGE = { after: "", number: 1 };
-const selection = { path: new URLSearchParams(location.search).get("open"), prefix: "", pages: [FIRST_PAGE] };
+const selection = { path: new URLSearchParams(location.search).get("open"), wantsScroll: false };
+const resourcePaging = new Paging("resources", () => resourcesPanel.refreshIn());
+const [keyPaging, takenPaging, nextPaging, deadPaging] = ["keys", "taken", "next", "dead"].map(name => new Paging(name, () => resourcePanel.refreshIn()));
+const [holderPaging, linePaging] = ["holders", "line"].map(name => new Paging(name, () => resourcePanel.draw()));
+const queuePagings = [takenPaging, nextPaging, deadPaging];  // in the order of their cursors in a request
 
 function resourceSummary(resource) {
   const summary = resource.brief;
@@ -357,7 +608,7 @@ function resourceSummary(resource) {
     case "set": return pluralize(summary, "member", "members");
     case "counter": return formatNumber(summary);
     case "topic": return pluralize(summary, "listens", "listen");
-    case "queue": return pluralize(summary, "item waits", "items wait");
+    case "queue": return pluralize(summary[0], "item waits", "items wait") + (summary[1] ? `, ${formatNumber(summary[1])} set aside` : "");
   }
   if (!Array.isArray(summary)) return "";  // a type that this script does not know
   const [holding, waiting] = summary;
@@ -366,182 +617,173 @@ function resourceSummary(resource) {
   return waiting ? `${held}, ${pluralize(waiting, "waits", "wait")}` : held;
 }
 
-function renderResourceList(found) {
-  if (!found.resources.length) return el("p", { class: "soft" }, found.hidden ? "There are none that you may see." : found.prefix ? "No path has that prefix." : "There are no resources yet.");
-  return [
-    ...found.resources.map(each => el("button", {
-      "data-id": each.path, "aria-current": String(each.path === selection.path), click: () => openResource(each.path),
-    }, el("span", {}, each.path), el("span", { class: "soft" }, capitalize(each.type) + (each.durable === false ? ", not durable" : "")), el("small", {}, resourceSummary(each)))),
-    found.more ? el("p", { class: "soft" }, "There are more resources: enter a path prefix to narrow the list.") : null].filter(Boolean);
+// Old data proves nothing about the present, so what it lacks is not said to be absent.
+const renderAbsence = (isOld, text) => el("p", { class: "soft" }, isOld ? "The old data has nothing to show here." : text);
+
+function renderResourceList(found, isOld) {
+  if (!found.resources.length) return renderAbsence(isOld, found.hidden ? "There are none that you may see." : $("path").value ? "No path has that prefix." : "There are no resources yet.");
+  return found.resources.map(each => el("button", {
+    "data-id": each.path, "aria-current": String(each.path === selection.path), click: () => openResource(each.path),
+  }, el("span", {}, each.path), el("span", { class: "soft" }, capitalize(each.type) + (each.durable === false ? ", not durable" : "")), el("small", {}, resourceSummary(each))));
 }
 
-async function showResources() {
-  const prefix = $("path").value;
-  const found = await fetchJson("resources.json", { prefix });
-  if (prefix !== $("path").value) return;
-  if (selection.path === null && found.resources.length) openResource(found.resources[0].path, false);
-  updateIfChanged($("resource-list"), { ...found, prefix, open: selection.path }, renderResourceList);
-}
+const resourcesPanel = new Panel("resources", 5, {
+  parameters: () => ({ prefix: $("path").value, after: resourcePaging.after }),
+  render: (found, isOld) => {
+    const { resources, more, total, is_total_exact } = found;
+    if (resourcePaging.leaveIfEmpty(resources)) return;
+    if (selection.path === null && resources.length) {
+      selection.path = resources[0].path;
+      resourcePanel.refreshIn();
+    }
+    show("resource-list", () => renderResourceList(found, isOld));
+    show("resource-pager", () => (resources.length ? resourcePaging.render(resources.length, more ? resources.at(-1).path : null, total, is_total_exact) : []));
+  },
+  renderError: message => {
+    setChildren($("resource-list"), message);
+    setChildren($("resource-pager"), []);
+  },
+});
 
-function openResource(path, isUserChoice = true) {
-  Object.assign(selection, { path, prefix: "", pages: [FIRST_PAGE] });
-  if (isUserChoice) history.replaceState(null, "", `?${new URLSearchParams({ open: path })}${location.hash}`);
-  scheduleRefresh(showResources);
-  scheduleRefresh(showResource);
+function openResource(path) {
+  if (path !== selection.path) {
+    selection.path = path;
+    $("key").value = "";
+    $("key").hidden = true;
+    [keyPaging, ...queuePagings, holderPaging, linePaging].forEach(each => each.reset());
+  }
+  history.replaceState(null, "", `?${new URLSearchParams({ open: path })}${location.hash}`);
+  for (const button of $("resource-list").querySelectorAll("button")) button.setAttribute("aria-current", button.dataset.id === path);
+  resourcePanel.refreshIn();
 }
 
 function renderValue(found) {
-  return found.text === null ? el("span", { class: "soft" }, `${formatBytes(found.size)}, too large to show`) : el("code", {}, found.text);
+  return found.text === null ? el("span", { class: "soft name" }, `${formatBytes(found.size)}, too large to show`) : el("code", { class: "value" }, found.text);
 }
 
-function renderPager(found, count) {
-  const first = selection.pages.at(-1).number;
-  const turn = change => () => { change(); scheduleRefresh(showResource); };
-  const range = count ? `${formatNumber(first)} to ${formatNumber(first + count - 1)}${selection.prefix ? "" : ` of ${formatNumber(found.size)}`}` : "";
-  if (selection.pages.length === 1 && found.after === null) return null;
-  return el("div", { class: "pager" },
-    el("button", { "data-id": "back", disabled: selection.pages.length > 1 ? null : "", click: turn(() => selection.pages.pop()) }, "Back"),
-    el("button", { "data-id": "next", disabled: found.after === null ? "" : null, click: turn(() => selection.pages.push({ after: found.after, number: first + count })) }, "Next"),
-    el("span", { class: "soft" }, range));
+// Names the command that prints the whole of the values that the page has cut or left out.
+function renderCutNote(values, command) {
+  return values.some(each => each.is_cut || each.text === null) ? el("p", { class: "soft cut" }, "Long values are cut. To read them whole: ", el("code", {}, command)) : null;
 }
 
-function renderHoldersAndWaiters(found) {
-  const verb = found.type === "election" ? "leads" : "holds it";
-  const who = claim => claim.name || `Session ${claim.session}`;
+const clientName = claim => claim.name || `Session ${claim.session}`;
+const releaseButton = (found, claim) => (claim.token ? endSessionButton(claim.session, claim.name, [found.path, claim.token]) : null);
+
+function renderHoldersAndWaiters(found, isOld) {
+  const isElection = found.type === "election";
+  const verb = isOld ? (isElection ? "led" : "held it") : isElection ? "leads" : "holds it";
   const age = claim => (claim.age_ms === null ? "longer than this member has run" : formatDuration(claim.age_ms));
-  const detail = claim => `${claim.name ? `session ${claim.session} · ` : ""}token ${formatNumber(claim.token)}`;
   const keyHeading = found.holders.some(each => "key" in each) ? ["Key"] : [];  // for a lock table
-  const keyCell = claim => keyHeading.map(() => el("code", {}, claim.key));
-  const one = found.holders.length === 1 && found.type !== "queue" && !keyHeading.length ? found.holders[0] : null;
+  const cells = claim => [...keyHeading.map(() => el("code", {}, claim.key)), userText(clientName(claim)), age(claim)];
+  // A token has no separators, so that it can be pasted into `copycat release`.
+  const renderHolders = some => renderTable([...keyHeading, "Holder", "For", "Token", ""],
+    some.map(each => [...cells(each), String(each.token), releaseButton(found, each)]), "stack", some.map(each => each.token));
+  const one = found.holders.length === 1 && !keyHeading.length ? found.holders[0] : null;
   return [
-    one ? el("div", { class: "head" }, el("div", {}, el("p", {}, el("b", {}, `${who(one)} ${verb}`), `, ${one.age_ms === null ? "" : "for "}${age(one)}`), el("p", { class: "soft" }, detail(one))), endSessionButton("Release…", one.session, one.name)) : null,
-    !one && found.holders.length ? renderTable([...keyHeading, "Holder", "For", "Token", ""], found.holders.map(each => [...keyCell(each), who(each), age(each), formatNumber(each.token), endSessionButton("Release…", each.session, each.name)]), "stack") : null,
-    found.holders.length && found.holding > found.holders.length ? el("p", { class: "soft" }, `${formatNumber(found.holding - found.holders.length)} more hold it.`) : null,
-    !found.holders.length && found.type !== "queue" ? el("p", {}, found.type === "election" ? "There is no leader." : "It is free.") : null,
-    found.line.length ? [el("h4", {}, `In line: ${formatNumber(found.waiting)}`), renderTable([...keyHeading, "Client", "Waits for"], found.line.map(each => [...keyCell(each), who(each), age(each)]), "stack")] : null,
-  ].flat().filter(Boolean);
+    one ? el("div", { class: "head" },
+      el("div", {}, el("p", {}, el("b", {}, `${clientName(one)} ${verb}`), `, ${one.age_ms === null ? "" : "for "}${age(one)}`),
+        el("p", { class: "soft" }, `${one.name ? `session ${one.session} · ` : ""}token ${one.token}`)), releaseButton(found, one))
+      : holderPaging.renderPageOf(found.holders, renderHolders, { total: found.holding }),
+    found.holders.length ? null : el("p", {}, isElection ? `There ${isOld ? "was" : "is"} no leader.` : `It ${isOld ? "was" : "is"} free.`),
+    found.line.length ? el("div", { "data-id": "line" }, el("h4", {}, `In line: ${formatNumber(found.waiting)}`),
+      linePaging.renderPageOf(found.line, some => renderTable([...keyHeading, "Client", "Waits for"], some.map(cells), "stack"), { total: found.waiting })) : null];
 }
 
 function renderQueue(found) {
-  const list = (title, heads, some, cells) => (some.length ? [el("h4", {}, title), renderTable(["Item", ...heads], some.map(each => [renderValue(each), ...cells(each)]), "stack")] : []);
   const age = each => (each.age_ms === null ? null : formatDuration(each.age_ms));
   const tried = each => (each.attempts ? pluralize(each.attempts, "time", "times") : null);
-  const idle = found.line.length ? `, and ${pluralize(found.waiting, "worker waits", "workers wait")} for one` : "";
+  const list = (paging, title, total, heads, cells, advice) => {
+    const some = found[paging.name], next = found.cursors[paging.name];
+    return some.length ? el("div", { "data-id": `${paging.name} items` }, el("h4", {}, `${title}: ${formatNumber(total)}`), advice,
+      renderTable(["Id", "Item", ...heads], some.map(each => [String(each.id), renderValue(each), ...cells(each)]), "stack items", some.map(each => each.id)),
+      paging.render(some.length, next, total),
+      next === null && paging !== deadPaging && paging.pages.at(-1).first + some.length <= total ? renderListingLimit() : null) : null;
+  };
+  const idle = found.waiting ? `, and ${pluralize(found.waiting, "worker waits", "workers wait")} for one` : "";
+  const aside = found.set_aside ? ` ${pluralize(found.set_aside, "item is", "items are")} set aside.` : "";
   return [
-    el("p", {}, `${pluralize(found.items, "item waits", "items wait")}${idle}.`),
-    ...renderHoldersAndWaiters({ ...found, holders: found.taken.length ? [] : found.holders, line: [] }),
-    ...list("Taken", ["By", "For", "Tried", ""], found.taken, each => [each.name || `Session ${each.session}`, age(each), tried(each), endSessionButton("Release…", each.session, each.name)]),
-    ...list("Next", ["Waits for", "Due", "Tried"], found.next, each => [age(each), each.delay_ms ? `In ${formatDuration(each.delay_ms)}` : "Now", tried(each)]),
-    ...list("Set aside: failed too often", ["Tried", "Last error"], found.dead, each => [tried(each), each.why])];
+    el("p", {}, `${pluralize(found.items, "item waits", "items wait")}${idle}.${aside}`),
+    list(takenPaging, "Taken", found.holding, ["By", "For", "Tried", ""], each => [userText(clientName(each)), age(each), tried(each), releaseButton(found, each)]),
+    list(nextPaging, "Waiting", found.items, ["Waits for", "Due", "Tried"], each => [age(each), each.delay_ms ? `In ${formatDuration(each.delay_ms)}` : "Now", tried(each)]),
+    list(deadPaging, "Set aside", found.set_aside, ["Tried", "Last error"], each => [tried(each), el("code", { class: "value" }, each.why)],
+      el("p", { class: "about" }, "They have failed too often. ", runbookLink("items-are-set-aside", "How to revive or discard them"))),
+    renderCutNote([...found.taken, ...found.next, ...found.dead], `copycat queue ${quoteForShell(found.path)} --json --limit 1000`)];
 }
 
-function renderResourceContent(found) {
-  if ("entries" in found) {
-    if (!found.entries.length) return [el("p", { class: "soft" }, selection.prefix ? "No key has that prefix." : "It is empty.")];
-    return [renderTable(["Key", "Value"], found.entries.map(each => [el("code", {}, each.key), renderValue(each)])), renderPager(found, found.entries.length)];
+// Renders a page of a map, a set or etcd's keys.
+function renderKeys(found, isOld) {
+  const rows = found.entries ?? found.members, isSearch = $("key").value !== "";
+  if (!rows.length) {
+    const others = found.type === "etcd" ? "" : ` Enter one that is not text in full, as JSON: 7, {"$tuple": ["eu", 7]}, {"$uuid": "…"}.`;
+    return renderAbsence(isOld, isSearch ? `No ${found.entries ? "key" : "member"} matches.${others}` : "It is empty.");
   }
-  if ("members" in found) {
-    if (!found.members.length) return [el("p", { class: "soft" }, selection.prefix ? "No member has that prefix." : "It is empty.")];
-    return [renderTable(["Member"], found.members.map(each => [el("code", {}, each)])), renderPager(found, found.members.length)];
-  }
-  if ("value" in found) return [found.value === null ? el("p", { class: "soft" }, "No value is set.") : renderValue(found.value)];
-  if ("number" in found) return [el("p", { class: "big" }, formatNumber(found.number))];
-  if ("listeners" in found) return [el("p", {}, `${pluralize(found.listeners, "listener", "listeners")}. Published messages are not stored.`)];
-  if ("used_bytes" in found) return [el("p", {}, `${pluralize(found.size, "entry uses", "entries use")} ${formatBytes(found.used_bytes)} of ${formatBytes(found.limit_bytes)}. ${pluralize(found.dropped, "entry was", "entries were")} evicted to make room.`)];
+  return [
+    found.entries ? renderTable(["Key", "Value"], rows.map(each => [el("code", {}, each.key), renderValue(each)]), null, rows.map(each => each.key))
+      : renderTable(["Member"], rows.map(each => [el("code", {}, each)]), null, rows),
+    keyPaging.render(rows.length, found.after, isSearch ? 0 : found.size, !isSearch),
+    renderCutNote(found.entries ?? [], found.type === "etcd" ? "etcdctl get KEY" : `copycat get ${quoteForShell(found.path)} KEY`)];
+}
+
+function renderResourceContent(found, isOld) {
+  if ("after" in found) return renderKeys(found, isOld);
+  if ("value" in found) return found.value === null ? renderAbsence(isOld, "No value is set.") : [renderValue(found.value), renderCutNote([found.value], `copycat get ${quoteForShell(found.path)}`)];
+  if ("number" in found) return el("p", { class: "big" }, formatNumber(found.number));
+  if ("listeners" in found) return el("p", {}, `${pluralize(found.listeners, "listener", "listeners")}. Published messages are not stored.`);
+  if ("used_bytes" in found) return el("p", {}, `${pluralize(found.size, "entry uses", "entries use")} ${formatBytes(found.used_bytes)} of ${formatBytes(found.limit_bytes)}. ${pluralize(found.dropped, "entry was", "entries were")} evicted to make room.`);
   if ("items" in found) return renderQueue(found);
-  if ("holders" in found) return renderHoldersAndWaiters(found);
-  return [el("p", { class: "soft" }, "This is a custom state machine. ", el("code", {}, "copycat inspect"), " shows its state.")];
+  if ("holders" in found) return renderHoldersAndWaiters(found, isOld);
+  return el("p", { class: "soft" }, "This is a custom state machine. ", el("code", {}, "copycat inspect"), " shows its state.");
 }
 
-function renderResourceHeader(found) {
-  const search = "after" in found ? el("input", {
-    type: "search", "data-id": "search", placeholder: "Keys that begin with", "aria-label": "Keys that begin with", autocomplete: "off", spellcheck: "false", value: selection.prefix,
-    input: event => { Object.assign(selection, { prefix: event.target.value, pages: [FIRST_PAGE] }); scheduleRefresh(showResource, 150); },
-  }) : null;
-  const kind = el("span", { class: "soft" }, ` ${capitalize(found.type)}`);
-  return [el("div", { class: "head" }, el("h3", {}, found.path, kind), search), el("div", { id: "content" })];
+function showResource(title, render) {
+  setChildren($("resource-title"), title);
+  show("content", () => el("div", { "data-id": `content of ${selection.path}` }, render()));
+  // Only now is the height of the content known.
+  if (selection.wantsScroll) $("resource").scrollIntoView();
+  selection.wantsScroll = false;
 }
 
-async function showResource() {
-  if (selection.path === null) return updateIfChanged($("resource"), null, () => []);
-  const { path, prefix, pages } = selection, page = pages.at(-1);
-  let found;
-  try {
-    found = await fetchJson("resource.json", { path, prefix, after: page.after });
-  } catch (error) {
-    if (!(error instanceof RequestError)) throw error;
-    if (path === selection.path) updateIfChanged($("resource"), { path, why: error.message }, data => [el("h3", {}, data.path), el("p", { class: "soft" }, data.why)]);
-    return;
-  }
-  if (path !== selection.path || prefix !== selection.prefix || page !== selection.pages.at(-1)) return;
-  if ((found.entries ?? found.members)?.length === 0 && pages.length > 1) {  // this page's entries were deleted
-    pages.pop();
-    return scheduleRefresh(showResource);
-  }
-  updateIfChanged($("resource"), { path, type: found.type }, () => renderResourceHeader(found));
-  updateIfChanged($("content"), { found, prefix, actions: [...allowedActions], ending: [...endingSessions] }, () => renderResourceContent(found).filter(Boolean));
-}
+const resourcePanel = new Panel("resource", 3, {
+  parameters: () => selection.path && {
+    path: selection.path,
+    prefix: $("key").value,
+    after: queuePagings.some(each => each.after) ? queuePagings.map(each => each.after).join(",") : keyPaging.after,
+  },
+  render: (found, isOld) => {
+    const rows = found.entries ?? found.members;
+    if (rows ? keyPaging.leaveIfEmpty(rows) : "cursors" in found && queuePagings.some(each => each.leaveIfEmpty(found[each.name]))) return;
+    $("key").hidden = !("after" in found);
+    showResource([found.path, el("span", { class: "soft" }, ` ${capitalize(found.type)}`)], () => renderResourceContent(found, isOld));
+  },
+  renderError: message => showResource(selection.path, () => message),
+});
 
 // -- sessions ---------------------------------------------------------------------------------------------------------
 
-const sessionPaging = { cursors: [0] };
+const sessionPaging = new Paging("sessions", () => sessionsPanel.refreshIn());
+const HOLDS_SHOWN_MAX = 10;  // the dialog that ends a session names all
 
-function renderSessions(found) {
-  if (!found.sessions.length) return el("p", { class: "soft" }, found.name ? "No client name matches." : "No client has a session.");
-  const lastContact = each => (each.silent_ms === undefined ? null : each.silent_ms < 1000 ? "Just now" : `${formatDuration(each.silent_ms)} ago`);
-  const rows = found.sessions.map(each => [el("b", {}, each.name || `Session ${each.id}`), each.member, lastContact(each), each.holds?.join(", "), endSessionButton("End…", each.id, each.name, each.timeout_ms)]);
-  const turn = change => () => { change(); scheduleRefresh(showSessions); };
-  const { cursors } = sessionPaging;
-  return [renderTable(["Client", "Connected to", "Heard", "Holds", ""], rows, "stack aside"),
-    found.more || cursors.length > 1 ? el("div", { class: "pager" },
-      el("button", { "data-id": "back", disabled: cursors.length > 1 ? null : "", click: turn(() => cursors.pop()) }, "Back"),
-      el("button", { "data-id": "next", disabled: found.more ? null : "", click: turn(() => cursors.push(found.sessions[found.sessions.length - 1].id)) }, "Next")) : null].filter(Boolean);
+function renderSessions({ sessions, more, total, is_total_exact, are_holds_complete }, isOld) {
+  if (!sessions.length) return renderAbsence(isOld, $("name").value ? "No client name matches." : "No client has a session.");
+  const lastContact = each => (each.silent_ms === undefined || isOld ? null : each.silent_ms < 1000 ? "Just now" : `${formatDuration(each.silent_ms)} ago`);
+  const holds = paths => paths && userText(paths.slice(0, HOLDS_SHOWN_MAX).join(", ") + (paths.length > HOLDS_SHOWN_MAX ? `, and ${formatNumber(paths.length - HOLDS_SHOWN_MAX)} more` : ""));
+  const rows = sessions.map(each => [userText(each.name || `Session ${each.id}`, "b"), each.member, lastContact(each), holds(each.holds), endSessionButton(each.id, each.name)]);
+  return [renderTable(["Client", "Connected to", "Heard", isOld ? "Held" : "Holds", ""], rows, "stack aside", sessions.map(each => each.id)),
+    sessionPaging.render(sessions.length, more ? sessions.at(-1).id : null, total, is_total_exact),
+    are_holds_complete ? null : el("p", { class: "soft" }, "There are too many resources or holders to search them all, so a session may hold more.")];
 }
 
-async function showSessions() {
-  const name = $("name").value;
-  const found = await fetchJson("sessions.json", { name, after: sessionPaging.cursors[sessionPaging.cursors.length - 1] });
-  if (name !== $("name").value) return;
-  if (!found.sessions.length && sessionPaging.cursors.length > 1) {  // this page's sessions have ended
-    sessionPaging.cursors.pop();
-    return scheduleRefresh(showSessions);
-  }
-  updateIfChanged($("session-list"), { ...found, name, actions: [...allowedActions], ending: [...endingSessions] }, renderSessions);
+const sessionsPanel = new Panel("sessions", 5, {
+  parameters: () => ({ name: $("name").value, after: sessionPaging.after }),
+  render: (found, isOld) => sessionPaging.leaveIfEmpty(found.sessions) || show("session-list", () => renderSessions(found, isOld)),
+  renderError: message => setChildren($("session-list"), message),
+});
+
+// -- start ------------------------------------------------------------------------------------------------------------
+
+for (const [id, paging, panel] of [["path", resourcePaging, resourcesPanel], ["key", keyPaging, resourcePanel], ["name", sessionPaging, sessionsPanel]]) {
+  $(id).addEventListener("input", () => { paging.reset(); panel.refreshIn(150); });
 }
-
-// -- periodic refresh -------------------------------------------------------------------------------------------------
-
-const refreshTimers = new Map();
-const LIST_ELEMENT_IDS = new Map([[showResources, "resource-list"], [showSessions, "session-list"], [showJobs, "job-list"]]);
-const REFRESH_SECONDS = new Map([[showCluster, 2], [showResources, 5], [showResource, 3], [showSessions, 5], [showJobs, 5], [showWaits, 10]]);
-
-async function runRefresh(refresh) {
-  refreshTimers.delete(refresh);
-  try {
-    if (!document.hidden) await refresh();
-    if (refresh === showCluster) document.body.classList.remove("stale");
-  } catch (error) {
-    if (!(error instanceof RequestError)) showScriptError(error);
-    else if (refresh === showCluster) showUnreachable(error);
-    else if (error.isHttpError && LIST_ELEMENT_IDS.has(refresh)) updateIfChanged($(LIST_ELEMENT_IDS.get(refresh)), error.message, why => el("p", { class: "soft" }, withFullStop(why)));
-  } finally {
-    if (!refreshTimers.has(refresh)) scheduleRefresh(refresh, REFRESH_SECONDS.get(refresh) * 1000);  // unless already rescheduled
-  }
-}
-
-function scheduleRefresh(refresh, ms = 0) {
-  clearTimeout(refreshTimers.get(refresh));
-  refreshTimers.set(refresh, setTimeout(runRefresh, ms, refresh));
-}
-
-function showUnreachable(error) {
-  document.body.classList.add("stale");
-  const todo = "The page shows its last response. Check whether this member is running, and open another member's console.";
-  updateIfChanged($("state"), { problems: [{ title: "This member does not answer", text: error.message, todo, stops_writes: true }] }, renderHeadline);
-}
-
-$("path").addEventListener("input", () => scheduleRefresh(showResources, 150));
-$("name").addEventListener("input", () => { sessionPaging.cursors = [0]; scheduleRefresh(showSessions, 150); });
 $("resource-list").addEventListener("keydown", event => {
   const step = { ArrowDown: "nextElementSibling", ArrowUp: "previousElementSibling" }[event.key];
   if (!step || !event.target.matches("button")) return;
@@ -549,5 +791,11 @@ $("resource-list").addEventListener("keydown", event => {
   event.target[step]?.focus();
 });
 $("ask-no").addEventListener("click", () => $("ask").close());
-document.addEventListener("visibilitychange", () => { if (!document.hidden) REFRESH_SECONDS.forEach((_, refresh) => scheduleRefresh(refresh)); });
-fetchJson("actions.json").then(names => names.forEach(name => allowedActions.add(name)), () => {}).then(() => REFRESH_SECONDS.forEach((_, refresh) => scheduleRefresh(refresh)));
+document.addEventListener("visibilitychange", () => { if (!document.hidden) refreshAll(); });
+setInterval(showAges, 1000);
+
+// The panels need runbooks.js, which runs after this script. The browser's own jump to an anchor comes too early, while
+// the sections above it are still empty.
+const loaded = new Promise(resolve => document.addEventListener("DOMContentLoaded", resolve))
+  .then(() => Promise.all([loadAllowedActions(), ...panels.map(panel => panel.refresh().catch(showScriptError))]));
+loaded.then(() => $(location.hash === "#resources" && location.search.includes("open=") ? "resource" : location.hash.slice(1))?.scrollIntoView());

@@ -19,8 +19,8 @@ from copycat.raft.server.health import CHECK_RESULT_UNKNOWN
 from copycat.raft.server.storage import forks, long_steps
 from copycat.resource import StateMachine, command, query
 from copycat.util.system.child import start_child
-from copycat.web.console import list_resources, read_resource
-from copycat.web.overview import MemberBackend
+from copycat.web.overview import MemberBackend, Reading
+from copycat.web.pages import list_resources, read_resource
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -185,7 +185,7 @@ async def test_stale_read_waits_for_the_thread(harness):
 
 
 async def test_console_and_health_checks_neither_wait_nor_read_the_objects(harness):
-    console = MemberBackend(harness.server)
+    console = Reading(MemberBackend(harness.server))
     assert "test.store" in str(await list_resources(console, {}))
     assert (await read_resource(console, {"path": "store"}))["type"] == "test.store"
     harness.server.health._inspected_index = 0
