@@ -42,14 +42,12 @@ class Grants:
         users: Each user's rights, by path. The path "" stands for all paths.
         revoked: The owner of each revoked certificate, by serial number. If the same number was revoked for several
             users, this has only the latest.
-        etcd_stays_closed: Whether etcd clients need a right even while no user has a right at the etcd path.
         revoked_certificates: Every revoked pair of user and serial number.
     """
 
     mode: Mode
     users: dict[str, dict[str, Right]]
     revoked: dict[str, str]
-    etcd_stays_closed: bool = field(default=False, repr=False)
     revoked_certificates: list[tuple[str, str]] = field(default_factory=list, repr=False, compare=False)
 
 
@@ -143,36 +141,55 @@ class Access:
         self._client = client
         self._timeout = timeout
 
-    async def grant(self, user: str, path: str, rights: Right) -> None:
-        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`."""
-        await self._administer(AdminCommand.GRANT, user, path, int(rights))
+    async def grant(self, user: str, path: str, rights: Right, *, prepare: bool = False) -> None:
+        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`.
+
+        Args:
+            prepare: Whether to store the grant even while permissions are off, when it limits nobody.
+
+        Raises:
+            ConfigurationError: While permissions are off, unless `prepare` is true. Call `set_mode("watch")` first.
+        """
+        began = get_running_loop().time()
+        _check_sizes(user, path)
+        if not prepare and await self._find_mode() is Mode.OFF:
+            raise ConfigurationError(
+                "permissions are off, so every user may read and write everything, whatever is granted: first run "
+                "`copycat access watch` or `copycat access on`, or store the grant for later with --prepare (in Python "
+                "prepare=True)"
+            )
+        timeout = self._timeout if prepare else self._time_left(began)
+        await self._administer(AdminCommand.GRANT, user, path, int(rights), timeout=timeout)
+
+    async def _find_mode(self) -> Mode | None:
+        """Return the mode, or None if the caller may not administer.
+
+        Such a caller's command is sent anyway, so that the audit log shows what was attempted.
+        """
+        try:
+            return Mode((await self._administer(AdminCommand.SHOW))["mode"])
+        except PermissionDeniedError:
+            return None
+
+    def _time_left(self, began: float) -> float | None:
+        """Return the timeout for the second request of a call that began at the loop time `began`."""
+        return None if self._timeout is None else max(0.0, self._timeout - (get_running_loop().time() - began))
 
     async def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
         """Revoke rights that were granted at exactly this path. If `rights` is None, revoke all of them.
 
         From now on, calls that need these rights have no effect. The user's sessions stop getting responses and time
         out, so the user's locks are released only after its programs have noticed the loss. New sessions then replace
-        the old ones.
+        the old ones. All of this holds only while permissions are on.
         """
         timeout = self._timeout
         if rights is None:
             began = get_running_loop().time()
             granted = (await self.show()).users.get(user.removeprefix(USER_PREFIX), {})
-            if timeout is not None:
-                timeout = max(0.0, timeout - (get_running_loop().time() - began))
+            timeout = self._time_left(began)
             # If the user has none, the cluster reports that.
             rights = granted.get(path.rstrip("/"), _ALL_RESOURCE_RIGHTS)
         await self._administer(AdminCommand.REVOKE, user, path, int(rights), timeout=timeout)
-
-    async def open_etcd(self) -> None:
-        """Admit all etcd clients again after the last right at the path "etcd" was revoked.
-
-        Until this is called, the etcd port refuses every client.
-
-        Raises:
-            ConfigurationError: While any user has a right at that path.
-        """
-        await self._administer(AdminCommand.OPEN_ETCD)
 
     async def revoke_certificate(self, user: str, serial: str) -> None:
         """Revoke a certificate, so that it is refused from now on. This cannot be undone.
@@ -286,7 +303,7 @@ class Access:
         revoked = found["revoked"]
         earlier = found.get("revoked_earlier", {})
         certificates = [(name, serial) for serial, last in revoked.items() for name in (*earlier.get(serial, ()), last)]
-        return Grants(Mode(found["mode"]), users, revoked, found.get("etcd_stays_closed", False), certificates)
+        return Grants(Mode(found["mode"]), users, revoked, certificates)
 
     async def log(self) -> AccessLog:
         """Return the audit log of recent admin commands and refused calls."""
@@ -301,12 +318,16 @@ class Access:
     async def _administer(
         self, act: AdminCommand, *arguments: str | int, timeout: float | EllipsisType | None = ...
     ) -> Any:
-        for each in arguments:
-            if isinstance(each, str) and (size := len(each.encode(errors="replace"))) > _ARGUMENT_BYTES_MAX:
-                raise ConfigurationError(
-                    f"{each[:50]!r}... has {size:,} bytes: the limit is 200 bytes for a user name, and 512 for a path"
-                )
+        _check_sizes(*arguments)
         return await self._client.administer(act, *arguments, timeout=self._timeout if timeout is ... else timeout)
+
+
+def _check_sizes(*arguments: str | int) -> None:
+    for each in arguments:
+        if isinstance(each, str) and (size := len(each.encode(errors="replace"))) > _ARGUMENT_BYTES_MAX:
+            raise ConfigurationError(
+                f"{each[:50]!r}... has {size:,} bytes: the limit is 200 bytes for a user name, and 512 for a path"
+            )
 
 
 def _to_datetime(milliseconds: int) -> datetime:

@@ -43,8 +43,8 @@ def users(cc: blocking.Copycat) -> DistributedMap[str, int]:
 
 @pytest.mark.parametrize("cc", ["by its loop"], indirect=True)  # a member administers
 def test_blocking_access_api_grants_revokes_and_logs_user_rights(cc: blocking.Copycat) -> None:
-    cc.access.grant("ann", "users", Right.READ)
-    cc.access.grant("ann", "users", Right.WRITE)
+    cc.access.grant("ann", "users", Right.READ, prepare=True)
+    cc.access.grant("ann", "users", Right.WRITE, prepare=True)
     cc.access.revoke("ann", "users", Right.READ)
 
     assert cc.access.show().users == {"ann": {"users": Right.WRITE}}

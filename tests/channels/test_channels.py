@@ -382,9 +382,9 @@ async def test_layer_works_without_rights_at_the_map_of_changes(tmp_path: Path) 
         async with copycat.open(server.url, tls=admin_file) as admin:
             for path in ("channels/said", "channels/groups"):
                 for user in ("narrow", "reader"):
-                    await admin.access.grant(user, path, Right.READ | Right.WRITE | Right.CREATE)
-            await admin.access.grant("reader", "channels", Right.READ)
-            await admin.access.grant("wide", "channels", Right.READ | Right.WRITE | Right.CREATE)
+                    await admin.access.grant(user, path, Right.READ | Right.WRITE | Right.CREATE, prepare=True)
+            await admin.access.grant("reader", "channels", Right.READ, prepare=True)
+            await admin.access.grant("wide", "channels", Right.READ | Right.WRITE | Right.CREATE, prepare=True)
             await admin.access.set_mode("on")
         with ExitStack() as stack:
             layers = []

@@ -176,9 +176,9 @@ async def test_verification_detects_changes_made_outside_the_workload(cluster: S
         await load.verify(cluster)
         # Each change is one that the verification looks for earlier than the changes before it.
         async with cluster.client("admin") as admin:
-            await admin.access.grant(GUEST_USER, "shop", Right.READ)
+            await admin.access.grant(GUEST_USER, "shop", Right.READ, prepare=True)
             await fails("admitted the user 'guest'$")
-            await admin.access.grant(GUEST_USER, "etcd", Right.READ)
+            await admin.access.grant(GUEST_USER, "etcd", Right.READ, prepare=True)
             with pytest.raises(SoakError, match="admitted the user 'guest' at its port for etcd"):
                 await probe_unauthorized_access(cluster, "a", GUEST_USER)
             await cluster.call_etcd("a", APP_USER, "kv/put", {"key": etcd_key("counter/1")})

@@ -56,8 +56,8 @@ async def test_grant_and_revoke_commands_control_user_rights_and_certificates(ru
     url, file = f"copycat://{(tmp_path / 'members').read_text()}", tmp_path / "orders.pem"
     serial = serial_of(file)
 
-    assert await run("grant", "orders", "read,create", "orders") == (0, "orders has read,create: orders")
     assert await run("access", "watch") == (0, "permissions: watch")
+    assert await run("grant", "orders", "read,create", "orders") == (0, "orders has read,create: orders")
     async with copycat.open(f"{url}/orders", tls=file, session_timeout=3) as cc:
         carts = await cc.create("carts", DistributedMap[str, int])
         await carts.put("k", 1)
@@ -104,7 +104,7 @@ async def test_commands_report_that_the_server_requires_a_client_certificate(run
 
 @pytest.mark.slow
 async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
-    assert json.loads((await run("grant", "orders", "administer", "--json"))[1]) == {
+    assert json.loads((await run("grant", "orders", "administer", "--prepare", "--json"))[1]) == {
         "user": "orders",
         "rights": ["administer"],
         "path": "",
@@ -113,7 +113,6 @@ async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
         "mode": "off",
         "grants": [{"user": "orders", "path": "", "rights": ["administer"]}],
         "revoked": {},
-        "etcd_stays_closed": False,
     }
     log = json.loads((await run("access", "log", "--json"))[1])
     assert [(act["caller"], act["act"], act["arguments"]) for act in log["acts"]] == [
@@ -121,17 +120,27 @@ async def test_grant_and_access_commands_support_json_output(run: Run) -> None:
     ]
 
 
-@pytest.mark.long
-async def test_etcd_stays_closed_after_the_last_revoke_until_open_etcd_is_run(run: Run) -> None:
-    line = "clients of etcd need a right at etcd, also while no user has one"
-    await run("grant", "patroni", "read,write", "etcd")
-    assert (await run("access", "open-etcd"))[1].endswith("user/patroni still has rights at 'etcd': revoke them first")
-    await run("revoke", "patroni", "read,write", "etcd")
-    assert await run("access", "show") == (0, f"permissions: off\n{line}")
-
-    assert await run("access", "open-etcd") == (0, "clients of etcd need no right")
-
+@pytest.mark.slow
+async def test_commands_say_that_permissions_are_not_enforced(run: Run) -> None:
+    status, said = await run("grant", "orders", "read", "orders")
+    assert (status, "permissions are off" in said, "--prepare" in said) == (1, True, True)
     assert await run("access", "show") == (0, "permissions: off")
+
+    for mode, words in {"off": "permissions are off", "watch": "permissions are only watched", "on": ""}.items():
+        await run("access", mode)
+        await run("grant", "orders", "read,write", "orders", "--prepare")
+        for command in (("revoke", "orders", "read", "orders"), ("status",)):
+            status, said = await run(*command)
+            assert (status, words in said, "permissions" in said) == (0, True, bool(words)), said
+        assert json.loads((await run("revoke", "orders", "write", "orders", "--json"))[1])["mode"] == mode
+
+
+@pytest.mark.slow
+async def test_administrator_can_revoke_their_own_right_to_administer(run: Run) -> None:
+    await run("access", "on")
+    await run("grant", "orders", "administer")
+    said = "orders has no administer any more granted for everywhere"
+    assert await run("revoke", "orders", "administer", by="orders") == (0, said)
 
 
 @pytest.mark.slow
@@ -139,7 +148,9 @@ async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with copycat.open(tmp_path, shared=True):
-        status = await asyncio.to_thread(main, ["grant", "ann", "read", "users", "--members", str(tmp_path)])
+        status = await asyncio.to_thread(
+            main, ["grant", "ann", "read", "users", "--prepare", "--members", str(tmp_path)]
+        )
         assert (status, capsys.readouterr().out) == (0, "ann has read: users\n")
         assert await asyncio.to_thread(main, ["access", "log", "--members", str(tmp_path)]) == 0
         assert "member/node-1 (no certificate): grant ann users read" in capsys.readouterr().out
@@ -148,7 +159,7 @@ async def test_admin_commands_work_on_a_shared_directory_without_a_certificate(
 @pytest.mark.slow
 async def test_get_does_not_print_the_default_for_a_resource_that_permissions_hide(run: Run) -> None:
     await run("put", "config", "limit", "5")
-    await run("grant", "orders", "read", "orders")
+    await run("grant", "orders", "read", "orders", "--prepare")
     assert await run("get", "nothing", "limit", "--default", "100", by="orders") == (0, "100")
     await run("access", "on")
 
@@ -166,8 +177,8 @@ async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run,
         for path in ("inbox", "orders/carts", "hidden"):
             await cc.create(path, DistributedMap)
             await cc.create(f"{path}/lock", DistributedLock)
-    await run("grant", "orders", "read", "orders")
-    await run("grant", "orders", "write,lock", "inbox")
+    await run("grant", "orders", "read", "orders", "--prepare")
+    await run("grant", "orders", "write,lock", "inbox", "--prepare")
     await run("access", "on")
 
     nothing = "there are none that this user has a right to"
@@ -230,7 +241,7 @@ async def test_lock_command_reports_the_admin_action_that_ended_its_lock(
     run: Run, tmp_path: Path, words: tuple[str, ...], reason: str
 ) -> None:
     file = tmp_path / "orders.pem"
-    await run("grant", "orders", "read,create,lock", "jobs")
+    await run("grant", "orders", "read,create,lock", "jobs", "--prepare")
     await run("access", "on")
     way = ("--members", (tmp_path / "members").read_text(), "--tls", str(file))
     times = ("--session-timeout", "6", "--kill-after", "1")
@@ -248,9 +259,9 @@ async def test_lock_command_reports_the_admin_action_that_ended_its_lock(
 
 @pytest.mark.slow
 async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(run: Run) -> None:
-    await run("grant", "ann", "read")
-    await run("grant", "orders", "administer", by="orders")
-    await run("grant", "bob", "read")
+    await run("grant", "ann", "read", "--prepare")
+    await run("grant", "orders", "administer", "--prepare", by="orders")
+    await run("grant", "bob", "read", "--prepare")
 
     async def lines(*flags: str) -> list[str]:
         status, said = await run("access", "log", *flags)
@@ -277,7 +288,7 @@ async def test_access_log_is_chronological_and_can_be_filtered_by_user_and_time(
 
 @pytest.mark.long
 async def test_user_sees_only_their_own_quota_in_the_cli_and_the_console(run: Run, tmp_path: Path) -> None:
-    await run("grant", "orders", "read", "shop")
+    await run("grant", "orders", "read", "shop", "--prepare")
     await run("access", "on")
     for path in ("shop", "bank"):
         await run("quota", "set", "--path", path, "--bytes", "2KiB")
@@ -301,10 +312,8 @@ async def test_control_characters_in_names_cannot_forge_output_or_log_lines(
     (tmp_path / "eve.pem").write_bytes(AUTHORITY.issue(Role.USER, name, datetime.now(UTC)))
     steps: list[tuple[str, ...]] = [
         ("admin", "put", name, name, "1"),
-        ("admin", "grant", name, "read", name),
-        ("admin", "grant", name, "read", "etcd"),
-        ("admin", "access", "open-etcd"),
-        ("admin", "grant", f"member/{name}", "read"),
+        ("admin", "grant", name, "read", name, "--prepare"),
+        ("admin", "grant", f"member/{name}", "read", "--prepare"),
         ("admin", "revoke", name, "write", name),
         ("admin", "access", "on"),
         ("eve", "put", name, "key", "1"),
@@ -336,7 +345,10 @@ async def test_commands_escape_the_control_characters_of_arguments_and_of_the_lo
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     odd = "x\nforged\x1b[31m\x9b"
-    said = [(await run("grant", "orders", "read", odd, by="orders"))[1], (await run("put", "map", odd, odd))[1]]
+    said = [
+        (await run("grant", "orders", "read", odd, "--prepare", by="orders"))[1],
+        (await run("put", "map", odd, odd))[1],
+    ]
     await asyncio.to_thread(main, ["inspect", str(tmp_path / "data"), "--records"])  # before a backup compacts the log
     said.append(capsys.readouterr().out)
     assert r"asks for: grant orders x\nforged" in said[-1]

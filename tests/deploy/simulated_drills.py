@@ -5,7 +5,6 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from copycat.cli.administration import parse_rights
 from copycat.cli.main import load, make_parsers
 from copycat.collections import DistributedMap
 from copycat.raft.core.config import RaftConfig
@@ -16,7 +15,6 @@ from copycat.testing.simulator.network import LinkRule
 from copycat.testing.simulator.node import status_of
 from copycat_trials.seeds.schedules.alone import StaleReadClient
 from tests.deploy.drill import Runbook
-from tests.raft.server.requests.access import lose_the_last_right_at_etcd
 
 MIB = 1 << 20
 DRILLS: dict[str, Callable[[SimulatedCluster, Runbook], Awaitable[None]]] = {}
@@ -250,16 +248,6 @@ async def sessions_lost(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await begun(cluster, "sessions_lost")
     runbook.follow("Running clients reconnect")
     await running.create("users", DistributedMap[str, int])
-
-
-@drill
-async def etcd_open(cluster: SimulatedCluster, runbook: Runbook) -> None:
-    client = await cluster.client("admin")
-    await lose_the_last_right_at_etcd(cluster, client)
-    assert "since the last one at 'etcd' was revoked" in (await begun(cluster, "etcd_open")).text
-    runbook.pass_over("If every client may use them")
-    _, user, rights, path = runbook.command("grant")
-    await client.access.grant(user, path, parse_rights(rights))
 
 
 @drill

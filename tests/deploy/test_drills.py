@@ -12,7 +12,7 @@ from tests.deploy.simulated_drills import DRILLS, MIB, over, write
 pytestmark = pytest.mark.simulation
 
 
-QUICK = {"no_leader", "etcd_open", "low_space", "wrong_clock", "no_snapshot"}
+QUICK = {"no_leader", "low_space", "wrong_clock", "no_snapshot"}
 
 
 @pytest.mark.long

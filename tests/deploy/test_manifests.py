@@ -208,6 +208,10 @@ def test_unit_restarts_after_any_signal_and_outlives_a_killed_child() -> None:
     assert (unit()["Restart"], unit()["OOMPolicy"]) == (["always"], ["continue"])
 
 
+def test_unit_lets_a_loopback_port_ask_which_user_calls() -> None:
+    assert "AF_NETLINK" in unit()["RestrictAddressFamilies"][0].split()
+
+
 def test_unit_starts_after_the_clock_is_set() -> None:
     assert "time-sync.target" in unit()["After"][0].split()
 

@@ -234,7 +234,7 @@ class User:
                 "delete": lambda: self.map.remove(f"old {self.name}"),
             }[act]()
         return await {
-            "grant": lambda: self.cc.access.grant("x", "x", Right.READ),
+            "grant": lambda: self.cc.access.grant("x", "x", Right.READ, prepare=True),
             "backup": lambda: self.cc.backup(self.servers.folder / f"{self.name}.backup", timeout=5),
             "status": lambda: self.cc.status(),
             "quota": lambda: self.cc.access.quotas(),
@@ -388,8 +388,8 @@ async def _prepare(admin: copycat.CopycatClient, users: Iterable[str]) -> None:
         await shared.put(f"very old {name}", 1)
         if name != "none":
             for path in ("team", "etcd"):
-                await admin.access.grant(name, path, EVERYTHING)
-            await admin.access.grant(name, "", Right.ADMINISTER | Right.BACKUP)
+                await admin.access.grant(name, path, EVERYTHING, prepare=True)
+            await admin.access.grant(name, "", Right.ADMINISTER | Right.BACKUP, prepare=True)
     await admin.access.set_mode("on")
 
 

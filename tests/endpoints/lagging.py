@@ -233,8 +233,8 @@ async def look(folder: Path) -> Found:
             await catch_up("catching")
             stop_applying(members["catching"].server)
             for user in USERS:
-                await admin.access.grant(user, "", Right.READ | Right.WRITE | Right.ADMINISTER)
-                await admin.access.grant(user, "etcd", Right.READ | Right.WRITE)
+                await admin.access.grant(user, "", Right.READ | Right.WRITE | Right.ADMINISTER, prepare=True)
+                await admin.access.grant(user, "etcd", Right.READ | Right.WRITE, prepare=True)
             await admin.access.set_mode("on")
             await catch_up("full")
             await fill_disk(members["full"].server)

@@ -13,7 +13,7 @@ from h2.events import DataReceived, PingAckReceived, ResponseReceived, StreamEnd
 from copycat.etcd.gateway import Etcd
 from copycat.etcd.grpc import EtcdGrpcHandler
 from copycat.etcd.http2 import GrpcConnection
-from copycat.io.transport.transport import Principal
+from copycat.io.transport.transport import PRINCIPAL_SCOPE_KEY, Principal
 
 Message = dict[int, list[Any]]
 """What is in a message of protobuf: values by the numbers of their fields, whatever they mean."""
@@ -78,7 +78,9 @@ class GrpcCaller:
         self._info = {"peername": (client, 40_000), "ssl_object": "any" if tls else None}
         self._h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self._streams: dict[int, GrpcCall] = {}
-        self._server = GrpcConnection(EtcdGrpcHandler(app).handle_call, principal, self.connections)
+        self._server = GrpcConnection(
+            EtcdGrpcHandler(app).handle_call, {PRINCIPAL_SCOPE_KEY: principal}, self.connections
+        )
 
     async def __aenter__(self) -> Self:
         self._h2.initiate_connection()

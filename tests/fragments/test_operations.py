@@ -157,7 +157,7 @@ def test_prometheus_scrapes_a_member_over_tls(shell):
     server = shell.start(f"exec copycat server --id a --data data --tls certificates/a.pem --metrics {metrics}")
     assert server.stdout.readline(), server.stderr.read()
     commands = FRAGMENTS["watch-a-cluster#let-prometheus-scrape-over-tls/1"].text
-    done = shell.run(f"set -e\n{commands}copycat access on", COPYCAT_TLS="certificates/admin.pem")
+    done = shell.run(f"set -e\ncopycat access on\n{commands}", COPYCAT_TLS="certificates/admin.pem")
     assert done.returncode == 0, done.stderr
     settings = FRAGMENTS["watch-a-cluster#let-prometheus-scrape-over-tls/2"].text
     settings = re.sub(r"targets: \[.*\]", f"targets: [{metrics}]", settings) + "global: {scrape_interval: 1s}\n"

@@ -104,7 +104,7 @@ class Deployment:
             self._spawn_member(name, release, level_max)
         self.wait_until_ready(self.names)
         if self.way == "servers":
-            for start in ("copycat grant orders", "copycat access on") if is_new else ():
+            for start in ("copycat access watch", "copycat grant orders", "copycat access on") if is_new else ():
                 self.run(documented("topics/security", start))
             self._spawn_shop("client", release, f"copycat://{self.target}", {"tls": "certificates/orders.pem"}, None)
             self.wait_until_ready(["client"])

@@ -33,18 +33,14 @@ def export_of(path, declaration, entry):
     return "\n".join(map(json.dumps, [*lines, {"end": "export", "resources": 1, "entries": 1}])).encode()
 
 
-async def test_summary_names_rules_and_kept_ids_but_the_file_does_not(tmp_path):
+async def test_summary_names_rules_but_the_file_does_not(tmp_path):
     options = Namespace(json=False, output=None)
     async with copycat.open() as cc:
         assert "not exported" not in format_summary(await export_state(cc, tmp_path / "before"), options)
-        await cc.access.grant("ann", "mail", Right.READ)
+        await cc.access.grant("ann", "mail", Right.READ, prepare=True)
         await cc.access.set_quota(path="mail", entries=100)
-        mail = await cc.create("mail", DistributedQueue)
-        for number in range(3):
-            await mail.put(number, id=str(number), keep_id=3600)
-        await mail.get()
         text = format_summary(await export_state(cc, tmp_path / "after"), options)
-    assert "kept ids of finished queue items 1\nnot exported: permissions, quotas." in text
+    assert "\nnot exported: permissions, quotas." in text
     before, after = (json.loads((tmp_path / name).read_text().splitlines()[0]) for name in ("before", "after"))
     assert before["left_out"] == after["left_out"]
 

@@ -117,7 +117,7 @@ async def test_revocation_covers_the_member_that_a_bare_name_may_mean(tmp_path):
     options = "--level-max", "33", "--tls", str(certificates.member("a"))
     with running_release(released(LAST_COMMIT_WITH_LOW_LEVELS), tmp_path, *options) as address:
         async with copycat.open(f"copycat://{address}", tls=str(certificates.user("admin"))) as cc:
-            await cc.access.grant("orders", "", Right.READ)
+            await cc.access.grant("orders", "", Right.READ, prepare=True)
             await cc.access.revoke_certificate("orders", "7")
             await cc.access.revoke_certificate("c", "9")
             grants = await cc.access.show()

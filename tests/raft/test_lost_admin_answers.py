@@ -108,7 +108,7 @@ def test_command_that_begins_during_an_election_succeeds(delay: float) -> None:
         leader = cluster.leader()
         cluster.crash(leader, power=True)
         await asyncio.sleep(delay)
-        await cc.access.grant("ann", "a", Right.READ)
+        await cc.access.grant("ann", "a", Right.READ, prepare=True)
         assert (await cc.access.show()).users == {"ann": {"a": Right.READ}}
         cluster.start(leader)
 
@@ -132,7 +132,7 @@ def test_command_in_flight_at_a_leader_change_is_applied_once(is_crash: bool) ->
             await asyncio.sleep(2)
 
         for step in range(12):
-            await cc.access.grant("ann", "a", Right.READ)
+            await cc.access.grant("ann", "a", Right.READ, prepare=True)
             changing = asyncio.create_task(change_leader(step * 0.001))
             await asyncio.sleep(0 if is_crash else 0.008)
             await cc.access.revoke("ann", "a", Right.READ)  # a second copy would raise
@@ -148,7 +148,7 @@ def test_command_is_not_sent_while_there_is_no_leader() -> None:
         followers = [name for name in cluster.nodes if name != cluster.leader()]
         cluster.crash(*followers)
         with pytest.raises(NoLeaderError, match="no answer from a leader"):
-            await cc.access.grant("ann", "a", Right.READ)
+            await cc.access.grant("ann", "a", Right.READ, prepare=True)
         cluster.start(*followers)
         await asyncio.sleep(10)
         assert (await cc.access.show()).users == {}
@@ -159,7 +159,7 @@ def test_command_is_not_sent_while_there_is_no_leader() -> None:
 def test_both_steps_of_a_revocation_share_its_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cc = await cluster.client()
-        await cc.access.grant("ann", "a", Right.READ)
+        await cc.access.grant("ann", "a", Right.READ, prepare=True)
         began = cluster.now
         await cc.access.show()
         timeout = 1.5 * (cluster.now - began)
@@ -175,10 +175,10 @@ def test_both_steps_of_a_revocation_share_its_timeout() -> None:
 async def test_search_for_the_leader_needs_no_right_and_is_not_recorded_as_a_refusal() -> None:
     async with ClusterOfUsers() as cluster:
         admin = await cluster.user(ADMIN)
-        await admin.access.grant("ann", "", Right.ADMINISTER)
+        await admin.access.grant("ann", "", Right.ADMINISTER, prepare=True)
         await admin.access.set_mode(Mode.ON)
         for member in cluster.members:
-            await (await cluster.user("ann", to=member)).access.grant("bob", member, Right.READ)
+            await (await cluster.user("ann", to=member)).access.grant("bob", member, Right.READ, prepare=True)
         assert (await admin.access.log()).refusals == []
 
 

@@ -11,6 +11,7 @@ import json
 import os
 import sys
 from contextlib import ExitStack
+from inspect import signature
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -112,7 +113,8 @@ def write(cc: blocking.Copycat) -> None:
     HELD.enter_context(cc.create("workers", DistributedGroup[str]).join("w1", "10.0.0.1"))
     HELD.enter_context(cc.create("gpus", DistributedSemaphore).hold(limit=4, permits=2))
     HELD.enter_context(cc.create("rules", DistributedReadWriteLock).read())
-    cc.access.grant("orders", "stock", Right.READ | Right.WRITE)
+    options = {"prepare": True} if "prepare" in signature(cc.access.grant).parameters else {}
+    cc.access.grant("orders", "stock", Right.READ | Right.WRITE, **options)
 
 
 def fail(mail: DistributedQueue[str], attempts: int) -> None:

@@ -267,7 +267,7 @@ def test_mismatch_is_no_error_for_a_user_who_may_only_write() -> None:
     async def scenario(cluster: Any) -> None:
         admin = await cluster.client("admin")
         await (await admin.create("it", DistributedAtomicValue[float])).set(1.0)
-        await admin.access.grant("web", "it", Right.WRITE)
+        await admin.access.grant("web", "it", Right.WRITE, prepare=True)
         await admin.access.set_mode("on")
         await cluster.client("host")
         transport = cluster.network.transport(cluster.hosts["host"], Principal(Role.USER, "web", "2"))

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from copycat.io.http import Application, Message
+from copycat.io.transport.local_users import USER_CHECK_SCOPE_KEY
 from copycat.web.console import Console
 
 LOCAL = ("127.0.0.1", 40_000)
@@ -58,6 +59,7 @@ def scope_of(
         "headers": [(name.encode(), value.encode()) for name, value in named.items()],
         "client": client,
         "server": ("127.0.0.1", 5080),
+        USER_CHECK_SCOPE_KEY: lambda: "",  # the server's own user
     }
 
 

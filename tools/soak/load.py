@@ -123,6 +123,7 @@ class Load:
         """Turn on permissions and quotas, create the resources and fill them, and revoke a certificate."""
         self._admin = await self.connect(self._cluster, "admin")
         access = self._admin.access
+        await self.retry(partial(access.set_mode, "watch"))
         for user in (APP_USER, REVOKED_USER):
             await self.retry(partial(access.grant, user, "", Right.READ | Right.WRITE | Right.CREATE | Right.LOCK))
             await self.retry(partial(access.grant, user, "etcd", Right.READ | Right.WRITE))

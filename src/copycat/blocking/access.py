@@ -23,28 +23,25 @@ class Access(Wrapper):
 
     _awaited: access.Access
 
-    def grant(self, user: str, path: str, rights: Right) -> None:
-        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`."""
-        return self._wait(self._awaited.grant, user, path, rights)
+    def grant(self, user: str, path: str, rights: Right, *, prepare: bool = False) -> None:
+        """Add to a user's rights at a path and all paths below it: `grant("ann", "orders", Right.READ)`.
+
+        Args:
+            prepare: Whether to store the grant even while permissions are off, when it limits nobody.
+
+        Raises:
+            ConfigurationError: While permissions are off, unless `prepare` is true. Call `set_mode("watch")` first.
+        """
+        return self._wait(self._awaited.grant, user, path, rights, prepare=prepare)
 
     def revoke(self, user: str, path: str, rights: Right | None = None) -> None:
         """Revoke rights that were granted at exactly this path. If `rights` is None, revoke all of them.
 
         From now on, calls that need these rights have no effect. The user's sessions stop getting responses and time
         out, so the user's locks are released only after its programs have noticed the loss. New sessions then replace
-        the old ones.
+        the old ones. All of this holds only while permissions are on.
         """
         return self._wait(self._awaited.revoke, user, path, rights)
-
-    def open_etcd(self) -> None:
-        """Admit all etcd clients again after the last right at the path "etcd" was revoked.
-
-        Until this is called, the etcd port refuses every client.
-
-        Raises:
-            ConfigurationError: While any user has a right at that path.
-        """
-        return self._wait(self._awaited.open_etcd)
 
     def revoke_certificate(self, user: str, serial: str) -> None:
         """Revoke a certificate, so that it is refused from now on. This cannot be undone.

@@ -38,6 +38,7 @@ from copycat.raft.protocol.rights import (
     AdminCommand,
     describe_path_scope,
     describe_quota_key,
+    describe_unenforced_permissions,
     format_admin_command,
     format_rights,
     is_random_serial,
@@ -126,15 +127,14 @@ ACCESS_EPILOG = f"""\
 example: copycat access watch --members 127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5003
          copycat access log --user orders --since 2h
 
-watch      refuse nothing, but record in `copycat access log` which requests would be refused
-on         refuse requests that need a right that was not granted
-off        allow everything to every user
-show       list the granted rights
-log        list changes to permissions, members and backups, and refused requests, in chronological order (UTC)
-open-etcd  admit all etcd clients again, after the last right at the path etcd was revoked
+watch  refuse nothing, but record in `copycat access log` which requests would be refused
+on     refuse requests that need a right that was not granted
+off    allow everything to every user
+show   list the granted rights
+log    list changes to permissions, members and backups, and refused requests, in chronological order (UTC)
 
-JSON: mode. For show, also grants, revoked (the latest user for each serial number), revoked_certificates (every user
-and serial, if there are any) and etcd_stays_closed. For log, acts and refusals. For open-etcd, no fields.
+JSON: mode. For show, also grants, revoked (the latest user for each serial number) and revoked_certificates (every user
+and serial, if there are any). For log, acts and refusals.
 
 {EXIT_STATUS_HELP}"""
 
@@ -159,7 +159,7 @@ def _parse_time(text: str) -> datetime:
     settings=SETTINGS,
     epilog=ACCESS_EPILOG,
     arguments=(
-        Argument("action", choices=[*map(str, Mode), "show", "log", "open-etcd"], help="the action to perform"),
+        Argument("action", choices=[*map(str, Mode), "show", "log"], help="the action to perform"),
         Argument(
             "--user",
             metavar="NAME",
@@ -173,7 +173,7 @@ def _parse_time(text: str) -> datetime:
     ),
 )
 def access(options: Namespace) -> int:
-    """Set the permission mode, print the grants or the access log, or reopen the etcd gateway to all clients."""
+    """Set the permission mode, or print the grants or the access log."""
     if options.action != "log" and (options.user, options.since, options.until) != (None, None, None):
         raise SettingError("--user, --since and --until are only for `copycat access log`")
     if options.since and options.until and options.since > options.until:
@@ -187,9 +187,6 @@ def access(options: Namespace) -> int:
         log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
         nothing = "the access log is empty" if log == full_log else "the log has no entries for that user or time"
         return print_result(options, format_access_log(log) or nothing, _access_log_as_json(log))
-    if options.action == "open-etcd":
-        run_access_action(options, lambda access: access.open_etcd())
-        return print_result(options, "clients of etcd need no right", {})
     run_access_action(options, lambda access: access.set_mode(options.action))
     return print_result(options, f"permissions: {options.action}", {"mode": options.action})
 
@@ -203,8 +200,6 @@ def describe_grants(grants: Grants) -> str:
     lines += [
         f"revoked: certificate {serial} of {format_inline_value(name)}" for name, serial in grants.revoked_certificates
     ]
-    if grants.etcd_stays_closed:
-        lines.append("clients of etcd need a right at etcd, also while no user has one")
     return "\n".join(lines)
 
 
@@ -251,7 +246,6 @@ def _grants_as_json(grants: Grants) -> dict[str, JsonValue]:
         "grants": granted,
         "revoked": grants.revoked,
         **({"revoked_certificates": certificates} if certificates else {}),
-        "etcd_stays_closed": grants.etcd_stays_closed,
     }
 
 
@@ -268,7 +262,7 @@ GRANT_EPILOG = f"""\
 example: copycat grant orders read,write,create,lock orders
 
 This gives the user orders these rights at the path orders, and at all paths that begin with orders/. Grants are
-enforced only while permissions are on: `copycat access on`.
+enforced only while permissions are on. While they are off, the command is refused: run `copycat access watch` first.
 
 JSON: user, rights and path.
 
@@ -279,12 +273,15 @@ JSON: user, rights and path.
     summary="grant rights to a user",
     settings=SETTINGS,
     epilog=GRANT_EPILOG,
-    arguments=RIGHTS_ARGUMENTS,
+    arguments=(
+        *RIGHTS_ARGUMENTS,
+        Argument("--prepare", action="store_true", help="store the grant even while permissions are off"),
+    ),
 )
 def grant(options: Namespace) -> int:
     """Grant rights to a user."""
     rights = parse_rights(options.rights)
-    run_access_action(options, lambda access: access.grant(options.user, options.path, rights))
+    run_access_action(options, lambda access: access.grant(options.user, options.path, rights, prepare=options.prepare))
     where = options.path or "everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
     return print_result(
@@ -299,9 +296,10 @@ REVOKE_EPILOG = f"""\
 example: copycat revoke orders write orders
 
 Revokes rights that were granted at exactly this path; rights inherited from a parent path remain. `copycat access show`
-lists all grants. The user's sessions end, and the user's programs open new sessions.
+lists all grants. The user's sessions end, and the user's programs open new sessions. Unless permissions are on, the
+user loses nothing yet, and the command says so.
 
-JSON: user, rights and path.
+JSON: user, rights, path, and the mode of permissions.
 
 {EXIT_STATUS_HELP}"""
 
@@ -315,10 +313,19 @@ JSON: user, rights and path.
 def revoke(options: Namespace) -> int:
     """Revoke rights from a user."""
     rights = parse_rights(options.rights)
-    run_access_action(options, lambda access: access.revoke(options.user, options.path, rights))
+
+    async def revoke_and_find_mode(access: Access) -> Mode | None:
+        mode = await access._find_mode()  # first, because callers may revoke their own right to ask
+        await access.revoke(options.user, options.path, rights)
+        return mode
+
+    mode = run_access_action(options, revoke_and_find_mode)
     where = f"at {format_inline_value(options.path)}" if options.path else "granted for everywhere"
-    facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
-    return print_result(options, f"{format_inline_value(options.user)} has no {options.rights} any more {where}", facts)
+    facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path, "mode": mode}
+    text = f"{format_inline_value(options.user)} has no {options.rights} any more {where}"
+    if unenforced := describe_unenforced_permissions(mode):
+        text += f", but {unenforced}"
+    return print_result(options, text, facts)
 
 
 # -- user --------------------------------------------------------------------------------------------------------------

@@ -20,7 +20,8 @@ from copycat.etcd.machine import HISTORY_REVISIONS_MAX
 from copycat.etcd.messages import GrpcStatusCode, Message
 from copycat.etcd.session import PermissionCheckingSession, StoreSession, UndecidedError
 from copycat.handle import Copycat
-from copycat.io.http import Scope, get_header, is_loopback_client, request_host
+from copycat.io.http import Scope, get_header, is_forwarded, is_loopback_client, request_host
+from copycat.io.transport.local_users import USER_CHECK_SCOPE_KEY, LocalUserCheck
 from copycat.io.transport.transport import CERTIFICATE_SCOPE_KEY, PRINCIPAL_SCOPE_KEY, Principal
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.util.function_checks import check_hook
@@ -76,6 +77,7 @@ class EtcdService:
         check_hook(check, "etcd's check=", ("scope", "rights"))
         self._urls = tuple(urls)
         self._insecure = insecure
+        self._users = LocalUserCheck()  # only for an ASGI server of the user's
         self._permission_check = check
         self._allowed_hosts = {urlsplit(url).hostname for url in urls}
         self._random = random
@@ -102,6 +104,7 @@ class EtcdService:
 
     async def close(self) -> None:
         """Close the sessions. It is safe to call this twice."""
+        self._users.close()
         calls, self._rpc_handlers = self._rpc_handlers, None
         if calls is not None:
             await calls.close()
@@ -155,7 +158,7 @@ class EtcdService:
         return self._rpc_handlers.for_caller(cc, scope.get(PRINCIPAL_SCOPE_KEY))
 
     def _reject_browser_or_insecure_caller(self, scope: Scope, check_host: bool) -> None:
-        """Raise CallError for a request from a web page, or from another host without TLS.
+        """Raise CallError for a request from a web page, or from another host or user without TLS.
 
         Any page in a browser can send requests to programs on the same host. Such a request either has an `Origin`
         header or, with DNS rebinding, has the page's own name in the `Host` header.
@@ -171,10 +174,28 @@ class EtcdService:
                 GrpcStatusCode.PERMISSION_DENIED,
                 f"unknown host {host}: use an IP address, or add this name to --etcd-url or Etcd(cc, urls=...)",
             )
-        if scope.get("scheme", "http") == "http" and not self._insecure and not is_loopback_client(scope):
-            raise CallError(
-                GrpcStatusCode.PERMISSION_DENIED, "callers from other hosts need TLS, or Etcd(cc, insecure=True)"
+        if not self._insecure and (why := self._why_caller_needs_tls(scope)):
+            raise CallError(GrpcStatusCode.PERMISSION_DENIED, why)
+
+    def _why_caller_needs_tls(self, scope: Scope) -> str:
+        """Return why a caller is refused for lack of TLS, or "" if it has TLS, or is this process's user or root."""
+        check_user: Callable[[], str] | None = scope.get(USER_CHECK_SCOPE_KEY)
+        is_plaintext = scope.get("scheme", "http") == "http"
+        # By default, uvicorn replaces the scheme and the client with headers that every local user can write.
+        if check_user is None and (is_forwarded(scope) if is_plaintext else get_header(scope, "x-forwarded-proto")):
+            return (
+                "a request that a proxy has forwarded needs Etcd(cc, insecure=True), or TLS without X-Forwarded-Proto"
             )
+        if not is_plaintext:
+            return ""
+        if not is_loopback_client(scope):
+            return "callers from other hosts need TLS, or Etcd(cc, insecure=True)"
+        if check_user is not None:
+            return check_user()
+        # Another server does not tell when a connection ends, so the kernel is asked for each request.
+        local = scope.get("server")
+        is_tcp = local is not None and local[1] is not None and scope.get("client") is not None
+        return self._users.why_refused(local, scope["client"]) if is_tcp else ""
 
     def with_permission_check(self, scope: Scope, call: str, send: SendResponse) -> SendResponse:
         """Wrap `send` so that a caller receives no watch event that happened after its right to read was revoked."""

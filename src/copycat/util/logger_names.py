@@ -60,6 +60,7 @@ LOGGER_NAMES: Final = (
     "copycat.io.storage.snapshots",
     "copycat.io.transport.connection",
     "copycat.io.transport.group",
+    "copycat.io.transport.local_users",
     "copycat.io.transport.tcp",
     "copycat.io.transport.tls",
     "copycat.io.values",

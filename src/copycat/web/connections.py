@@ -38,11 +38,11 @@ from copycat.io.http import (
 )
 from copycat.io.transport.connection import describe_error
 from copycat.io.transport.group import DROPPED_CONNECTION_LOG_INTERVAL_SECONDS
+from copycat.io.transport.local_users import USER_CHECK_SCOPE_KEY, LocalUserCheck
 from copycat.io.transport.tcp import enable_keep_alive
 from copycat.io.transport.transport import (
     CERTIFICATE_SCOPE_KEY,
     PRINCIPAL_SCOPE_KEY,
-    Principal,
     principal_from_certificate,
 )
 from copycat.util.extras import missing_package_message
@@ -93,10 +93,10 @@ class Http2Protocol(Protocol):
         """Handle bytes from the client. The other methods of `asyncio.Protocol` are also called."""
 
 
-Http2ProtocolFactory = Callable[[Principal | None, set[Any]], Http2Protocol]
+Http2ProtocolFactory = Callable[[Scope, set[Any]], Http2Protocol]
 """A factory for the protocol object of an HTTP/2 connection.
 
-It receives the identity from the caller's certificate, and uvicorn's set of connections, in which the protocol stays
+It receives the scope items that identify the caller, and uvicorn's set of connections, in which the protocol stays
 while it is open. Like uvicorn's own protocols, it needs a `transport` attribute, and a `shutdown` method that closes
 the connection once all requests have completed.
 """
@@ -130,6 +130,7 @@ class HttpListener:
         self.http1_protocol_class = _instrument_protocol(server.config.http_protocol_class)
         self.http2_factory = http2_factory
         self.connections: set[HttpConnection] = set()
+        self.users = LocalUserCheck()
         self._sockets = sockets
         self._port_description = f"port {sockets[0].getsockname()[1]}"
         self._tls = tls
@@ -234,6 +235,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: Any = None  # None until the TLS handshake is done
         self._is_tls = False
         self._is_http2 = False
+        self._user_refusal: str | None = None  # None until an application asks
         self._unparsed_input = bytearray()
         self._is_reading_paused = False
         # Set while uvicorn waits for the application to consume the buffered input.
@@ -270,6 +272,13 @@ class HttpConnection(asyncio.Protocol):
             return
         with suppress(OSError):  # the event loop owns the socket, and closes it when the handshake fails
             self._socket.shutdown(socket.SHUT_RDWR)
+
+    def why_user_refused(self) -> str:
+        """Return why the caller is neither this process's user nor root, or "". The kernel is asked only once."""
+        if self._user_refusal is None:
+            info = self._transport.get_extra_info
+            self._user_refusal = self._listener.users.why_refused(info("sockname"), info("peername"))
+        return self._user_refusal
 
     # -- time limits ---------------------------------------------------------------------------------------------------
 
@@ -376,15 +385,18 @@ class HttpConnection(asyncio.Protocol):
             return
         tls = self._transport.get_extra_info("ssl_object")
         certificate = None if tls is None else tls.getpeercert()
-        principal = principal_from_certificate(certificate)
+        caller = {
+            PRINCIPAL_SCOPE_KEY: principal_from_certificate(certificate),
+            CERTIFICATE_SCOPE_KEY: certificate,
+            USER_CHECK_SCOPE_KEY: self.why_user_refused,
+        }
         if listener.http2_factory is not None and first.startswith(HTTP2_PREFACE_START):
             self._is_http2 = True
             self._unparsed_input = bytearray()
-            self.protocol = listener.http2_factory(principal, listener.server.server_state.connections)
+            self.protocol = listener.http2_factory(caller, listener.server.server_state.connections)
             self.protocol.connection_made(self._transport)
             self.protocol.data_received(bytes(first))
         else:
-            caller = {PRINCIPAL_SCOPE_KEY: principal, CERTIFICATE_SCOPE_KEY: certificate}
             self.protocol = listener.http1_protocol_class(self, listener.server, caller)
             self.protocol.connection_made(self._transport)
             self._parse()

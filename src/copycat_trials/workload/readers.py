@@ -87,9 +87,9 @@ class ReadersWorkload(ResourceWorkload):
         news: DistributedTopic[int] = await self.create(client, path, DistributedTopic[int])
         access = client.access
         await self.retry_until_success(
-            lambda: access.grant(guest, LIVENESS_CHECK_PATH, Right.READ | Right.WRITE | Right.CREATE)
+            lambda: access.grant(guest, LIVENESS_CHECK_PATH, Right.READ | Right.WRITE | Right.CREATE, prepare=True)
         )
-        await self.retry_until_success(lambda: access.grant(guest, path, Right.READ))
+        await self.retry_until_success(lambda: access.grant(guest, path, Right.READ, prepare=True))
         other = await open_unprivileged_client(cluster, name, guest)
         self._has_unprivileged_clients = True
         cluster.run_on(name, self._listen(guest, other, path))
@@ -109,7 +109,7 @@ class ReadersWorkload(ResourceWorkload):
             await access.revoke(guest, path, Right.READ)
             await access.set_mode(Mode.ON)
             await publish()
-            await access.grant(guest, path, Right.READ)
+            await access.grant(guest, path, Right.READ, prepare=True)
             await publish()
 
         async def run_step(_: int) -> None:
@@ -117,7 +117,7 @@ class ReadersWorkload(ResourceWorkload):
             if rng.random() < REVOKE_PROBABILITY:
                 await publish_while_revoked()
             if rng.random() < BACKUP_PROBABILITY:
-                change = rng.choice((access.grant, access.revoke))
+                change = rng.choice((partial(access.grant, prepare=True), access.revoke))
                 cluster.run_on(name, self._request_backup(cluster, name, guest))
                 await change(guest, "", Right.BACKUP)
 

@@ -7,6 +7,7 @@ compares those indices with the log index of each ledger entry.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -59,8 +60,8 @@ class RightsWorkload(ResourceWorkload):
         everything = Right.READ | Right.WRITE | Right.CREATE
         for begin in (
             lambda: client.create(LEDGER_PATH, Ledger),
-            lambda: client.access.grant(guest, LEDGER_PATH, Right.READ),
-            lambda: client.access.grant(guest, LIVENESS_CHECK_PATH, everything),
+            lambda: client.access.grant(guest, LEDGER_PATH, Right.READ, prepare=True),
+            lambda: client.access.grant(guest, LIVENESS_CHECK_PATH, everything, prepare=True),
             lambda: client.access.set_mode(Mode.ON),
         ):
             while not await self._try_call(begin):  # may never succeed, if late members keep the feature level down
@@ -82,7 +83,7 @@ class RightsWorkload(ResourceWorkload):
         async def run_step(calls: int) -> None:
             appending = [self.environment.run_on(name, append()) for _ in range(calls)]
             if rng.random() < GRANT_OR_REVOKE_PROBABILITY:
-                change = rng.choice((client.access.grant, client.access.revoke))
+                change = rng.choice((partial(client.access.grant, prepare=True), client.access.revoke))
                 changing = self.environment.run_on(name, change(guest, LEDGER_PATH, Right.WRITE))
                 # So that an append directly follows the change in the log.
                 while not changing.done() and len(appending) < RACING_APPENDS_MAX:

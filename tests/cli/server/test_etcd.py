@@ -152,8 +152,9 @@ async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
         async with Copycat(admin) as cc:
             await gateway.open(server.authorizer)
             access = cc.access
-            await access.set_mode("on")
-            assert [await statuses(user) for user in users] == [[200, 200]] * 3, "no right was ever granted here"
+            await access.set_mode("watch")
+            assert [await statuses(user) for user in users] == [[200, 200]] * 3
+            assert {each.caller for each in (await access.log()).refusals} == {f"user/{each}" for each in users}
 
             watching = asyncio.create_task(asyncio.to_thread(ask, "thief", "watch", create_request={"key": text("a")}))
             serial = f"{load_pem_x509_certificate((tmp_path / 'thief.pem').read_bytes()).serial_number:x}"
@@ -163,6 +164,7 @@ async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
 
             await access.grant("patroni", "etcd", Right.READ | Right.WRITE)
             await access.grant("reader", "etcd", Right.READ)
+            await access.set_mode("on")
             assert await statuses("patroni") == [200, 200]
             assert await statuses("reader") == [200, 403]
             assert [each.caller for each in (await access.log()).refusals] == ["user/reader"]
@@ -172,9 +174,9 @@ async def test_etcd_gateway_enforces_the_access_rules_of_the_member(
             await access.revoke("patroni", "etcd")
             await access.revoke("reader", "etcd")
             for user in users:
-                assert await statuses(user) == [403, 403], "no user has a right there, and it stays closed"
+                assert await statuses(user) == [403, 403], "no user has a right there"
                 assert await grpc_statuses(user) == [PERMISSION_DENIED] * 2
-            await access.open_etcd()
+            await access.set_mode("off")
             assert [await statuses(user) for user in users] == [[200, 200], [200, 200], [403, 403]]
             assert await grpc_statuses("patroni") == [0, 0]
     finally:

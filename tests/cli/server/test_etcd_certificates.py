@@ -69,7 +69,7 @@ def serial_of(file):
 
 async def limit_to_one_session(access):
     for user in ("patroni", "other"):
-        await access.grant(user, "etcd", Right.READ | Right.WRITE)
+        await access.grant(user, "etcd", Right.READ | Right.WRITE, prepare=True)
     await access.set_mode("on")
     await access.set_quota(user="patroni", sessions=1)
 

@@ -112,7 +112,6 @@ async def test_member_with_a_full_disk_serves_until_it_misses_an_access_rule_cha
         await wait_until(lambda: not server.authorizer.is_state_up_to_date)
         assert await port.statuses() == {200}
 
-        await admin.access.grant("patroni", "etcd", Right.READ)
         await admin.access.set_mode("on")
         assert await port.statuses() == {503}
         assert await port.status("cluster/member/list") == 503
@@ -126,7 +125,8 @@ async def test_certificate_revocation_is_enforced_by_a_lagging_follower(
     async with serving(tmp_path) as port:
         admin = await port.cluster.user("admin", to="a")
         if mode is not None:
-            await admin.access.set_mode(mode)  # the port stays open to all
+            await admin.access.grant("eve", "etcd", Right.READ | Right.WRITE, prepare=True)
+            await admin.access.set_mode(mode)
             await port.cluster.level()
         assert await port.statuses() == {200}
         stop_applying(port.cluster.server("c"))
@@ -152,7 +152,6 @@ async def test_open_streams_are_denied_once_permissions_are_enabled() -> None:
             assert "result" in await lease.next()
             assert "result" in await observer.next()
 
-            await admin.access.grant("patroni", "etcd", Right.READ)
             await admin.access.set_mode("on")
             await port.cluster.level()
             lease.send(ID=7)
@@ -168,7 +167,8 @@ async def test_write_is_refused_if_its_body_arrives_after_certificate_revocation
     monkeypatch.setattr("copycat.etcd.service.ADMISSION_VALID_SECONDS", 0)
     async with serving(tmp_path) as port:
         admin = await port.cluster.user("admin", to="a")
-        await admin.access.set_mode("on")  # the port stays open to all
+        await admin.access.set_mode("on")
+        await admin.access.grant("eve", "etcd", Right.READ | Right.WRITE)
         await port.cluster.level()
         with closing(await port.stream("kv/put")) as late:
             assert await port.statuses() == {200}  # by now its headers are admitted, too

@@ -10,7 +10,7 @@ from contextlib import closing
 from http.client import HTTPSConnection
 from pathlib import Path
 from urllib.error import HTTPError
-from urllib.request import Request, urlopen
+from urllib.request import urlopen
 
 import pytest
 
@@ -300,8 +300,8 @@ def test_metrics_over_tls_require_the_metrics_permission(tmp_path: Path, member:
             cc.create("mail", blocking.DistributedQueue).put("a letter")
             assert readers() == [*files]
             for name, right in {"boss": Right.ADMINISTER, "prometheus": Right.METRICS, "stolen": Right.METRICS}.items():
-                cc.access.grant(name, "", right)
-            cc.access.grant("orders", "", Right.READ | Right.WRITE | Right.BACKUP)
+                cc.access.grant(name, "", right, prepare=True)
+            cc.access.grant("orders", "", Right.READ | Right.WRITE | Right.BACKUP, prepare=True)
             cc.access.revoke_certificate("stolen", serial_of(files["stolen"]))
             for mode, allowed in {"off": 4, "watch": 4, "on": 3}.items():
                 cc.access.set_mode(mode)
@@ -314,9 +314,8 @@ def test_metrics_over_tls_require_the_metrics_permission(tmp_path: Path, member:
         assert "of user/stolen is revoked" in answer("stolen")[1]
         assert answer("stranger")[1].startswith("not allowed: show a certificate of this cluster")
         assert [answer("stranger", path)[0] for path in ("/runbooks/no_spare", "/", "/readyz")] == [200, 404, 404]
-        for headers, line in (({}, '{path="mail"} 1'), ({"x-forwarded-for": "10.0.0.9"}, '{path=""} 1')):
-            with urlopen(Request(f"http://127.0.0.1:{plain}/metrics", headers=headers), timeout=150) as response:
-                assert f"copycat_queue_items{line}\n" in response.read().decode(), "other hosts learn no path there"
+        with urlopen(f"http://127.0.0.1:{plain}/metrics", timeout=150) as response:
+            assert 'copycat_queue_items{path=""} 1\n' in response.read().decode(), "paths need a certificate"
     finally:
         process.send_signal(signal.SIGTERM)
         _, log = process.communicate()

@@ -99,7 +99,7 @@ async def test_documented_tls_commands_produce_working_and_revocable_certificate
         as_admin = ["--members", cluster.addresses, "--tls", cluster.admin]
 
         async def granted() -> dict[str, Any] | None:  # once every member has said that it knows permissions
-            return {} if await command("grant", "orders", "read,write", *as_admin) == 0 else None
+            return {} if await command("grant", "orders", "read,write", "--prepare", *as_admin) == 0 else None
 
         await cluster.wait_until(granted, "a user to get rights")
         assert await command("user", "revoke", "orders", certificate.serial, *as_admin) == 0

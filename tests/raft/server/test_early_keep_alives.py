@@ -206,7 +206,7 @@ def test_leader_acknowledges_only_sessions_that_outlive_its_backlog():
 def test_leader_acknowledges_no_other_user_and_no_evicted_session():
     async def scenario(cluster):
         admin = await cluster.client("admin", session_timeout=60)
-        await admin.access.grant("guest", "lock", Right.READ)
+        await admin.access.grant("guest", "lock", Right.READ, prepare=True)
         await admin.access.set_mode(Mode.ON)
         evicted = credentials(await cluster.client("evicted", session_timeout=60))
         await admin._session.administer(AdminCommand.END_SESSION, evicted[0], timeout=60)

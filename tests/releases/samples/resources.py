@@ -8,6 +8,8 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 from datetime import date
 from decimal import Decimal
+from functools import partial
+from inspect import signature
 from typing import Any
 
 from copycat import PersistenceMode, Resource, atomic, collections, coordination
@@ -336,15 +338,16 @@ async def write_access(site: Site) -> None:
     from copycat.access import Right
 
     access = site.cc.access
-    await access.grant("orders", "map", Right.READ | Right.WRITE)
+    grant = partial(access.grant, prepare=True) if "prepare" in signature(access.grant).parameters else access.grant
+    await grant("orders", "map", Right.READ | Right.WRITE)
     await access.revoke("orders", "map", Right.WRITE)
     await access.revoke_certificate("orders", "1a2b")
     if site.since("0.8"):
-        await access.grant("archiver", "", Right.BACKUP)
+        await grant("archiver", "", Right.BACKUP)
         await access.set_quota(user="orders", sessions=5, commands=1000)
         await access.set_quota(path="cache", entries=1000, size_bytes=1 << 20)
     if site.since("0.9"):
-        await access.grant("monitor", "", Right.METRICS)
+        await grant("monitor", "", Right.METRICS)
     if site.since("0.10"):
         await access.revoke_certificate("billing", "1a2b")
 

@@ -1,12 +1,8 @@
-"""Tests that etcd keys keep requiring permissions once they have done so, however the last permission is removed."""
-
-from types import SimpleNamespace
-from typing import Any
+"""Tests the stored flag `etcd_stays_closed`, which members of release 0.18 obey and compare."""
 
 import pytest
 
 from copycat.builtin_resources import machine_factory
-from copycat.cli.etcd import check_etcd_left_unprotected
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.access import AccessMachine
 from copycat.raft.machine.sessions import Sessions
@@ -23,7 +19,6 @@ def after(way: str, mode: str = "on", level: int = NEWEST_LEVEL) -> Users:
     for user, path, rights in WAYS[way]:
         users.allow(user, path, rights)
     assert users.turn(mode) is None
-    assert users.executor.access.etcd_requires_rights
     for user, path, rights in WAYS[way]:
         assert users.administer(AdminCommand.REVOKE, user, path, int(rights)).refusal is None
     assert users.executor.access.grants == {}
@@ -32,23 +27,23 @@ def after(way: str, mode: str = "on", level: int = NEWEST_LEVEL) -> Users:
 
 @pytest.mark.parametrize("mode", ["off", "watch", "on"])
 @pytest.mark.parametrize("way", WAYS)
-def test_etcd_access_stays_restricted_after_snapshot_and_backup_restore(way: str, mode: str) -> None:
+def test_flag_survives_snapshot_and_backup_restore(way: str, mode: str) -> None:
     users = after(way, mode)
-    assert users.executor.access.etcd_requires_rights
+    assert users.executor.access.etcd_stays_closed
 
     copy = new_executor(machine_factory(), Serializer())
     restore(copy, list(capture(users.executor)))
-    assert copy.access.etcd_requires_rights
+    assert copy.access.etcd_stays_closed
     copy.restart_as_new_cluster(copy.applied_index + 1)
     copy.access.turn_permissions_off()
-    assert copy.access.etcd_requires_rights
+    assert copy.access.etcd_stays_closed
 
 
 @pytest.mark.parametrize("way", WAYS)
 def test_access_state_keeps_old_format_below_feature_level(way: str) -> None:
     users = after(way, level=Level.SESSION_LEVEL_UPGRADES)
 
-    assert not users.executor.access.etcd_requires_rights
+    assert not users.executor.access.etcd_stays_closed
     assert len(next(users.executor.access.snapshot())) == 4
 
 
@@ -62,9 +57,7 @@ def test_open_etcd_succeeds_only_after_all_etcd_permissions_are_revoked() -> Non
 
     for _ in range(2):  # who got no answer asks again
         assert users.administer(AdminCommand.OPEN_ETCD).refusal is None
-        assert not users.executor.access.etcd_requires_rights
-    users.allow("reader", "etcd", Right.READ)
-    assert users.executor.access.etcd_requires_rights
+        assert not users.executor.access.etcd_stays_closed
 
 
 def test_snapshot_stores_quotas_and_etcd_restriction_independently() -> None:
@@ -75,32 +68,4 @@ def test_snapshot_stores_quotas_and_etcd_restriction_independently() -> None:
                 assert users.administer(AdminCommand.QUOTA, "user", "ann", 0, 0, 5, 0).refusal is None
             restored = AccessMachine(Sessions(), lambda: 0, lambda _level: True)
             restored.restore(users.executor.access.snapshot())
-            assert (restored.etcd_requires_rights, bool(restored.quotas)) == (is_closed, has_quota)
-
-
-@pytest.mark.parametrize("way", WAYS)
-def test_status_warns_if_revocation_left_etcd_unrestricted_on_older_release(way: str) -> None:
-    users = after(way, level=Level.SESSION_LEVEL_UPGRADES)
-    driver: Any = SimpleNamespace(executor=users.executor)
-    told = "etcd open: its clients need no right, since the last one at 'etcd' was revoked"
-
-    assert check_etcd_left_unprotected(driver.executor) == told
-    assert users.turn("watch") is None
-    assert check_etcd_left_unprotected(driver.executor) is None, "nothing is refused anywhere"
-    assert users.turn("on") is None
-    users.allow("ann", "orders", Right.READ)
-    assert check_etcd_left_unprotected(driver.executor) == told
-    users.allow("ann", "etcd", Right.READ)
-    assert check_etcd_left_unprotected(driver.executor) is None, "it is closed"
-
-
-def test_status_does_not_warn_if_etcd_was_never_restricted_or_opened_explicitly() -> None:
-    users = Users()
-    driver: Any = SimpleNamespace(executor=users.executor)
-    users.allow("ann", "orders", Right.READ)
-    assert users.turn("on") is None
-    assert check_etcd_left_unprotected(driver.executor) is None
-    users.allow("ann", "etcd", Right.READ)
-    for act, *arguments in ((AdminCommand.REVOKE, "ann", "etcd", 1), (AdminCommand.OPEN_ETCD,)):
-        assert users.administer(act, *arguments).refusal is None
-        assert check_etcd_left_unprotected(driver.executor) is None
+            assert (restored.etcd_stays_closed, bool(restored.quotas)) == (is_closed, has_quota)

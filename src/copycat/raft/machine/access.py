@@ -350,7 +350,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.serials_revoked_for_other_names: frozenset[str] = frozenset()
         self.owners: dict[int, Caller] = {}  # by session
         self.evicted_sessions: set[int] = set()  # sessions to which no leader responds any more
-        # Whether etcd clients need a right even though no user has one at the etcd path.
+        # Only the etcd port of release 0.18 obeys this flag. It is part of the stored and compared state.
         self.etcd_stays_closed = False
         self.quotas: dict[str, Quota] = {}  # by `rights.quota_key`; replaced, never mutated
         self.admin_history: list[AuditRecord] = []  # the latest admin commands
@@ -420,14 +420,6 @@ class AccessMachine(StateMachine, name="copycat.access"):
         """Return whether the caller has `right` for the whole cluster, regardless of the permission mode."""
         granted = self.grants.get(caller.name, {}).get("", 0)
         return not self.is_revoked(caller) and (is_superuser(caller.name) or bool(granted & right))
-
-    @property
-    def etcd_requires_rights(self) -> bool:
-        """Whether etcd clients need a right to access their keys.
-
-        They need one from the first grant on the etcd path until an administrator opens etcd to all callers again.
-        """
-        return self.etcd_stays_closed or any(ETCD_PATH in granted for granted in self.grants.values())
 
     def may_use_session(self, session_id: int, caller: Caller) -> bool:
         """Return whether the session belongs to the caller, or has no owner yet."""
@@ -578,7 +570,7 @@ class AccessMachine(StateMachine, name="copycat.access"):
         self.refresh_session_rights()
 
     def _open_etcd_to_all(self) -> None:
-        """Stop requiring a right for etcd clients, as was the case before any right was granted on the etcd path."""
+        """Clear `etcd_stays_closed`. Only stored entries and clients of release 0.18 have this command."""
         if users := [name for name, granted in self.grants.items() if ETCD_PATH in granted]:
             raise ConfigurationError(
                 f"{', '.join(users)} still has rights {describe_path_scope(ETCD_PATH)}: revoke them first"

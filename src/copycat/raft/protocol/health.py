@@ -126,6 +126,7 @@ class ClusterStatus(TypedDict):
     certificate_until: str | None
     certificate_problem: str | None
     connections_unnamed: int
+    permissions: str | None
     failure: str | None
     why_not_ready: str | None
     problems: list[ProblemFields]

@@ -46,10 +46,7 @@ REQUIRED_LEVEL_BY_RIGHT: Final = {Right.BACKUP: Level.BACKUP_RIGHT, Right.METRIC
 """The rights that a logged command grants only from a certain feature level on, each with that level."""
 
 ETCD_PATH: Final = "etcd"
-"""The resource path under which the keys of etcd clients are stored.
-
-Any caller may use the etcd port until some user is granted a right at this path.
-"""
+"""The resource path under which the keys of etcd clients are stored."""
 
 NO_RIGHT: Final = Right(0)
 """The empty set of rights, for operations that any user may run.
@@ -70,6 +67,13 @@ class Mode(enum.StrEnum):
     ON = "on"
 
 
+def describe_unenforced_permissions(mode: str | None) -> str:
+    """Return a line for operators if `mode` lets users do what was not granted, or else ""."""
+    if mode not in (Mode.OFF, Mode.WATCH):
+        return ""
+    return f"permissions are {'off' if mode == Mode.OFF else 'only watched'}: every user may read and write everything"
+
+
 class AdminCommand(enum.StrEnum):
     """The types of admin command. Values are never reused, and an unknown value in the log halts the member.
 
@@ -85,7 +89,7 @@ class AdminCommand(enum.StrEnum):
     END_SESSION = "end session"  # id; from Level.SESSION_NAMES on
     QUOTA = "quota"  # "user" or "path", its name, and the four limits of a Quota; from Level.QUOTAS on
     QUOTAS = "quotas"  # -> quotas and usage; from Level.QUOTAS on; since 0.9 the leader responds without the log
-    OPEN_ETCD = "open etcd"  # from Level.ETCD_STAYS_CLOSED on
+    OPEN_ETCD = "open etcd"  # from Level.ETCD_STAYS_CLOSED on; sent only by releases up to 0.18
     # For these commands, the log only records the caller. The leader logs that before it performs the command.
     MEMBERS = "members"  # change, member
     BACKUP = "backup"

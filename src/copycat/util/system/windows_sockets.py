@@ -6,13 +6,14 @@ Descriptor String Format.
 
 import asyncio
 import ctypes
+import errno
 import msvcrt
 import os
 import re
 import socket
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ctypes import byref, c_size_t, c_void_p
 from ctypes.wintypes import DWORD, HANDLE, LPWSTR
@@ -25,13 +26,14 @@ assert sys.platform == "win32"  # makes mypy skip this module on other systems
 from copycat.util.system.windows import _private_access  # noqa: E402
 
 __all__ = [
-    "CONNECTION_LIMIT_ADVICE", "Listener", "create_connection", "create_server", "describe_error_number",
-    "find_tcp_option", "is_private_file", "receives_bytes", "reserve_port", "stop_accepting",
+    "CONNECTION_LIMIT_ADVICE", "HAS_SOCKET_OWNERS", "Listener", "SocketOwners", "create_connection", "create_server",
+    "describe_error_number", "find_tcp_option", "is_private_file", "receives_bytes", "reserve_port", "stop_accepting",
 ]  # fmt: skip
 
 T = TypeVar("T")
 
 CONNECTION_LIMIT_ADVICE: Final[str] = "Windows allows no more, so use fewer processes, or serve from Linux"
+HAS_SOCKET_OWNERS: Final[bool] = False
 
 SIO_TCP_INITIAL_RTO: Final = 0x9800_0011
 NO_SYN_RETRANSMISSIONS: Final = struct.pack("HBx", 0xFFFF, 0xFE)  # TCP_INITIAL_RTO_PARAMETERS, with the default RTT
@@ -182,3 +184,16 @@ def _describe_security(descriptor: c_void_p) -> str:
         return text.value or ""
     finally:
         _kernel.LocalFree(text)
+
+
+class SocketOwners:
+    """Windows tells only the process of a socket, and only in a table of all sockets."""
+
+    def find_user(self, own: Sequence[Any], other: Sequence[Any]) -> int | None:
+        return None
+
+    def probe(self) -> None:
+        raise OSError(errno.ENOSYS, "Windows does not tell who owns a socket")
+
+    def close(self) -> None:
+        pass

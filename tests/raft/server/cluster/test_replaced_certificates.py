@@ -122,7 +122,7 @@ async def test_only_certificates_from_after_the_removal_work_even_after_a_restar
                 assert not await cluster.admitting(each)
                 assert not await cluster.admitting(each, encode_hello(cluster.server("b.2").identity.hello()))
             for name in cluster.members:
-                await (await cluster.client_with(renewed, name)).access.grant(name, "", Right.READ)
+                await (await cluster.client_with(renewed, name)).access.grant(name, "", Right.READ, prepare=True)
             await cluster.restart()
 
         await cluster.remove("b.2")
@@ -184,7 +184,7 @@ async def test_old_certificate_has_no_rights_through_a_member_that_missed_the_re
         for step in reversed(steps) if joins_first else steps:
             await step
         assert await cluster.admitting(old) == {"c"}
-        calls = [entries.put("key", 1), asyncio.create_task(client.access.grant("guest", "", Right.READ))]
+        calls = [entries.put("key", 1), asyncio.create_task(client.access.grant("guest", "", Right.READ, prepare=True))]
         await asyncio.sleep(1)
         cluster.server("c").driver.post(DiskSpaceChanged(True))
         await asyncio.sleep(3)

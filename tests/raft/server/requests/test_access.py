@@ -29,10 +29,9 @@ from copycat.raft.protocol.levels import CORE_LEVEL_NAME
 from copycat.raft.protocol.operations import ConsistencyLevel
 from copycat.raft.protocol.rights import REQUIRED_LEVEL_BY_RIGHT, AdminCommand, Caller
 from copycat.raft.protocol.wire import HEADER_SESSION_ENDED, Tag
-from copycat.raft.server.incoming import caller_of
 from tests.raft.server import caller
 from tests.raft.server.requests.access import access_of, call_as
-from tests.resource.manager.rights import WAYS, Users
+from tests.resource.manager.rights import Users
 from tests.support.behind import stop_while_fresh
 from tests.support.clocks import StoppableClock
 from tests.support.users import ClusterOfUsers
@@ -86,7 +85,7 @@ async def test_enabling_permissions_is_refused_while_a_session_has_no_owner(
     await cluster.user("ann", serial="0A")
     plain = await cluster.user("plain", is_plain=True)
     admin = await cluster.user("admin", timeout=1.0)
-    await admin.access.grant("ann", "users", Right.READ)
+    await admin.access.grant("ann", "users", Right.READ, prepare=True)
 
     expected = {Caller("user/ann", "a"), Caller("user/admin", "1")}
     await wait_until(lambda: set(access_of(cluster, "a").owners.values()) == expected)
@@ -101,7 +100,7 @@ async def test_enabling_permissions_is_refused_while_a_session_has_no_owner(
 async def test_non_admin_cannot_grant_rights_and_error_names_allowed_users(cluster: ClusterOfUsers) -> None:
     for cc in (await cluster.user("plain", is_plain=True), await cluster.user("ann")):
         with pytest.raises(PermissionDeniedError, match="members, user admin, and who has the right to administer may"):
-            await cc.access.grant("ann", "", Right.ADMINISTER)
+            await cc.access.grant("ann", "", Right.ADMINISTER, prepare=True)
     assert not access_of(cluster, "a").is_used
 
 
@@ -147,7 +146,7 @@ async def test_certificate_of_removed_member_is_refused_for_client_connections(
 @pytest.mark.long
 async def test_lock_passes_to_next_waiter_only_after_revoked_holder_notices_the_loss(cluster: ClusterOfUsers) -> None:
     admin, ann = await cluster.user("admin"), await cluster.user("ann")
-    await admin.access.grant("ann", "job", Right.LOCK | Right.CREATE)
+    await admin.access.grant("ann", "job", Right.LOCK | Right.CREATE, prepare=True)
     mine, theirs = await ann.create("job", DistributedLock), await admin.create("job", DistributedLock)
     await admin.access.set_mode("on")
     happened: list[str] = []
@@ -178,11 +177,11 @@ async def test_lock_passes_to_next_waiter_only_after_revoked_holder_notices_the_
 @pytest.mark.long
 async def test_call_after_right_is_revoked_raises_permission_denied_error(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
-    await admin.access.grant("ann", "users", Right.READ | Right.WRITE | Right.CREATE)
+    await admin.access.grant("ann", "users", Right.READ | Right.WRITE | Right.CREATE, prepare=True)
     await admin.access.set_mode("on")
     leader = await cluster.elected()
     for member in cluster.members:
-        await admin.access.grant("ann", "users", Right.WRITE)
+        await admin.access.grant("ann", "users", Right.WRITE, prepare=True)
         ann = await cluster.user("ann", to=member, session_timeout=60.0)
         users = await ann.create("users", DistributedMap[str, int])
         await users.put("k", 1)
@@ -204,7 +203,7 @@ async def test_new_leader_reports_why_session_ended_after_right_was_revoked(clus
     cluster.network.principals["ann"] = Principal(Role.USER, "ann", "01")
     ann = await call_as(cluster, "ann", follower)
     session, secret = await ann.register(timeout_ms=60_000)
-    await admin.access.grant("ann", "users", Right.READ)
+    await admin.access.grant("ann", "users", Right.READ, prepare=True)
     await admin.access.revoke("ann", "users", Right.READ)
     await ann.answer(Tag.ENDED)
 
@@ -219,7 +218,7 @@ async def test_new_leader_reports_why_session_ended_after_right_was_revoked(clus
 async def test_metrics_right_grants_no_access_to_resources_or_administration(cluster: ClusterOfUsers) -> None:
     admin = await cluster.user("admin")
     await admin.create("users", DistributedMap)
-    await admin.access.grant("prometheus", "", Right.METRICS)
+    await admin.access.grant("prometheus", "", Right.METRICS, prepare=True)
     await admin.access.set_mode("on")
     prometheus = await cluster.user("prometheus")
 
@@ -231,7 +230,7 @@ async def test_metrics_right_grants_no_access_to_resources_or_administration(clu
     with pytest.raises(PermissionDeniedError):
         await prometheus.access.log()
     with pytest.raises(ConfigurationError, match="the right metrics holds for the whole cluster"):
-        await admin.access.grant("prometheus", "users", Right.METRICS)
+        await admin.access.grant("prometheus", "users", Right.METRICS, prepare=True)
 
 
 @pytest.mark.parametrize("right", REQUIRED_LEVEL_BY_RIGHT)
@@ -242,43 +241,33 @@ def test_logged_grant_of_a_newer_right_is_refused_below_its_level(right: Right) 
         ) is may
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("way", WAYS)
-async def test_etcd_access_stays_closed_after_last_etcd_right_is_revoked(way: str, tmp_path: Path) -> None:
-    async with ClusterOfUsers(3, directory=tmp_path) as cluster:
+@pytest.mark.slow
+async def test_grant_is_refused_while_permissions_are_off_unless_it_is_prepared() -> None:
+    async with ClusterOfUsers(1) as cluster:
+        access = (await cluster.user("admin")).access
+        with pytest.raises(ConfigurationError, match=r"^permissions are off.*access watch.*prepare=True"):
+            await access.grant("ann", "users", Right.READ)
+        assert await access.show() == Grants(Mode.OFF, {}, {})
 
-        def let_in() -> set[tuple[str, str]]:
-            """Which users may read or write, and at which members."""
-            found = set()
-            for user in ("patroni", "reader", "eve", ""):
-                principal = Principal(Role.USER, user, "1")
-                for name in cluster.members:
-                    rights = access_of(cluster, name).rights_of(caller_of(principal))
-                    may = rights is None or any(rights.has_rights(right, "etcd") for right in (Right.READ, Right.WRITE))
-                    if may or cluster.server(name).authorizer.etcd_caller_gets_member_rights(principal):
-                        found.add((user, name))
-            return found
+        await access.grant("ann", "users", Right.READ, prepare=True)
+        for mode, right in ((Mode.WATCH, Right.WRITE), (Mode.ON, Right.LOCK)):
+            await access.set_mode(mode)
+            await access.grant("ann", "users", right)
+        await access.set_mode(Mode.OFF)
+        with pytest.raises(ConfigurationError, match="permissions are off"):
+            await access.grant("ann", "users", Right.CREATE)
+        await access.revoke("ann", "users", Right.READ)
 
-        admin = await cluster.user("admin")
-        await admin.access.set_mode("on")
-        everywhere = let_in()
-        assert len(everywhere) == 4 * 3
-        for user, path, rights in WAYS[way]:
-            await admin.access.grant(user, path, rights)
-        for user, path, rights in WAYS[way]:
-            await admin.access.revoke(user, path, rights)
-        await cluster.level()
-        assert let_in() == set()
+        assert await access.show() == Grants(Mode.OFF, {"ann": {"users": Right.WRITE | Right.LOCK}}, {})
 
-        await cluster.stop()
-        await cluster.start()
-        assert await admin.access.show() == Grants(Mode.ON, {}, {}, etcd_stays_closed=True)
-        await cluster.level()
-        assert let_in() == set()
 
-        await admin.access.open_etcd()
-        await cluster.level()
-        assert let_in() == everywhere
+@pytest.mark.slow
+async def test_grant_by_a_user_who_may_not_ask_for_the_mode_is_audited_as_a_grant() -> None:
+    async with ClusterOfUsers(1) as cluster:
+        admin, ann = await cluster.user("admin"), await cluster.user("ann")
+        with pytest.raises(PermissionDeniedError):
+            await ann.access.grant("ann", "", Right.ADMINISTER)
+        assert [each.attempt for each in (await admin.access.log()).refusals] == ["show", "grant ann administer"]
 
 
 @pytest.mark.slow
@@ -286,8 +275,8 @@ async def test_backup_requires_administer_right_and_is_audited(
     cluster: ClusterOfUsers, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     admin, ops, ann = await cluster.user("admin"), await cluster.user("ops", serial="C0"), await cluster.user("ann")
-    await admin.access.grant("ops", "", Right.ADMINISTER)
-    await admin.access.grant("ann", "users", Right.READ)
+    await admin.access.grant("ops", "", Right.ADMINISTER, prepare=True)
+    await admin.access.grant("ann", "users", Right.READ, prepare=True)
     await admin.access.set_mode("on")
 
     with pytest.raises(PermissionDeniedError, match="user/ann may not do this"):
@@ -336,7 +325,7 @@ async def test_new_leader_logs_only_denials_since_its_election(
         ]
 
     with pytest.raises(PermissionDeniedError):
-        await ann.access.grant("ann", "", Right.ADMINISTER)
+        await ann.access.grant("ann", "", Right.ADMINISTER, prepare=True)
     await denials_logged_after_creating("once", "again")
     await cluster.level()
     caplog.clear()
@@ -391,7 +380,7 @@ async def test_mistyped_path_or_certificate_owner_is_refused_before_reaching_the
     await cluster.user("red", serial="4F2A")
     for path in ("orders/*", "/orders"):
         with pytest.raises(ConfigurationError, match="A right holds at a path and all below it: write 'orders'"):
-            await admin.access.grant("red", path, Right.READ)
+            await admin.access.grant("red", path, Right.READ, prepare=True)
     with pytest.raises(ConfigurationError, match="certificate 4f2a belongs to user/red, not to user/rde"):
         await admin.access.revoke_certificate("rde", "4F:2A")
     member = cluster.others(await cluster.elected())[0]
@@ -432,7 +421,7 @@ async def test_overlong_user_name_or_admin_command_is_refused(cluster: ClusterOf
     admin = await cluster.user("admin", timeout=1.0)
     before = cluster.status(await cluster.elected()).last_index
     with pytest.raises(CopycatError):
-        await admin.access.grant("ann", "x" * 5000, Right.READ)
+        await admin.access.grant("ann", "x" * 5000, Right.READ, prepare=True)
     assert cluster.status(await cluster.elected()).last_index < before + 10
 
 
@@ -442,6 +431,6 @@ async def test_newline_in_path_cannot_forge_audit_log_line(
 ) -> None:
     ann = await cluster.user("ann")
     with caplog.at_level(logging.INFO, "copycat.audit"), pytest.raises(PermissionDeniedError):
-        await ann.access.grant("ann", "a\nuser/admin (1): grant ann", Right.READ)
+        await ann.access.grant("ann", "a\nuser/admin (1): grant ann", Right.READ, prepare=True)
     (line,) = [record.getMessage() for record in caplog.records if record.name == "copycat.audit"]
     assert line.startswith("user/ann (1): grant ann 'a\\nuser/admin (1): grant ann' read: refused: user/ann may not")

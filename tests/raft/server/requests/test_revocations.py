@@ -79,7 +79,7 @@ async def test_no_revocation_succeeds_while_its_certificate_works(
     serials = (f"{each:X}" for each in count(first_serial))
     async with ClusterOfUsers(1) as cluster:
         admin = await cluster.user("admin")
-        await admin.access.grant("orders", "orders", Right.READ)
+        await admin.access.grant("orders", "orders", Right.READ, prepare=True)
         cells = {}
         for kind, (role, name, known_as) in CERTIFICATES.items():
             for way in WAYS_TO_NAME if is_connected else ways_if_unseen:
@@ -123,7 +123,7 @@ async def test_earlier_level_records_one_name_for_a_user_with_rights_and_lets_an
     async with ClusterOfUsers(1) as cluster:
         admin = await cluster.user("admin")
         for user in ("orders", "boss"):
-            await admin.access.grant(user, "", Right.ADMINISTER)
+            await admin.access.grant(user, "", Right.ADMINISTER, prepare=True)
         await admin.access.revoke_certificate("orders", "7")
         await (await cluster.user("boss", serial="08")).access.revoke_certificate("boss", "8")
         await admin.access.revoke_certificate("guest", "9")
@@ -148,8 +148,8 @@ async def test_very_long_argument_is_refused_without_waiting_for_the_timeout():
         access = (await cluster.user("admin")).access
         long = "é" * 2500
         for call in (
-            access.grant(long, "", Right.READ),
-            access.grant("ann", long, Right.READ),
+            access.grant(long, "", Right.READ, prepare=True),
+            access.grant("ann", long, Right.READ, prepare=True),
             access.revoke(long, ""),
             access.revoke_certificate(long, "7"),
             access.revoke_certificate("ann", "7" * 5000),
@@ -231,7 +231,7 @@ async def test_every_kind_of_listener_hears_events_again_once_it_may(taken):
         admin = await cluster.user("admin")
         kinds = (DistributedMap, DistributedSet, DistributedTopic, DistributedAtomicValue, DistributedCounter)
         flags, tags, news, limit, sold = [await admin.create(each.__name__, each) for each in kinds]
-        await admin.access.grant("shop", "", Right.READ)
+        await admin.access.grant("shop", "", Right.READ, prepare=True)
         await admin.access.set_mode("on")
         shop = await cluster.user("shop", serial="5A")
         own = [await shop.get(each.__name__, each) for each in kinds]
@@ -244,7 +244,7 @@ async def test_every_kind_of_listener_hears_events_again_once_it_may(taken):
         if taken == "right":
             await admin.access.revoke("shop", "")
             await asyncio.sleep(5)
-            await admin.access.grant("shop", "", Right.READ)
+            await admin.access.grant("shop", "", Right.READ, prepare=True)
         else:
             await admin.access.revoke_certificate("shop", "5A")
             await asyncio.sleep(5)

@@ -86,7 +86,7 @@ async def shop() -> AsyncIterator[Shop]:
     async with ClusterOfUsers() as cluster:
         shop = Shop(cluster, await cluster.elected())
         shop.admin = await cluster.user("admin")
-        await shop.admin.access.grant("ann", "carts", Right.READ | Right.WRITE | Right.CREATE)
+        await shop.admin.access.grant("ann", "carts", Right.READ | Right.WRITE | Right.CREATE, prepare=True)
         shop.ann = await cluster.user("ann")
         shop.carts = await shop.ann.create("carts", collections.DistributedMap[str, int])
         await shop.carts.put("k", 1)
@@ -292,7 +292,9 @@ async def test_each_builtin_operation_requires_the_expected_right(shop: Shop, pl
         machine = resource.machine_class()
         path = f"other/{machine.type_name}"
         handle = await shop.admin.create(path, resource)
-        await shop.admin.access.grant("ann", path, Right.CREATE)  # so she sees it, and may do nothing with it
+        await shop.admin.access.grant(
+            "ann", path, Right.CREATE, prepare=True
+        )  # so she sees it, and may do nothing with it
         host = driver.executor.machines.hosts[handle._target]
         before = list(host.snapshot())
         names = names_of(machine)

@@ -75,7 +75,7 @@ async def test_lagging_member_confirms_access_rules_unless_it_missed_a_rule_chan
     name = cluster.others(leader)[0]
     judge = cluster.server(name).authorizer
     admin = await cluster.user("admin", to=leader)
-    await admin.access.grant("ann", "", Right.READ)
+    await admin.access.grant("ann", "", Right.READ, prepare=True)
     await cluster.level()
     resume = stop_applying(cluster.server(name))
 
@@ -160,7 +160,7 @@ async def test_restarted_leaderless_member_serves_status_if_permissions_are_off(
     async with ClusterOfUsers(faulty=True) as cluster:
         admin = await cluster.user("admin")
         if has_grant:
-            await admin.access.grant("prometheus", "", Right.METRICS)
+            await admin.access.grant("prometheus", "", Right.METRICS, prepare=True)
         await admin.create("users", DistributedMap[str, int])
         await admin.close()
         await cluster.level()
@@ -310,7 +310,10 @@ async def test_removed_member_has_no_rights_through_lagging_member() -> None:
             cluster.transports[leader], [cluster.members[leader].endpoint], ChangeRequest(Change.REMOVE, removed), 60
         )
 
-        calls = [users.put("k", 1), asyncio.create_task(client.access.grant("thief", "", Right.ADMINISTER))]
+        calls = [
+            users.put("k", 1),
+            asyncio.create_task(client.access.grant("thief", "", Right.ADMINISTER, prepare=True)),
+        ]
         await cluster.rounds(leader)
         await cluster.user("ann", to=behind)  # whose request has followed those
         assert await (await admin.get("users", DistributedMap[str, int])).get("k") is None
@@ -335,7 +338,6 @@ async def test_certificate_serial_stays_revoked_for_each_user_after_restart_from
         grants = await admin.access.show()
         assert grants.revoked == {"7": "user/red"}
         assert grants.revoked_certificates == [("user/blue", "7"), ("user/green", "7"), ("user/red", "7")]
-        assert not grants.etcd_stays_closed
         for user in ("red", "blue", "green"):
             assert f"revoked: certificate 7 of user/{user}" in describe_grants(grants)
             cluster.new_user(user, serial="07")

@@ -115,7 +115,7 @@ def test_user_with_permissions_keeps_its_lock_through_a_scanning_follower():
     async def scenario(cluster):
         cluster.partition(["admin"], [await cluster.elected()], refusing=True)
         admin = await cluster.client("admin")
-        await admin.access.grant("guest", "lock", Right.READ | Right.LOCK | Right.CREATE)
+        await admin.access.grant("guest", "lock", Right.READ | Right.LOCK | Right.CREATE, prepare=True)
         await admin.access.set_mode(Mode.ON)
         guest = await open_unprivileged_client(cluster, "admin", "guest")
         async with (await guest.create("lock", DistributedLock)).hold():
