@@ -44,8 +44,9 @@ def on_vote_request(raft: Raft, member: str, request: VoteRequest) -> None:
     may_vote = request.is_leadership_transfer or accepts_election(raft, member)
     if request.term > raft.term and may_vote:
         raft.adopt_term(request.term)
-        if request.is_leadership_transfer:
-            raft.leadership_transfer_term = request.term
+    # The member may have learned the term from another message, before this request arrived.
+    if request.is_leadership_transfer and request.term == raft.term:
+        raft.leadership_transfer_term = request.term
     is_free = request.term == raft.term and raft.vote in ("", member)
     if not (may_vote and is_free and can_vote_for(raft, request)):
         raft.send(member, VoteResponse(term=raft.term, granted=False))
