@@ -64,7 +64,9 @@ def test_export_and_import_round_trip_between_clusters(
 
     for _ in range(2):  # the second time it is all there
         assert main(["import", str(first), other, "--json"]) == 0
-        assert json.loads(capfd.readouterr().out) == {"resources": 1, "entries": 3000, "skipped": []}
+        told = json.loads(capfd.readouterr().out)
+        assert told.pop("age") >= 0
+        assert told == {"resources": 1, "entries": 3000, "skipped": [], "expired": 0}
     assert main(["export", other, "--output", str(second)]) == 0
 
     assert lines_of(second) == lines_of(first)
@@ -81,7 +83,7 @@ def test_export_and_import_work_through_pipes(clusters: list[str]) -> None:
 
     into = [*COPYCAT, "import", "-", clusters[1], "--replace"]
     done = forked.run(into, input=out.stdout, capture_output=True, timeout=150, check=True)
-    assert done.stdout == b"-: written; resources 1, entries 3,000\n"
+    assert re.fullmatch(rb"-: written; resources 1, entries 3,000; age 0:\d\d:\d\d, expired entries 0\n", done.stdout)
 
     cut = forked.run(into, input=out.stdout[:-9], capture_output=True, timeout=150, check=False)
     assert cut.returncode == 1

@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -28,6 +29,7 @@ from copycat.raft.protocol.operations import PersistenceMode
 from copycat.replica import CopycatReplica
 from copycat.resource.resource import Resource
 from copycat.testing.processes import free_ports
+from copycat.util.clock import SystemClock
 from tests.support.command_line import one_member
 from tests.support.machines import Counter
 
@@ -328,11 +330,16 @@ async def test_restore_warns_of_an_id_that_a_removed_replacement_may_have_had_in
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("resource", [EtcdStore, Users])
-async def test_restore_warns_that_the_leases_of_etcd_clients_return(resource, tmp_path, capsys):
+@pytest.mark.parametrize("keeps_lifetimes", [False, True])
+async def test_restore_prints_the_age_and_the_number_of_expired_entries(keeps_lifetimes, tmp_path, capsys, monkeypatch):
     async with CopycatReplica(STANDALONE_MEMBER, [STANDALONE_MEMBER], transport=LocalTransport()) as cc:
-        await cc.create("etcd", resource)
+        await (await cc.create("etcd", EtcdStore)).grant_lease(1, 3600)
         await cc.backup(tmp_path / "backup")
+    later_ms = SystemClock().wall_ms() + 49 * 3_600_000
+    monkeypatch.setattr("copycat.cli.restore.SystemClock", lambda: SimpleNamespace(wall_ms=lambda: later_ms))
 
-    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "data")]) == 0
-    assert ("patronictl remove" in capsys.readouterr().err) == (resource is EtcdStore)
+    flags = ["--keep-lifetimes"] * keeps_lifetimes
+    assert main(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "data"), *flags]) == 0
+    assert (
+        bool(re.search(r"; age 2 days, 1:\d\d:\d\d, expired entries 1\n", capsys.readouterr().out)) != keeps_lifetimes
+    )

@@ -14,7 +14,6 @@ from copycat.backups import BACKUP_STATUS_PATH
 from copycat.cli.export import format_summary
 from copycat.cli.import_ import ImportProgress
 from copycat.cli.main import main
-from copycat.coordination import DistributedQueue
 from copycat.errors import ConnectError, ResourceError
 from copycat.portable import export_state, import_state, importing
 from copycat.raft.inquiry import summary

@@ -35,7 +35,7 @@ async def test_everything_in_a_released_backup_is_exported_and_imported(commit: 
 
     replicas, _ = await cluster(Tally)
     cc = await connect(replicas, serializer=serializer())
-    await import_state(cc, file, skip=True)
+    await import_state(cc, file, skip=True, keep_lifetimes=True)
 
     keys = await cc.get("keys", DistributedMap[Any, int])
     assert [await keys.get(key) for key in KEYS] == [100, *range(1, len(KEYS))]

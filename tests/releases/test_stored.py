@@ -163,11 +163,12 @@ async def test_old_export_is_imported_and_exported_unchanged(kept: ReleaseArchiv
     async with copycat.open(tmp_path / "shared", shared=True, resources=[threaded.Bank]) as cc:
         await export_state(cc, again)
     async with copycat.open() as cc:
-        await import_state(cc, before, skip=True)  # the bank, which has no `import_state`
+        await import_state(cc, before, skip=True, keep_lifetimes=True)  # the bank, which has no `import_state`
         await export_state(cc, imported)
 
     resources = lines(before)
-    assert lines(again) == resources
+    # Only exports after release 0.18 mark the items that were set aside.
+    assert [re.sub(r',"set_aside":"[^"]*","attempts":1', "", line) for line in lines(again)] == resources
     assert lines(imported) == [line for line in resources if '"bank"' not in line]
 
 
@@ -179,7 +180,7 @@ async def test_old_backup_and_snapshot_restore_into_new_cluster(
     (source,) = kept.directory.glob(file)
     member = ["--id", STANDALONE_MEMBER.id, "--members", str(STANDALONE_MEMBER), "--data", str(tmp_path / "alone")]
 
-    assert main(["restore", str(source), *member, *RESOURCE_ARGUMENTS]) == 0
+    assert main(["restore", str(source), *member, "--keep-lifetimes", *RESOURCE_ARGUMENTS]) == 0
 
     async with alone(tmp_path) as cc:
         found = await read(cc)
@@ -187,6 +188,20 @@ async def test_old_backup_and_snapshot_restore_into_new_cluster(
     assert found | free == found
     for name in ("paths", "values", "set", "tally"):
         assert found[name] == kept.expected["alone"][name]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kept", list(COMMITS)[:1], indirect=True, ids=list(COMMITS.values())[:1])
+async def test_backup_of_a_release_without_downtime_counts_its_age(
+    kept: ReleaseArchive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_clock(monkeypatch, 1_801_440_000_000)  # February 2027
+    member = ["--id", STANDALONE_MEMBER.id, "--members", str(STANDALONE_MEMBER), "--data", str(tmp_path / "alone")]
+
+    assert main(["restore", str(kept.directory / "backup"), *member, *RESOURCE_ARGUMENTS]) == 0
+
+    async with alone(tmp_path) as cc:
+        assert (await read(cc))["set"] == ["stays"]
 
 
 @pytest.mark.slow

@@ -113,10 +113,10 @@ def test_invalid_indices_are_rejected_even_with_a_valid_checksum(place: tuple[in
 
 
 def test_newer_record_format_raises_record_version_error() -> None:
-    record = reheaded(encode_record(block_of(), 3), VERSION, 2)
-    with pytest.raises(RecordVersionError, match="format version 2"):
+    record = reheaded(encode_record(block_of(), 3), VERSION, 3)
+    with pytest.raises(RecordVersionError, match="format version 3"):
         decode_header(record, 0, LIMIT)
-    with pytest.raises(ProtocolError, match="format version 2"):
+    with pytest.raises(ProtocolError, match="format version 3"):
         decode_records(record, LIMIT)
     assert issubclass(RecordVersionError, ForeignDirectoryError)
     assert issubclass(RecordError, CorruptionError)

@@ -149,7 +149,7 @@ def test_remote_client_is_warned_once(opening, changes, warning, caplog):
 
 @pytest.mark.long
 @pytest.mark.parametrize("spelling", ["typed", "bare"])
-async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, caplog, capfd):
+async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, caplog, capfd, monkeypatch):
     release = program(IMPORTABLE, RENAMES, spelling=spelling)
     async with copycat.open(tmp_path / "data", resources=[release.Shop]) as cc:
         await buy(cc, release)
@@ -168,7 +168,17 @@ async def test_tools_read_renamed_and_unannotated_state(tmp_path, spelling, capl
 
     (tmp_path / "other").mkdir()
     harmful = program(IMPORTABLE, HARMFUL, spelling=spelling)
-    await cli("import", tmp_path / "export", tmp_path / "other", "--resources", f"{harmful.__name__}:Handle")
+    arguments = [
+        "import",
+        str(tmp_path / "export"),
+        str(tmp_path / "other"),
+        "--resources",
+        f"{harmful.__name__}:Handle",
+    ]
+    assert await asyncio.to_thread(main, arguments) != 0
+    assert "Nothing was written. To import the file with this class all the same" in capfd.readouterr().err
+    monkeypatch.setenv("COPYCAT_ACCEPT_EDITS", "1")
+    await cli(*arguments)  # it would be refused if the resource existed
     assert "may misread data of another release" in caplog.text
 
 

@@ -294,14 +294,16 @@ def test_session_keeps_its_lock_and_reads_no_expired_entry_after_a_stop():
 
 
 @pytest.mark.slow
-async def test_restore_keeps_the_remaining_time(tmp_path):
+async def test_restore_with_keep_lifetimes_keeps_the_remaining_time(tmp_path):
     async with copycat.open(tmp_path / "old") as cc:
         await (await cc.create("c", DistributedCache)).put("k", 1, ttl=3 * HOUR)
     pretend_downtime(tmp_path / "old", HOUR)
     async with copycat.open(tmp_path / "old") as cc:
         await cc.backup(tmp_path / "backup")
     next_year_ms = SystemClock().wall_ms() + YEAR * 1000
-    state = read_backup(OsDisk(), str(tmp_path / "backup"), machine_factory(()), Serializer(), next_year_ms)
+    state = read_backup(
+        OsDisk(), str(tmp_path / "backup"), machine_factory(()), Serializer(), next_year_ms, keep_lifetimes=True
+    )
     write_restored_directory(Storage(tmp_path / "new"), state, STANDALONE_MEMBER, [STANDALONE_MEMBER], Random(0))
     async with copycat.open(tmp_path / "new") as cc:
         assert round(await (await cc.create("c", DistributedCache)).ttl("k") / HOUR) == 2

@@ -292,6 +292,8 @@ def test_member_rolled_back_to_single_member_state_stops_without_disturbing_clus
         assert "an older copy, from before" in str(cluster.nodes["a"].failure)
         assert cluster.term("b") == term
         cluster.problems.clear()  # that one
+        # The copy has skipped to the highest index, so the simulator would give the reader the copy's list of members.
+        cluster.membership._latest_raft_states = lambda: [cluster.nodes["b"].server.driver.raft]
         assert await (await numbers(cluster, "reader")).get("x") == 2
 
     simulate(scenario, members=1, options={"observer": None})
