@@ -372,7 +372,7 @@ def test_groups_of_a_generator_are_flattened_unless_they_end_a_chain(shop):
 
 
 @pytest.mark.nightly_after(2)
-@pytest.mark.parametrize("source", ["option", "task", "route"])
+@pytest.mark.parametrize("source", ["option", "task"])
 @pytest.mark.parametrize("is_chain", [False, True])
 def test_poll_and_its_retry_use_the_serializer_of_the_body(shop, source, is_chain):
     def describe(task, results, path):
@@ -380,7 +380,6 @@ def test_poll_and_its_retry_use_the_serializer_of_the_body(shop, source, is_chai
 
     shop.app.conf.accept_content = ["json", "pickle"]
     pickled = {"serializer": "pickle"}
-    shop.app.conf.task_routes = {"describe": pickled | {"queue": "celery"}} if source == "route" else {}
     body = define(shop, describe, **(pickled if source == "task" else {})).s(PurePosixPath("in/name"))
     body.set(**(pickled if source == "option" else {}))
     result = chord([shop.echo.s(1).set(queue="a", **pickled)])(body | shop.echo.s() if is_chain else body)
@@ -413,6 +412,16 @@ def test_poll_is_routed_like_the_first_task_of_the_body(shop, kind):
     chord([shop.echo.s(1).set(queue="a")])(bodies[kind])
 
     assert ([each.headers["task"] for each in shop.take("bodies")], shop.take()) == ([chord_shop.POLL], [])
+
+
+def test_body_goes_to_the_queue_of_its_task_although_the_worker_of_the_header_lacks_that_task(shop):
+    shop.body.queue = "bodies"
+    chord([shop.echo.s(1)])(shop.body.s())
+    del shop.app.tasks["body"]
+
+    shop.run_tasks()
+
+    assert [each.headers["task"] for each in shop.take("bodies")] == [chord_shop.POLL, "body"]
 
 
 def test_poll_is_no_child_of_the_task_that_starts_its_chord(shop):

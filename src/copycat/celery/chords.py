@@ -107,6 +107,7 @@ class CountedChords:
         header = _ids_of(results)
         task_ids = list(_flatten(header))
         body.options[MARK_OPTION] = [chord_id, len(task_ids)]
+        _pin_route(body, self._app.tasks.get(body.task))
         poll = partial(send_poll, self._backend, group_id, chord_id, task_ids, body)
         began = monotonic()
         poll()  # first, so that an outage raises what `delay()` raises
@@ -268,6 +269,13 @@ def _send_body(chord_id: str, body: Signature, values: list[Any], postponing: Er
         raise
     except Exception as error:
         raise ChordError(f"Callback error: {error!r}") from error
+
+
+def _pin_route(body: Signature, task: object) -> None:
+    """Copy the route of a body's task into its options, because the worker that sends the body may lack that task."""
+    for name in ("queue", "exchange", "routing_key"):
+        if isinstance(value := getattr(task, name, None), str):
+            body.options.setdefault(name, value)
 
 
 def mark_of(body: dict[str, Any] | None) -> tuple[str, int] | None:
