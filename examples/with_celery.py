@@ -13,7 +13,6 @@ import copycat.celery  # noqa: F401  # makes copycat:// known to Celery
 DATA = Path(__file__).resolve().parent / "data"  # in production, a fixed path that outlasts deployments
 
 app = Celery("shop", broker=f"copycat://{DATA}", backend=f"copycat://{DATA}")
-app.conf.result_backend_transport_options = {"count_chords": True}
 app.conf.beat_schedule = {"report": {"task": "with_celery.report", "schedule": 1.0}}
 
 

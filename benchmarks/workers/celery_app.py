@@ -18,7 +18,7 @@ import copycat.celery  # noqa: F401  # makes copycat:// known to Celery
 app = Celery("celery_app", broker=os.environ.get("BENCHMARK_BROKER", "memory://"))
 app.conf.result_backend_thread_safe = True  # or Celery reads all entry points for each greenlet
 app.conf.result_backend = os.environ.get("BENCHMARK_BACKEND")
-app.conf.result_backend_transport_options = {"count_chords": True}
+app.conf.result_backend_transport_options = {"count_chords": True}  # for a comparison with 0.18
 
 
 @app.task(name="work", ignore_result=True)
