@@ -19,9 +19,15 @@ import limits
 from copycat import ConsistencyLevel
 from copycat.blocking import DistributedMap
 from copycat.errors import ConfigurationError, CopycatError, OverloadedError
-from copycat.plugins import DEFAULT_SOCKET_TIMEOUT, FrameworkLocation, check_framework, stored_key, stored_ttl
+from copycat.plugins import (
+    DEFAULT_SOCKET_TIMEOUT,
+    FrameworkLocation,
+    check_framework,
+    check_redis_options,
+    stored_key,
+    stored_ttl,
+)
 from copycat.util.combining import Combiner
-from copycat.util.redis_options import check_redis_options
 
 try:
     from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
