@@ -13,7 +13,9 @@ from tools.release.released import HERE, released
 from copycat.blocking import DistributedCache
 
 pytest.importorskip("django")
-from copycat.django import Cache
+from django.test import override_settings
+
+from copycat.django import Cache, SessionStore
 from tests.django.support import Server, configure_django
 
 configure_django()
@@ -22,8 +24,10 @@ pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore::django.core.
 OPTIONS = {"OPTIONS": {"SOCKET_TIMEOUT": 60}}
 WORKER = f"""
 import sys, warnings
-from copycat.django import Cache
+from django.conf import settings
+from copycat.django import Cache, SessionStore
 
+settings.configure(COPYCAT=sys.argv[1], COPYCAT_SOCKET_TIMEOUT=60)
 warnings.simplefilter("ignore")
 cache = Cache(sys.argv[1], {OPTIONS})
 for line in sys.stdin:
@@ -75,6 +79,20 @@ def check_locks_and_keys(cache: Cache, old: Callable[[str], str]) -> None:
         assert (cache.set(key, "new", xx=True), cache.set("missing", "new", xx=True)) == (True, False)
         assert old(f"cache.get({key!a})") == "'new'"
     cache.clear()
+
+
+@pytest.mark.parametrize("server", ["old"], indirect=True)
+def test_both_releases_read_and_save_each_others_sessions(
+    server: Server, cache: Cache, old: Callable[[str], str]
+) -> None:
+    cookie = old("(theirs := SessionStore()).update({'user': 'ann'}) or theirs.save() or theirs.session_key").strip("'")
+
+    with override_settings(COPYCAT=server.url, COPYCAT_SOCKET_TIMEOUT=60):
+        ours = SessionStore(cookie)
+        ours["cart"] = "tea"
+        ours.save()
+
+    assert old(f"SessionStore({cookie!r}).load()") == repr({"user": "ann", "cart": "tea"})
 
 
 @pytest.mark.parametrize("server", ["old", "new"], indirect=True)
