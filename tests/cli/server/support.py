@@ -3,7 +3,13 @@
 import socket
 from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
 
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from copycat.cli import authority
 from copycat.cli.command import add_flags, resolve_settings
 from copycat.cli.server import SETTINGS
 
@@ -24,3 +30,15 @@ def listen(path: str) -> socket.socket:
     listener.bind(path)
     listener.settimeout(150)
     return listener
+
+
+def issue_without_copycat_name(certificates, name):
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
+    ca = certificates.authority
+    builder = authority._certificate_builder(
+        authority._common_name(name), ca.certificate.subject, key.public_key(), now, now + timedelta(days=1)
+    )
+    file = certificates.directory / f"{name}.pem"
+    file.write_bytes(authority._private_key_pem(key) + builder.sign(ca.key, hashes.SHA256()).public_bytes(Encoding.PEM))
+    return file

@@ -3,19 +3,14 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from http.client import HTTPSConnection
 from types import SimpleNamespace
 
 import pytest
-from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import load_pem_x509_certificate
 
 from copycat.builtin_resources import make_server
-from copycat.cli import authority
 from copycat.cli.etcd import MemberEtcdGateway
 from copycat.etcd import calls
 from copycat.handle import Copycat
@@ -26,6 +21,7 @@ from copycat.raft.protocol.rights import Right
 from copycat.replica import IN_PROCESS_MEMBER
 from copycat.testing.processes import free_ports
 from copycat.util.address import Address
+from tests.cli.server.support import issue_without_copycat_name
 from tests.etcd.cluster import call
 from tests.support.certificates import Certificates
 
@@ -128,18 +124,6 @@ async def test_session_stays_while_its_caller_waits_for_a_lock_and_ends_afterwar
         monkeypatch.setattr(calls, "CALLER_SESSION_IDLE_SECONDS", 0)
         while (await site.access.quotas())[0].used.sessions:  # noqa: ASYNC110  # nothing announces it
             await asyncio.sleep(0.02)
-
-
-def issue_without_copycat_name(certificates, name):
-    key = ec.generate_private_key(ec.SECP256R1())
-    now = datetime.now(UTC)
-    ca = certificates.authority
-    builder = authority._certificate_builder(
-        authority._common_name(name), ca.certificate.subject, key.public_key(), now, now + timedelta(days=1)
-    )
-    file = certificates.directory / f"{name}.pem"
-    file.write_bytes(authority._private_key_pem(key) + builder.sign(ca.key, hashes.SHA256()).public_bytes(Encoding.PEM))
-    return file
 
 
 async def test_certificate_without_a_copycat_name_can_be_revoked(tmp_path):

@@ -18,10 +18,10 @@ from copycat.raft.core.config import NEVER
 from copycat.raft.server.cluster.rules import RULES_QUERY_RETRY_SECONDS, AccessRulesTracker
 from copycat.raft.server.incoming import Authorizer
 from copycat.testing.processes import free_ports
-from tests.cli.server.support import options
+from tests.cli.server.support import issue_without_copycat_name, options
 from tests.etcd.caller import text
 from tests.support.behind import fill_disk, stop_applying
-from tests.support.certificates import Certificates
+from tests.support.certificates import Certificates, serial_of
 from tests.support.users import ClusterOfUsers
 from tests.support.waiting import wait_until
 
@@ -167,12 +167,12 @@ async def test_write_is_refused_if_its_body_arrives_after_certificate_revocation
     monkeypatch.setattr("copycat.etcd.service.ADMISSION_VALID_SECONDS", 0)
     async with serving(tmp_path) as port:
         admin = await port.cluster.user("admin", to="a")
-        await admin.access.set_mode("on")
-        await admin.access.grant("eve", "etcd", Right.READ | Right.WRITE)
-        await port.cluster.level()
+        file = issue_without_copycat_name(port.certificates, "eve")  # its calls run in the gateway's own session
+        port.tls = port.certificates.context(file)
         with closing(await port.stream("kv/put")) as late:
             assert await port.statuses() == {200}  # by now its headers are admitted, too
-            await admin.access.revoke_certificate("eve", port.serial)
+            await admin.access.revoke_certificate("eve", serial_of(file))
+            await port.cluster.level()
             late.send(key=text("k"))
             late.end()
             assert await late.status() == 403
