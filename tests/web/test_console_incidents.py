@@ -277,20 +277,6 @@ def test_transfer_to_a_lost_member_reports_its_failure(servers: Servers, page: P
             page.wait_for("#outcome", f"{heir} has become the leader")
 
 
-@pytest.mark.nightly
-def test_snapshot_reports_a_disk_that_fails(servers: Servers, page: Page) -> None:
-    servers.client("writer").create("before-the-snapshot", blocking.DistributedCounter).add(1)
-    page.open(servers.url("a"))
-    page.click("#members button", "Snapshot")
-    directory = servers.directory / "a"
-    directory.rename(moved := directory.with_name("moved"))
-    try:
-        page.confirm("No such file")
-    finally:
-        servers.kill(["a"])
-        moved.rename(directory)
-
-
 # -- old data ----------------------------------------------------------------------------------------------------------
 
 
@@ -312,6 +298,7 @@ def test_every_panel_shows_the_age_of_its_data_without_a_majority(servers: Serve
             page.wait_for(panel, r"Old data, read from a alone: changes of the last \d+ (s|min) may be missing")
         page.wait_for("#content", "exited held it")
         page.wait_for("#seen", "old data$")
+        assert not re.search(r"\d writes per second", page.text("#charts"))
         assert "Up to date" not in page.text("#members")
         page.check_widths("no-majority")
         page.click("#content button", "Release")

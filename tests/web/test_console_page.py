@@ -7,6 +7,7 @@ import asyncio
 import math
 import os
 import re
+import threading
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -22,7 +23,7 @@ from copycat.adapters.base import ADAPTERS, ConsolePageReader
 from copycat.atomic import DistributedCounter
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedLeaderElection, DistributedLock, DistributedQueue, DistributedTopic
-from copycat.errors import CopycatError, PermissionDeniedError
+from copycat.errors import CopycatError, PermissionDeniedError, StorageError
 from copycat.io.transport.local import LocalTransport
 from copycat.raft.core.config import RaftConfig
 from copycat.raft.inquiry import StatusByMember, is_status_of_reachable_member
@@ -179,12 +180,13 @@ def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     """The runbooks are served with the page, which makes no external requests."""
     monkeypatch.setattr(waits, "LONG_WAIT_MS", 0)
     browser.look(width=1280)
-    browser.open(f"{site.url}?open=flags")
+    browser.open(f"{site.url}?open=users")
     browser.wait_for(READY)
 
     assert "and 1 waits" in browser.wait_for("document.querySelector('.notice')?.innerText")
     browser.run("document.querySelector('.notice [data-id=\"wait invoices\"]').click()")
     browser.wait_for("document.getElementById('content').innerText.includes('holds it')")
+    browser.wait_for("(top => top > 48 && top < innerHeight)($('resource-title').getBoundingClientRect().top)")
     browser.run("document.querySelector('.notice p:last-child a').click()")
     text = browser.wait_for("document.querySelector('dialog[open]')?.innerText")
     assert "end that process first" in text
@@ -201,6 +203,9 @@ def test_page_shows_a_long_lock_wait_notice_and_linked_runbooks(
     browser.press(ENTER)
     assert browser.run("return document.querySelector('dialog[open]')") is None
     assert browser.console_messages() == []
+
+    browser.run("fetch = () => Promise.reject(new TypeError('Failed to fetch')); refreshAll()")
+    browser.wait_for("/Old data, loaded[^]*had held it/.test($('waits').innerText)")
 
 
 def test_stuck_lock_can_be_released_using_only_the_keyboard(site: Site, browser: Browser) -> None:
@@ -312,6 +317,25 @@ def test_page_shows_connection_loss_and_recovers_when_back_online(site: Site, br
     browser.wait_for("!document.body.innerText.includes('Old data')")
     browser.wait_for("document.body.innerText.includes('one more loss stops them')")
     browser.console_messages()  # of what it could not reach
+
+
+def test_failed_snapshot_is_reported_even_after_its_dialog_was_closed(
+    site: Site, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_fail = threading.Event()
+
+    async def fail() -> None:
+        await asyncio.to_thread(may_fail.wait, 150)
+        raise StorageError("the disk is full")
+
+    monkeypatch.setattr(site._console._backend._server, "take_snapshot", fail)
+    browser.open(site.url)
+    browser.wait_for("document.querySelector('[data-id^=snapshot]').click() ?? true")
+    browser.run("$('ask-yes').click(); $('ask-no').click()")
+    may_fail.set()
+
+    assert "Take a snapshot on b? The disk is full." in browser.wait_for("$('outcome').innerText")
+    browser.console_messages()  # of the failed request
 
 
 def test_unprivileged_user_sees_permission_notices_instead_of_an_empty_cluster(

@@ -430,7 +430,7 @@ function roundUpAxisMaximum(value) {
   return [1, 2, 3, 4, 5, 6, 8, 10].find(step => step * power >= value) * power;
 }
 
-function renderChart(unit, format, samples, end, found) {
+function renderChart(unit, format, samples, end, found, hasLeader) {
   const points = samples.filter(each => each[1] !== null);
   const top = roundUpAxisMaximum(Math.max(...points.map(each => each[1]), 1));
   const x = time => WIDTH * (1 - (end - time) / HOUR), y = value => HEIGHT * (1 - value / top);
@@ -443,7 +443,7 @@ function renderChart(unit, format, samples, end, found) {
     before = time;
   }
   if (before !== null) area += `L${x(before).toFixed(1)} ${HEIGHT}Z`;
-  const last = points.length && end - before <= 40000 ? format(points[points.length - 1][1]) : "–";
+  const last = hasLeader && points.length && end - before <= 40000 ? format(points[points.length - 1][1]) : "–";
   const across = { "vector-effect": "non-scaling-stroke" };
   const svg = el("svg", { class: "chart", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", role: "img", "aria-label": `${last} ${unit}; at most ${format(top)} in the last hour` },
     [0, 0.5, 1].map(part => el("line", { class: "grid", x1: 0, x2: WIDTH, y1: y(top * part), y2: y(top * part), ...across })),
@@ -453,14 +453,14 @@ function renderChart(unit, format, samples, end, found) {
     el("div", { class: "plot" }, svg, el("div", { class: "scale" }, [top, top / 2, 0].map(tick => el("span", {}, format(tick))))));
 }
 
-function renderCharts({ history, hidden, marks: found }) {
+function renderCharts({ history, hidden, leader, time_ms, marks: found }) {
   if (hidden) return el("p", { class: "soft" }, "You may not see this.");
   if (!history.length) return el("p", { class: "soft" }, "The first measurements appear ten seconds after a member starts.");
-  const end = history[history.length - 1][0];
+  const end = Math.max(history.at(-1)[0], time_ms - 20000);  // a member that is cut off records no samples
   const formatTick = value => formatNumber(value < 10 ? Math.round(value * 10) / 10 : Math.round(value));
   return [
-    renderChart("writes per second", formatTick, history.map(([time, writes]) => [time, writes]), end, found),
-    renderChart("ms until a write is safe, 99th percentile", formatTick, history.map(([time, , safe]) => [time, safe]), end, found),
+    renderChart("writes per second", formatTick, history.map(([time, writes]) => [time, writes]), end, found, leader),
+    renderChart("ms until a write is safe, 99th percentile", formatTick, history.map(([time, , safe]) => [time, safe]), end, found, leader),
     el("div", { class: "axis soft" }, [HOUR, HOUR / 2, 0].map(ago => el("span", {}, formatTime(end - ago))))];
 }
 
@@ -696,7 +696,7 @@ function renderQueue(found) {
     const some = found[paging.name], next = found.cursors[paging.name];
     return some.length ? el("div", { "data-id": `${paging.name} items` }, el("h4", {}, `${title}: ${formatNumber(total)}`), advice,
       renderTable(["Id", "Item", ...heads], some.map(each => [String(each.id), renderValue(each), ...cells(each)]), "stack items", some.map(each => each.id)),
-      paging.render(some.length, next, total),
+      some.length < total ? paging.render(some.length, next, total) : null,
       next === null && paging !== deadPaging && paging.pages.at(-1).first + some.length <= total ? renderListingLimit() : null) : null;
   };
   const idle = found.waiting ? `, and ${pluralize(found.waiting, "worker waits", "workers wait")} for one` : "";
