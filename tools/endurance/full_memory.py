@@ -9,7 +9,7 @@ files there, which it keeps up to date. It also does the kernel's part, and kill
 `unshare`, and either root or unprivileged user namespaces.
 
 With `--filler PYTHON`, that interpreter writes `--megabytes` of data without any limit instead, for example with an
-earlier release. The data must open under the cap, and be read and reduced.
+earlier release. The data must open under the cap, and four fifths of it are removed.
 """
 
 import ctypes
@@ -106,7 +106,7 @@ async def main():
             await cc.backup("full.backup")
         else:
             assert await data.size() >= number, "data is missing"
-            for first in range(0, number // 2, BATCH):
+            for first in range(0, number // 2 if step == "halve" else number - number // 5, BATCH):
                 await remove(data, first)
             for first in range(number, number + number // 10, BATCH):
                 assert await write_within(30, data, first), f"refused after {first - number} of {number // 10} writes"
@@ -285,7 +285,7 @@ def run_case(container: Container, place: str, kind: str, options: Namespace) ->
             else:
                 entries, megabytes = case.run_step("fill")
             filled_peak, container.peak_bytes = container.peak_bytes, 0
-            case.run_step("reduce", entries)
+            case.run_step("reduce" if options.filler else "halve", entries)
         except StepFailedError as error:
             print(
                 f"{place:10} {kind:10} FAILED at a peak of {container.peak_bytes // MEBIBYTE} MiB: {error}", flush=True

@@ -25,7 +25,7 @@ LIMIT = 800 * MIB
 
 def fake_data(users=0, builtin=0, *, is_sole=True, members_on_host=1):
     """Return a counter whose latest count has these sizes in MiB, and which records the urgency of each request."""
-    facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, snapshot_bytes=0)
+    facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, stored_bytes=0)
     requests = []
     return SimpleNamespace(
         latest=DataCount(users * MIB, builtin * MIB),

@@ -67,9 +67,14 @@ class DataCounter:
 
     @property
     def is_state_being_copied(self) -> bool:
-        """Whether a snapshot, a count or another scan may have raised the memory usage for a while."""
+        """Whether the start, a snapshot, a count or another scan may have raised the memory usage for a while."""
         driver = self._driver
-        return self._count is not None or driver.is_scanning or driver.snapshots.taker.is_snapshot_in_progress
+        return (
+            self._count is not None
+            or driver.is_scanning
+            or driver.snapshots.taker.is_snapshot_in_progress
+            or (driver.requests.admission is None and driver.executor.applied_index < driver.replay_end_index)
+        )
 
     def describe_member(self) -> MemberFacts:
         """Return what the reserve of memory depends on, besides the data."""
@@ -82,7 +87,7 @@ class DataCounter:
             is_sole=len(members) <= 1,
             members_on_host=1 if own_host is None else list(hosts.values()).count(own_host),
             has_users_state=bool(driver.executor.context.user_defined_hosts),
-            snapshot_bytes=driver.snapshots.newest_snapshot_bytes,
+            stored_bytes=driver.snapshots.newest_snapshot_bytes + driver.snapshots.taker.log_bytes_since_snapshot,
         )
 
     def request_count(self, *, is_urgent: bool = False) -> None:

@@ -79,13 +79,18 @@ class DataCount(NamedTuple):
 
 
 class MemberFacts(NamedTuple):
-    """What the reserve depends on, besides the data. `members_on_host` includes the member itself."""
+    """What the reserve depends on, besides the data.
+
+    Attributes:
+        members_on_host: The number of the cluster's members on this host, including this member.
+        stored_bytes: The size of the newest snapshot and of the log after it, which is seldom less than the data.
+    """
 
     is_leader: bool
     is_sole: bool
     members_on_host: int
     has_users_state: bool
-    snapshot_bytes: int
+    stored_bytes: int
 
 
 class CountedData(Protocol):
@@ -237,5 +242,5 @@ class MemoryReserve:
 
 def _has_room_to_count(now: Measurement, count: DataCount | None, facts: MemberFacts) -> bool:
     """Return whether an optional count is safe. It copies the state of users' classes, while a buffer may double."""
-    users_bytes = facts.snapshot_bytes if count is None else count.users_bytes
+    users_bytes = facts.stored_bytes if count is None else count.users_bytes
     return not facts.has_users_state or now.free.least >= 2 * users_bytes
