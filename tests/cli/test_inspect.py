@@ -245,7 +245,7 @@ async def test_inspect_accepts_a_single_snapshot_file(tmp_path: Path, shown: Sho
 async def test_inspect_describes_log_records_in_readable_text(tmp_path: Path, shown: Shown) -> None:
     await filled(tmp_path)
     async with copycat.open(tmp_path, session_timeout=0.3) as cc:
-        await cc.access.grant("ann", "users", Right.READ)
+        await cc.access.grant("ann", "users", Right.READ, prepare=True)
         await cc.access.set_mode("on")  # when the session's next keep-alive has said whose it is
 
     records = shown(tmp_path, "--records")

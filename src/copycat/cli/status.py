@@ -32,7 +32,7 @@ from copycat.raft.inquiry import (
 )
 from copycat.raft.protocol.health import merge_problem_texts
 from copycat.raft.protocol.levels import OUTDATED_RELEASE_TEXT, cap_levels
-from copycat.raft.protocol.rights import escape_unprintable
+from copycat.raft.protocol.rights import describe_unenforced_permissions, escape_unprintable
 from copycat.raft.protocol.status import StatusView, describe_absence
 from copycat.util.typedefs import JsonObject
 from copycat.util.waiting import Backoff
@@ -156,6 +156,8 @@ def format_certificate_lines(members: Mapping[str, StatusView]) -> list[str]:
             else list(members_by_day)
         )
         lines.append(f"certificates are good until {', '.join(expiry_texts)}")
+        modes = {each.get("permissions") for each in members.values() if each.get("role") == "leader"}
+        lines += filter(None, map(describe_unenforced_permissions, modes))
     if any(plaintext_counts.values()):
         lines.append(
             f"connections without TLS: {', '.join(f'{name} {count}' for name, count in plaintext_counts.items())}"
