@@ -40,6 +40,13 @@ async def parse_key_argument(
     return text if first is None or isinstance(first, str) else parsed
 
 
+def parse_key_alone(text: str, *, is_key_json: bool) -> JsonValue:
+    """Return the key that `text` means if no existing key shows another type."""
+    if is_key_json:
+        return parse_json_key(text)
+    return unquoted if isinstance(unquoted := parse_json_or_text(text), str) else text
+
+
 def parse_json_key(text: str) -> JsonValue:
     """Parse a key in the notation of an export, and return its canonical form. Raise CopycatError if it is invalid."""
     try:

@@ -26,7 +26,7 @@ from copycat.cli.command import (
 )
 from copycat.cli.servers import open_cluster_location
 from copycat.cli.text import format_table
-from copycat.errors import ConfigurationError
+from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.transport.tcp import TcpTransport
 from copycat.io.transport.tls import load_tls_contexts
 from copycat.io.transport.transport import Transport
@@ -83,17 +83,17 @@ class SessionlessAdminClient:
         return (await administer(self._transport, self._addresses, AccessRequest(act, [*arguments]), timeout)).found
 
 
-def run_access_action(options: Namespace, action: Callable[[Access], Awaitable[T]]) -> T:
+def run_access_action(options: Namespace, action: Callable[[Access], Awaitable[T]], *, may_begin: bool = False) -> T:
     """Run `action` with an `Access` object for the command's target cluster, and return the result.
 
-    Errors from `Access` propagate.
+    Errors from `Access` propagate. See `open_cluster_location` for `may_begin`.
 
     Raises:
         SettingError: If the user named no members.
     """
 
     async def connect_and_run() -> T:
-        async with open_cluster_location(options) as (members, client_options):
+        async with open_cluster_location(options, may_begin=may_begin) as (members, client_options):
             transport: Transport = (
                 client_options["transport"] if "transport" in client_options else TcpTransport(**client_options)
             )
@@ -187,7 +187,7 @@ def access(options: Namespace) -> int:
         log = AccessLog([*filter(matches, full_log.acts)], [*filter(matches, full_log.refusals)])
         nothing = "the access log is empty" if log == full_log else "the log has no entries for that user or time"
         return print_result(options, format_access_log(log) or nothing, _access_log_as_json(log))
-    run_access_action(options, lambda access: access.set_mode(options.action))
+    run_access_action(options, lambda access: access.set_mode(options.action), may_begin=True)
     return print_result(options, f"permissions: {options.action}", {"mode": options.action})
 
 
@@ -281,7 +281,11 @@ JSON: user, rights and path.
 def grant(options: Namespace) -> int:
     """Grant rights to a user."""
     rights = parse_rights(options.rights)
-    run_access_action(options, lambda access: access.grant(options.user, options.path, rights, prepare=options.prepare))
+    run_access_action(
+        options,
+        lambda access: access.grant(options.user, options.path, rights, prepare=options.prepare),
+        may_begin=options.prepare,
+    )
     where = options.path or "everywhere"
     facts = {"user": options.user, "rights": options.rights.split(","), "path": options.path}
     return print_result(
@@ -386,8 +390,8 @@ example: copycat quota
          copycat quota set --user orders --sessions 50 --commands 1000
 
 Once a quota is exceeded, commands are refused, except for commands that remove data. `set` replaces any earlier quota
-of the same user or path, and `remove` deletes it. Callers without a certificate share the quota of `--user ""`. A user
-without the administer right sees only the quotas that apply to that user's calls.
+of the same user or path, and `remove` deletes it, or fails if there is none. Callers without a certificate share the
+quota of `--user ""`. A user without the administer right sees only the quotas that apply to that user's calls.
 
 JSON: for set and remove, user, path and the limits; for show, a list with user, path, limits, used and refusals.
 
@@ -445,10 +449,21 @@ def quota(options: Namespace) -> int:
         raise SettingError(
             "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no limits"
         )
-    run_access_action(options, lambda access: access.set_quota(**team, **numbers))
     whose = describe_quota_key(
         quota_key(USER_QUOTA_SCOPE, options.user) if options.path is None else quota_key(PATH_QUOTA_SCOPE, options.path)
     )
+
+    async def remove_quota(access: Access) -> None:
+        # The cluster normalizes the name, and accepts the removal of a quota that does not exist.
+        before = {*map(_format_quota_owner, await access.quotas())}
+        await access.set_quota(**team)
+        if before <= {*map(_format_quota_owner, await access.quotas())}:
+            raise CopycatError(f"{whose} has no quota, so nothing was removed; copycat quota lists all quotas")
+
+    if is_limited:
+        run_access_action(options, lambda access: access.set_quota(**team, **numbers), may_begin=True)
+    else:
+        run_access_action(options, remove_quota)
     facts = {**team, **{name: number or 0 for name, number in numbers.items()}}
     return print_result(options, f"{format_inline_value(whose)}: {'limited' if is_limited else 'no quota'}", facts)
 

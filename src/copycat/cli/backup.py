@@ -124,7 +124,7 @@ def _is_subset_of_members(candidate: str, members: str) -> bool:
 
 
 async def _take_backup(options: Namespace, path: str | Path) -> Backup:
-    async with open_cluster_location(options, must_exist=True) as (members, client_options):
+    async with open_cluster_location(options) as (members, client_options):
         return await RaftClient(members, **client_options).backup(path, force=options.force, timeout=options.timeout)
 
 
@@ -160,7 +160,7 @@ def _run_schedule(options: Namespace) -> int:
 
     async def publish_backup_status(note: BackupStatus) -> None:
         async with (
-            open_cluster_location(options, must_exist=True) as (members, way),
+            open_cluster_location(options) as (members, way),
             CopycatClient(members, timeout=options.timeout, **way) as client,
         ):
             await (await client.create(BACKUP_STATUS_PATH, DistributedAtomicValue[BackupStatus])).set(note)

@@ -5,7 +5,6 @@ key (`election-timeout`) in the subcommand's table of the configuration file, su
 gives a value wins. Otherwise the setting has its default.
 """
 
-import codecs
 import functools
 import json
 import logging
@@ -16,6 +15,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from io import BytesIO, TextIOWrapper
 from math import ceil, inf, nan
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -37,6 +37,7 @@ from copycat.errors import (
     StorageError,
     TransportError,
 )
+from copycat.raft.log_format import EscapingFormatter
 from copycat.raft.protocol.rights import escape_unprintable
 from copycat.util.options import BYTES_PER_UNIT, MICROSECONDS_PER_UNIT, Range, parse_boolean, parse_quantity
 
@@ -46,14 +47,6 @@ ENVIRONMENT_PREFIX = "COPYCAT_"
 CONFIG_FILE_ENV_VAR = "COPYCAT_CONFIG"
 
 BYTE_ORDER_MARK = "\ufeff"
-# UTF-32 comes before UTF-16, because its little-endian byte order mark starts with the same bytes.
-ENCODINGS_BY_BOM = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 class SettingError(ConfigurationError):
@@ -66,8 +59,8 @@ class Setting(Struct, frozen=True, kw_only=True):
     Attributes:
         parse: Converts the text to a value. It raises a ValueError that describes the expected format.
         is_switch: Whether the flag takes no value. The setting is True if the flag is given.
-        is_list: Whether the flag may be repeated and takes comma-separated values. A list in the configuration file is
-            equivalent to its items joined by commas.
+        is_list: Whether the flag may be repeated and takes values that commas or line breaks separate. A list in the
+            configuration file is equivalent to its items joined by commas.
         is_destructive: Whether this switch lets the command destroy data. The command prints a notice if an environment
             variable turns on such a switch.
         required_unless: The name of a switch that makes this required setting optional. That switch must come earlier
@@ -109,7 +102,9 @@ class Setting(Struct, frozen=True, kw_only=True):
                 if isinstance(given, list)
                 else strip_bom_and_line_breaks(given)
             )
-            return [self.parse(part) for part in text.split(",") if part] if self.is_list else self.parse(text)
+            if self.is_list:
+                return [self.parse(part) for part in re.split(r"[,\r\n]", text) if part]
+            return self.parse(text)
         except ValueError as error:
             raise SettingError(f"{source}: {error}") from error
 
@@ -230,14 +225,14 @@ def read_config_table(
     import tomllib  # imported lazily: few commands use a configuration file
 
     try:
-        text = _decode_config_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
+        text = decode_text_file(file, sys.stdin.buffer.read() if str(file) == "-" else file.read_bytes())
     except OSError as error:
         raise SettingError(f"{file} cannot be read: {error.strerror}") from error
     try:
         content = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         advice = "; write a path with backslashes in single quotes" if "\\" in text else ""
-        raise SettingError(f"{file} is not TOML: {error}{advice}") from error
+        raise SettingError(f"{file} is not TOML in UTF-8: {error}{advice}") from error
     table = content.get(command, {})
     if not isinstance(table, dict):
         raise SettingError(f"{file}: {command} is a value, not a table; write [{command}]")
@@ -286,29 +281,13 @@ def strip_bom_and_line_breaks(given: object) -> str:
     return text if cleaned != text and os.path.isdir(text) else cleaned
 
 
-def _decode_config_file(file: Path, data: bytes) -> str:
-    """Decode a file as UTF-8, or as its byte order mark indicates, and normalize the line endings.
-
-    Raises:
-        SettingError: If the file cannot be decoded.
-    """
-    encoding = next((name for mark, name in ENCODINGS_BY_BOM if data.startswith(mark)), "utf-8")
-    if encoding == "utf-8" and b"\0" in data:
-        raise SettingError(f"{file} looks like UTF-16 without a byte order mark: save it as UTF-8")
+def decode_text_file(file: Path, data: bytes) -> str:
+    """Decode the contents of a file, and normalize its line endings. Raise SettingError if they are not UTF-8."""
     try:
-        text = data.decode(encoding)
+        return TextIOWrapper(BytesIO(data), "utf-8-sig").read()
     except UnicodeDecodeError as error:
-        if not encoding.startswith("utf-8"):
-            raise SettingError(
-                f"{file} has a {encoding.upper()} byte order mark, but other content: save it as UTF-8"
-            ) from error
         line = data.count(b"\n", 0, error.start) + 1
-        byte = data[error.start : error.start + 1]
-        raise SettingError(
-            f"{file} is not UTF-8, but perhaps Windows-1252, in which the byte 0x{byte.hex()} of line {line} is "
-            f"{byte.decode('cp1252', 'replace')!r}: save it as UTF-8"
-        ) from error
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+        raise SettingError(f"{file} must be uncompressed UTF-8, and line {line} is not: save it as UTF-8") from error
 
 
 def positive_number(text: str) -> float:
@@ -452,7 +431,7 @@ uvicorn adds `color_message`, which repeats the message.
 """
 
 
-class TextFormatter(logging.Formatter):
+class TextFormatter(EscapingFormatter):
     """Formats log records as plain text, with tracebacks only for bugs and not for expected Copycat errors.
 
     Args:
@@ -473,7 +452,7 @@ class TextFormatter(logging.Formatter):
         return super().formatMessage(record)
 
 
-class JsonFormatter(logging.Formatter):
+class JsonFormatter(EscapingFormatter):
     """Formats each log record as one JSON object.
 
     The fields are `time`, `level`, `event` (null for most records), `member`, `message`, and `extra` with all other
@@ -504,7 +483,9 @@ class JsonFormatter(logging.Formatter):
             "message": replace_python_names_with_flags(record.getMessage(), self._settings),
             "extra": extra,
         }
-        return json.dumps(line, ensure_ascii=False, default=str)
+        text = json.dumps(line, ensure_ascii=False, default=str)
+        # JSON leaves some line separators and terminal control characters unescaped.
+        return text if text.isprintable() else json.dumps(line, default=str)
 
 
 def _is_unexpected_error(record: logging.LogRecord) -> bool:

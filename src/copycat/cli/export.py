@@ -109,7 +109,7 @@ def _export(options: Namespace, target: AtomicFileWriter | None) -> Export:
 
 
 async def _fetch_backup(backup: str, options: Namespace) -> None:
-    async with open_cluster_location(options, must_exist=True) as (members, way):
+    async with open_cluster_location(options) as (members, way):
         await RaftClient(members, **way).backup(backup, timeout=options.timeout)
 
 

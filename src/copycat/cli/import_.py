@@ -127,7 +127,7 @@ def import_(options: Namespace) -> int:
 
 async def _import(options: Namespace, source: str, progress: ImportProgress) -> Import:
     async with (
-        open_cluster_location(options) as (members, client_options),
+        open_cluster_location(options, may_begin=True) as (members, client_options),
         CopycatClient(members, timeout=options.timeout, **client_options) as client,
     ):
         try:

@@ -7,13 +7,17 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from copycat.cli.command import SettingError
-from copycat.errors import ConfigurationError
+from copycat.errors import ConfigurationError, StorageError
 from copycat.io.transport.transport import TlsSource
 from copycat.raft.protocol.members import Member, parse_servers
 from copycat.util.place import URL_SCHEME, DataDirectory, Servers, has_drive, parse_directory, parse_location
 
 ConnectionInfo = tuple[tuple[Member, ...], dict[str, Any]]
 """The members to connect to, and the client's keyword argument for reaching them (`tls` or `transport`)."""
+
+
+class EmptyFolderError(StorageError):
+    """The command's target is a folder that holds no cluster's data."""
 
 
 def require_cluster_location(options: Namespace) -> str:
@@ -49,12 +53,13 @@ def resolve_prefix_argument(options: Namespace) -> None:
 
 
 def open_cluster_location(
-    options: Namespace, *, must_exist: bool = False
+    options: Namespace, *, may_begin: bool = False
 ) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
     If the target is a shared directory, this process keeps the directory open within the context, and serves it if no
-    other process does. With `must_exist`, a folder without data is an error, and does not become a new cluster.
+    other process does. A folder without data becomes a new cluster only with `may_begin`, which is for commands that
+    add something.
     """
     location = parse_cluster_location(require_cluster_location(options))
     if isinstance(location, Servers):
@@ -63,7 +68,7 @@ def open_cluster_location(
     from copycat.cli.shared_directory import open_shared_directory
     from copycat.io.transport.tcp import TcpTransport
 
-    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources, must_exist=must_exist)
+    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources, may_begin=may_begin)
 
 
 def resolve_servers(target: str, tls: TlsSource | None) -> ConnectionInfo:

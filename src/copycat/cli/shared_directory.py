@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 from copycat.cli.command import SettingError, import_resource_classes, suppress_logging
-from copycat.cli.servers import ConnectionInfo
-from copycat.errors import ConnectError, CopycatError, DirectoryInUseError, ForeignDirectoryError, StorageError
+from copycat.cli.servers import ConnectionInfo, EmptyFolderError
+from copycat.errors import ConnectError, CopycatError, DirectoryInUseError, ForeignDirectoryError
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import FIRST_METADATA_FILE, find_lock_holder, require_no_other_system
 from copycat.io.storage.metadata import FILE_NAMES, Levels, Metadata, peek_metadata
@@ -74,7 +74,7 @@ class SharedDirectoryClientTransport:
 
 @asynccontextmanager
 async def open_shared_directory(
-    directory: str, network: Transport, resources: Sequence[str], *, must_exist: bool = False
+    directory: str, network: Transport, resources: Sequence[str], *, may_begin: bool = False
 ) -> AsyncIterator[ConnectionInfo]:
     """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
 
@@ -88,11 +88,11 @@ async def open_shared_directory(
     Raises:
         SettingError: If the directory contains files that are not Copycat's.
         ForeignDirectoryError: If the command would have to serve a directory that is below `SERVING_LEVEL_MIN`.
-        StorageError: With `must_exist`, if the directory holds no cluster's data.
+        EmptyFolderError: Without `may_begin`, if the directory holds no cluster's data.
     """
     _require_data_directory(directory)
     stored = peek_metadata(OsDisk(), directory)
-    if must_exist:
+    if not may_begin:
         _require_cluster_data(directory, stored)
     if why_address_is_needed(OsDisk(), directory):
         # Opening would wait for a leader, regardless of the command's --timeout and --stale.
@@ -184,7 +184,7 @@ def _is_in_use(directory: str) -> bool:
 
 
 def _require_cluster_data(directory: str, stored: Metadata | None) -> None:
-    """Raise StorageError if opening the directory would form a new, empty cluster."""
+    """Raise EmptyFolderError if opening the directory would form a new, empty cluster."""
     if stored is None:
         # If the files exist, opening the directory reports why they cannot be read.
         has_data = any(os.path.exists(f"{directory}/{name}") for name in FILE_NAMES)
@@ -192,7 +192,7 @@ def _require_cluster_data(directory: str, stored: Metadata | None) -> None:
         # A running member may be about to form or join its cluster.
         has_data = bool(stored.cluster_id or stored.begins_with) or _is_in_use(directory)
     if not has_data:
-        raise StorageError(
+        raise EmptyFolderError(
             f"{directory} has no metadata of a Copycat cluster, so nothing was written: check the path, and whether "
             "its volume is mounted"
         )

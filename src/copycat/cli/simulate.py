@@ -23,6 +23,7 @@ from copycat.cli.command import (
     Setting,
     SettingError,
     Subcommand,
+    decode_text_file,
     make_choice_parser,
     parse_integer,
     positive_duration,
@@ -354,10 +355,10 @@ def run_script(options: Namespace) -> int:
 
 def _read_script(file: Path) -> Script:
     try:
-        return parse(file.read_text(encoding="utf-8"))
+        return parse(decode_text_file(file, file.read_bytes()))
     except OSError as error:
         raise SettingError(f"{file} cannot be read: {error.strerror}") from error
-    except (ScriptError, UnicodeDecodeError) as error:
+    except ScriptError as error:
         raise SettingError(f"{file}: {error}") from error
 
 

@@ -243,6 +243,18 @@ class SnapshotEncoder:
         return data
 
 
+_NOT_A_SNAPSHOT = "this is not a snapshot"
+
+
+def advise_on_backup(problem: str) -> str:
+    """Return what to do about a backup, given the message of the CorruptionError that reading it has raised."""
+    if _NOT_A_SNAPSHOT in problem:
+        return (
+            "name a file exactly as `copycat backup` wrote it, uncompressed; for example, run gunzip -c FILE.gz > FILE"
+        )
+    return "use another backup"
+
+
 def open_snapshot(disk: Disk, path: str) -> SnapshotFile:
     """Read and verify the header of the snapshot file at `path`, and return a `SnapshotFile`.
 
@@ -284,7 +296,7 @@ def _read_header(file: File, path: str, size: int) -> bytes:
         raise CorruptionError(f"{path} at byte 0: the header is truncated")
     magic, version, payload_bytes = _HEADER.unpack(head)
     if magic != MAGIC:
-        raise CorruptionError(f"{path} at byte 0: this is not a snapshot")
+        raise CorruptionError(f"{path} at byte 0: {_NOT_A_SNAPSHOT}")
     rest_bytes = payload_bytes + _CHECKSUM.size
     if payload_bytes > PAYLOAD_BYTES_MAX or rest_bytes > size - len(head):
         raise CorruptionError(f"{path} at byte 0: invalid header size of {payload_bytes} bytes")

@@ -19,8 +19,8 @@ from typing import Any, Final
 assert sys.platform == "win32"  # makes mypy skip this module on other systems
 
 __all__ = [
-    "ATOMIC_PIPE_BYTES", "HAS_LD_PRELOAD", "HAS_PRLIMIT", "POOL_WORKERS_MAX", "cpu_seconds", "is_valid_file_name",
-    "join_command", "limit_file_size", "open_stream_nowait", "prepare_standard_streams",
+    "ATOMIC_PIPE_BYTES", "HAS_LD_PRELOAD", "HAS_PRLIMIT", "POOL_WORKERS_MAX", "cpu_seconds", "interrupt_on_sigterm",
+    "is_valid_file_name", "join_command", "limit_file_size", "open_stream_nowait", "prepare_standard_streams",
     "shield_children_from_interrupts", "write_to_stream",
 ]  # fmt: skip
 
@@ -46,6 +46,10 @@ class _RedirectedOutput(io.FileIO):
             if error.errno == errno.EINVAL:
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
             raise
+
+
+def interrupt_on_sigterm() -> None:
+    """Do nothing, because other processes cannot send SIGTERM."""
 
 
 def prepare_standard_streams() -> None:
