@@ -101,7 +101,7 @@ class Site:
         (folder / "shop.py").write_text(SHOP, encoding="utf-8")
         self._url = f"copycat://{folder}/data"
         if place == "servers":
-            cluster = LocalCluster(folder / "servers")
+            cluster = LocalCluster(folder)
             stack.callback(cluster.kill)
             cluster.start()
             asyncio.run(cluster.wait_for_leader())
