@@ -125,6 +125,28 @@ async def test_run_that_blocks_its_real_loop_until_the_loss_is_not_repeated(erro
         assert (runs[1] - runs[0], (await read_record(cc)).last_error) == (timedelta(seconds=0.1), error)
 
 
+@pytest.mark.long
+async def test_rare_run_that_blocks_its_real_loop_and_raises_is_recorded_at_once():
+    async def job(run):
+        runs.append(run.scheduled_at)
+        while "lost" not in repr(run):
+            time.sleep(0.01)
+        raise ValueError("no paper")
+
+    runs = []
+    (port,) = free_ports(1)
+    async with (
+        copycat.CopycatReplica("a", f"a=127.0.0.1:{port}"),
+        copycat.open(f"copycat://127.0.0.1:{port}", session_timeout=1.5) as cc,
+        copycat.open(f"copycat://127.0.0.1:{port}") as observer,
+    ):
+        await cc.start_periodic("job", job, every=10**8, first_run_now=True)
+        while not runs or not (record := await read_record(observer)).last_run:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+            assert len(runs) <= 1
+        assert record.last_error == "ValueError: no paper"
+
+
 @pytest.mark.slow
 @simulated
 async def test_late_record_does_not_move_the_next_run_back(workers):
