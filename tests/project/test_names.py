@@ -28,6 +28,7 @@ from copycat.resource.checks.edited_code import _Digests
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import Catalog
 from copycat.util.class_edits import InitialValue
+from copycat.web import actions
 from tests.support.stored_names import MACHINES, PICKLE_LOADERS
 
 FIELDS: dict[type[msgspec.Struct], str] = {
@@ -62,6 +63,9 @@ FIELDS: dict[type[msgspec.Struct], str] = {
     lines.ExportHeader: "copycat format release time cluster index levels left_out schemas deep_values",
     lines.ExportLine: "resource type version durable key member value item part ttl_ms delay_ms id keep_id_ms",
     lines.ExportTrailer: "end resources entries",
+    actions.HandOver: "of",
+    actions.Snapshot: "of",
+    actions.EndSession: "of holds grant",
 }
 """What is stored or sent as a map from names."""
 
