@@ -72,6 +72,29 @@ def test_program_exits_quietly_after_the_run_in_progress(tmp_path, end):
             assert cc.get("job/last-run", blocking.DistributedAtomicValue).get()["last_success"]
 
 
+FAILING_AT_EXIT = """
+import sys, threading
+from copycat import blocking
+
+def dump(run):
+    started.set()
+    exiting.wait()
+    raise ValueError("the dump was killed")
+
+started, exiting = threading.Event(), threading.Event()
+blocking.open(sys.argv[1]).start_periodic("job", dump, every=10**8, first_run_now=True, shutdown_timeout=0)
+started.wait()
+exiting.set()
+"""
+
+
+@pytest.mark.long
+def test_run_that_raises_at_the_exit_stays_due_without_a_shutdown_timeout(tmp_path):
+    run([sys.executable, "-c", FAILING_AT_EXIT, str(tmp_path)], capture_output=True, timeout=40, check=True)
+    with blocking.open(tmp_path) as cc:
+        assert not cc.get("job/last-run", blocking.DistributedAtomicValue).get().get("last_run")
+
+
 async def test_error_that_ends_the_worker_is_logged(caplog):
     async with asyncio.timeout(20), copycat.open() as cc:
         await cc.start_periodic("job", repr, every=0.01)
