@@ -74,9 +74,9 @@ LOCK_TYPE_NAMES: Final = {
 SESSIONS_SHOWN_MAX: Final = 3
 
 LEFTOVERS_PATH_SUFFIX: Final = "/leftovers"
-"""Follows the path of a lock in the path of a DistributedLocks, whose held keys name the leftovers that keep the lock.
+"""While only leftovers keep the lock NAME, `copycat lock` holds a key with their names in the table NAME/leftovers.
 
-Unlike a stored value, a held key ends with the session of its `copycat lock`, and needs no right to write.
+That table is a DistributedLocks, because a held key ends with its session, and needs no right to write.
 """
 
 
@@ -201,7 +201,7 @@ async def _list_locks(shell: ShellClient, options: Namespace) -> tuple[list[Lock
         found += [
             LockState(each.path, each.type_name, *answer)
             for each, answer in zip(some, answers, strict=True)
-            if answer is not None and (answer[0] != 0 or not each.path.endswith(LEFTOVERS_PATH_SUFFIX))
+            if answer is not None and (answer[0] != 0 or not _is_table_of_leftovers(each.path, each.type_name))
         ]
     sessions = await shell.describe_sessions(claim[0] for each in found for claim in (*each.holders, *each.line))
     names = {id_: name for id_, (_, name) in sessions.items() if name}
@@ -226,6 +226,10 @@ async def _list_requests(handle: Resource, what: str) -> Any:
     """Return the counts and lists of a lock's holders and waiters. For a lock table, each row ends with its key."""
     query = LIST_REQUESTS_WITH_KEYS if isinstance(handle, DistributedLocks) else LIST_REQUESTS
     return await handle.query(query, LISTED_REQUESTS_MAX, what=what)
+
+
+def _is_table_of_leftovers(path: str, type_name: str) -> bool:
+    return path.endswith(LEFTOVERS_PATH_SUFFIX) and type_name == DistributedLocks.machine.name
 
 
 async def announce_leftovers(shell: ShellClient, path: str, token: int, names: str) -> None:

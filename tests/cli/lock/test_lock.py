@@ -277,7 +277,9 @@ async def test_leftovers_are_named_and_do_not_pass_for_a_running_job(cc: Copycat
         assert (await ended(first))[0] == 3
     finally:
         finish(first)
-    assert "leftovers" not in (await asyncio.to_thread(copycat, "locks", str(tmp_path))).stdout
+    await cc.create("kitchen/leftovers", DistributedLock)
+    listing = (await asyncio.to_thread(copycat, "locks", str(tmp_path))).stdout
+    assert ("job/leftovers" in listing, "kitchen/leftovers" in listing) == (False, True)
     async with (await cc.create("job", DistributedLock)).hold():
         assert (await run(tmp_path, "job", "--timeout", "0", "--", "true"))[0] == 124
 
