@@ -144,7 +144,7 @@ def test_new_field_needs_the_same_default_everywhere(default, name):
 
 
 FACTORIES = """
-import collections, copy, functools
+import collections, copy, dataclasses, datetime as dt, functools
 TAGS = {"colours": ["red"]}
 Stage = enum.Enum("Stage", "NEW OLD")
 def usual_tags():
@@ -155,9 +155,16 @@ def draw():
 @dataclass
 class Address:
     lines: list[str] = field(default_factory=list)
+    @classmethod
+    def unknown(cls):
+        return cls(["?"])
+HOME = Address(["home"])
 @dataclass
 class Ticket:
     number: int = field(default_factory=draw)
+    @classmethod
+    def issue(cls):
+        return cls()
 class Parcel:
     def __init__(self):
         self.number = draw()
@@ -182,6 +189,13 @@ def add_field(factory, stored="Order(5)"):
         "lambda: dict.fromkeys(Stage, 0)",
         "lambda: collections.defaultdict(int)",
         "functools.partial(collections.deque, maxlen=3)",
+        "bytearray",
+        "Address.unknown",
+        "lambda: dataclasses.replace(HOME)",
+        "lambda: {each.name: each.value for each in Stage}",
+        "lambda: dt.datetime(1970, 1, 1, tzinfo=dt.UTC)",
+        "lambda: dt.datetime.min.replace(tzinfo=dt.timezone.utc)",
+        "lambda: date.fromisoformat('2020-01-01')",
     ],
 )
 def test_new_field_may_have_a_factory_of_constants(factory):
@@ -189,13 +203,21 @@ def test_new_field_may_have_a_factory_of_constants(factory):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("factory", ["draw", "lambda: [draw()]", "functools.partial(draw)", "Ticket", "Parcel"])
+@pytest.mark.parametrize(
+    "factory", ["draw", "lambda: [draw()]", "functools.partial(draw)", "Ticket", "Ticket.issue", "Parcel"]
+)
 def test_check_of_a_new_field_calls_no_factory_with_an_effect(factory, monkeypatch):
     monkeypatch.setenv("DRAWN", "")
     assert add_field(factory, stored="None") is None
     assert not os.environ["DRAWN"]
     with pytest.raises(EditedClassError, match="constant default"):
         add_field(factory)
+
+
+def test_new_field_may_be_computed_from_its_record():
+    old = shop("import attrs\n@attrs.define\nclass Order:\n    cents: int\n", "Order", "Order(5)")
+    field = "cents: int\n    tax: int = attrs.Factory(lambda self: self.cents // 5, takes_self=True)"
+    assert stored_item(old, old.replace("cents: int", field)).tax == 1
 
 
 @pytest.mark.parametrize("hint", ["HttpUrl", "Link"])

@@ -6,10 +6,12 @@ therefore calls only factories that build a value from literals, constants and c
 
 import builtins
 import copy
+import dataclasses
 import dis
+from datetime import tzinfo
 from enum import Enum
 from functools import partial
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_origin
 
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES
@@ -18,28 +20,34 @@ from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
 from copycat.io.records import default_factory_of, field_names, is_record
 
 _DATA_CLASSES: Final = frozenset(
-    {*STANDARD_CLASSES.values(), *SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, *MAPPINGS, *SEQUENCES, range}
+    {*STANDARD_CLASSES.values(), *SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, *MAPPINGS, *SEQUENCES, bytearray, range}
 )
-_HARMLESS: Final = (copy.copy, copy.deepcopy, enumerate, len, sorted, zip)
-_READING_METHODS: Final = frozenset({"copy", "fromkeys", "items", "keys", "split", "values"})
+_HARMLESS: Final = (copy.copy, copy.deepcopy, dataclasses.replace, enumerate, len, max, min, sorted, zip)
+_READING_ATTRIBUTES: Final = frozenset(
+    {"copy", "fromisoformat", "fromkeys", "items", "keys", "model_copy", "name", "replace", "split", "value", "values"}
+)
 _OUTER_CHANGES: Final = frozenset({"IMPORT_NAME", "STORE_DEREF", "STORE_GLOBAL", "STORE_SUBSCR"})
 _UNKNOWN: Final = object()
 
 
 def has_no_effect(factory: object) -> bool:
     """Return whether a call of `factory` changes nothing. Its results may still differ."""
+    if isinstance(factory, FunctionType) and factory.__code__.co_argcount > len(factory.__defaults__ or ()):
+        return True  # it needs the record, as attrs and pydantic allow, so the check cannot call it
     return _is_harmless(factory, set())
 
 
 def _is_harmless(value: Any, seen: set[int]) -> bool:
-    if id(value) in seen or type(value) in _DATA_CLASSES or isinstance(value, Enum):
+    if id(value) in seen or type(value) in _DATA_CLASSES or isinstance(value, Enum | tzinfo):
         return True
     seen.add(id(value))
     parts: list[object]
     if isinstance(value, partial):
         parts = [value.func, *value.args, *value.keywords.values()]
+    elif isinstance(value, MethodType):
+        parts = [value.__func__, value.__self__]
     elif isinstance(cls := get_origin(value) or value, type):
-        if cls in _DATA_CLASSES or issubclass(cls, Enum | tuple):
+        if cls in _DATA_CLASSES or issubclass(cls, Enum | tuple | tzinfo):
             return True
         if is_record(cls):  # members run its hooks whenever they read such a record
             parts = [default_factory_of(cls, name) for name in field_names(cls)]
@@ -68,8 +76,8 @@ def _collect_globals(code: CodeType, scope: dict[str, Any], used: list[object]) 
             used.append(scope.get(name, _UNKNOWN))
         elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             owner = used[-1] if used else None
-            if isinstance(owner, ModuleType) or (isinstance(owner, type) and name not in _READING_METHODS):
+            if isinstance(owner, ModuleType) or (isinstance(owner, type) and name not in _READING_ATTRIBUTES):
                 used[-1] = getattr(owner, name, _UNKNOWN)
-            elif name not in _READING_METHODS:
+            elif name not in _READING_ATTRIBUTES:
                 return False
     return all(_collect_globals(each, scope, used) for each in code.co_consts if isinstance(each, CodeType))
