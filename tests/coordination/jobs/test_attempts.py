@@ -141,7 +141,7 @@ async def test_rare_run_that_blocks_its_real_loop_and_raises_is_recorded_at_once
         copycat.open(f"copycat://127.0.0.1:{port}") as observer,
     ):
         await cc.start_periodic("job", job, every=10**8, first_run_now=True)
-        while not runs or not (record := await read_record(observer)).last_run:  # noqa: ASYNC110
+        while not runs or not (record := await read_record(observer)).last_run:
             await asyncio.sleep(0.05)
             assert len(runs) <= 1
         assert record.last_error == "ValueError: no paper"
