@@ -1,6 +1,6 @@
 """Where settings come from, and which source wins."""
 
-import codecs
+import gzip
 import json
 import logging
 import sys
@@ -162,18 +162,7 @@ def test_invalid_config_file_is_reported_with_its_path(tmp_path: Path, text: str
 WINDOWS = '[server]\r\nresources = ["ä:A"]\r\nelection-timeout = 300\r\n\r'
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        WINDOWS.encode(),
-        WINDOWS.encode("utf-8-sig"),
-        WINDOWS.encode("utf-16"),
-        codecs.BOM_UTF16_BE + WINDOWS.encode("utf-16-be"),
-        WINDOWS.encode("utf-32"),
-        codecs.BOM_UTF32_BE + WINDOWS.encode("utf-32-be"),
-    ],
-    ids=["no mark", "utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"],
-)
+@pytest.mark.parametrize("data", [WINDOWS.encode(), WINDOWS.encode("utf-8-sig")], ids=["no mark", "mark"])
 def test_config_file_saved_on_windows_is_read_correctly(tmp_path: Path, data: bytes) -> None:
     file = tmp_path / "copycat.toml"
     file.write_bytes(data)
@@ -185,10 +174,12 @@ def test_config_file_saved_on_windows_is_read_correctly(tmp_path: Path, data: by
 @pytest.mark.parametrize(
     ("data", "expected"),
     [
-        (WINDOWS.encode("cp1252"), "perhaps Windows-1252, in which the byte 0xe4 of line 2 is 'ä': save it as UTF-8"),
-        (WINDOWS.encode("utf-16-le"), "looks like UTF-16 without a byte order mark: save it as UTF-8"),
-        (WINDOWS.encode("utf-16")[:-1], "has a UTF-16 byte order mark, but other content: save it as UTF-8"),
+        (WINDOWS.encode("cp1252"), "must be uncompressed UTF-8, and line 2 is not"),
+        (WINDOWS.encode("utf-16"), "must be uncompressed UTF-8, and line 1 is not"),
+        (gzip.compress(WINDOWS.encode(), mtime=0), "must be uncompressed UTF-8, and line 1 is not"),
+        ("[server]".encode("utf-16-le"), "is not TOML in UTF-8"),
     ],
+    ids=["cp1252", "utf-16", "gzip", "utf-16 without a mark"],
 )
 def test_config_file_in_an_unsupported_encoding_is_rejected_with_its_path(
     tmp_path: Path, data: bytes, expected: str

@@ -39,7 +39,7 @@ def test_documented_script_tells_a_refusal_from_an_outage(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise error("the reason")
 
     monkeypatch.setattr(shell, "run_in_session", fail)
