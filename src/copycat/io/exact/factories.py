@@ -42,19 +42,20 @@ def _is_harmless(value: Any, seen: set[int]) -> bool:
         return True
     seen.add(id(value))
     parts: list[object]
+    cls: Any = get_origin(value) or value
     if isinstance(value, partial):
         parts = [value.func, *value.args, *value.keywords.values()]
     elif isinstance(value, MethodType):
         parts = [value.__func__, value.__self__]
-    elif isinstance(cls := get_origin(value) or value, type):
+    elif isinstance(value, type) or isinstance(get_origin(value), type):
         if cls in _DATA_CLASSES or issubclass(cls, Enum | tuple | tzinfo):
             return True
         if is_record(cls):  # members run its hooks whenever they read such a record
             parts = [default_factory_of(cls, name) for name in field_names(cls)]
-        elif cls.__init__ is not object.__init__:  # type: ignore[misc]
-            parts = [cls.__init__]  # type: ignore[misc]
+        elif cls.__init__ is not object.__init__:
+            parts = [cls.__init__]
         else:
-            return cls.__new__ is object.__new__  # type: ignore[comparison-overlap]
+            return cls.__new__ is object.__new__
     elif any(value is each for each in _HARMLESS) or is_record(type(value)):
         return True
     elif isinstance(value, FunctionType):
