@@ -26,10 +26,9 @@ class EscapingFormatter(logging.Formatter):
         while pending:
             each = pending.pop()
             pending += [linked for linked in (each.__cause__, each.__context__, *(each.exceptions or ())) if linked]
-            if isinstance(each.__notes__, list):  # notes are split into lines before the method below sees them
-                each.__notes__ = [
-                    escape_unprintable(note) if isinstance(note, str) else note for note in each.__notes__
-                ]
+            notes: object = each.__notes__  # a program may assign anything
+            if isinstance(notes, list):  # notes are split into lines before the method below sees them
+                each.__notes__ = [escape_unprintable(note) if isinstance(note, str) else note for note in notes]
             # A subclass would not do, because the linked objects are always of the base class.
             vars(each)["format_exception_only"] = partial(_escape_lines, each.format_exception_only)
         return "".join(outermost.format()).removesuffix("\n")

@@ -11,18 +11,16 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import EncodedPart, Steps
 from copycat.raft.protocol.entries import FragmentedPart
+from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.memory_reserve import DataCount, MemberFacts
 from copycat.raft.server.requests.usage import COUNT_BYTES_PER_PASS
 from copycat.util.waiting import TICK_SECONDS
-
-if TYPE_CHECKING:
-    from copycat.raft.server.driver import Driver
 
 PARTS_PER_PASS_MAX: Final = 16  # a large attribute reports its size only after its last piece
 RESOURCE_BYTES: Final = 64  # what the catalog and a snapshot store for a resource, besides its path and its state
@@ -41,7 +39,7 @@ class DataCounter:
             ended. In the second case the request is dropped, because the snapshot may have been its only cause.
     """
 
-    def __init__(self, driver: "Driver", identity: Identity) -> None:
+    def __init__(self, driver: Driver, identity: Identity) -> None:
         self.latest: DataCount | None = None
         self.is_active = False
         self.on_progress: Callable[[bool], None] = lambda _has_counted: None
