@@ -40,7 +40,7 @@ from copycat.cli.shell import (
 from copycat.cli.text import format_table
 from copycat.coordination import DistributedQueue
 from copycat.coordination.items import ListedItem
-from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, DistributedLocks
+from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, DistributedLocks, LocksMachine
 from copycat.coordination.queue_machine import LENGTHS
 from copycat.coordination.release import find_holder_to_release
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
@@ -229,7 +229,7 @@ async def _list_requests(handle: Resource, what: str) -> Any:
 
 
 def _is_table_of_leftovers(path: str, type_name: str) -> bool:
-    return path.endswith(LEFTOVERS_PATH_SUFFIX) and type_name == DistributedLocks.machine.name
+    return path.endswith(LEFTOVERS_PATH_SUFFIX) and type_name == LocksMachine.type_name
 
 
 async def announce_leftovers(shell: ShellClient, path: str, token: int, names: str) -> None:
