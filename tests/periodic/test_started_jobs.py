@@ -135,7 +135,7 @@ async def test_refusal_names_the_users_function():
 
     async with copycat.open() as cc:
         with pytest.raises(TypeError, match=r"not <function \S+tidy"):
-            await cc.run_periodic("job", tidy, every=1)
+            await cc.run_periodic("job", tidy, every=1, coalesce=True)
 
 
 @pytest.mark.parametrize("method", ["run_periodic", "start_periodic"])

@@ -95,7 +95,7 @@ def test_condition_of_a_cached_function_that_can_never_run_is_refused(tmp_path):
 
 def test_periodic_job_that_is_a_generator_is_refused():
     with pytest.raises(TypeError, match="remove `yield`"):
-        adapt_periodic(generate, "job", is_started=False)
+        adapt_periodic(generate, "job", is_started=False, coalesce=False)
 
 
 @pytest.mark.parametrize(

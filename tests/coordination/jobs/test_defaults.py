@@ -122,7 +122,7 @@ each_call = pytest.mark.parametrize("is_started", [False, True])
     ],
 )
 def test_job_is_called_without_the_run(function, is_started, caplog):
-    assert adapt_periodic(function, "job", is_started=is_started)(RUN) == function()
+    assert adapt_periodic(function, "job", is_started=is_started, coalesce=False)(RUN) == function()
     assert not caplog.messages
 
 
@@ -145,7 +145,7 @@ def test_job_is_called_without_the_run(function, is_started, caplog):
     ],
 )
 def test_job_gets_the_run(function, is_started, caplog):
-    assert adapt_periodic(function, "job", is_started=is_started)(RUN) == function(RUN)
+    assert adapt_periodic(function, "job", is_started=is_started, coalesce=False)(RUN) == function(RUN)
     assert not caplog.messages
 
 
@@ -169,7 +169,7 @@ def test_job_gets_the_run(function, is_started, caplog):
 )
 def test_job_whose_default_the_run_might_replace_is_refused(function, is_started):
     with pytest.raises(TypeError, match=r"`lambda: job\(\)` to keep the default, or `lambda run: job\(run\)`"):
-        adapt_periodic(function, "job", is_started=is_started)
+        adapt_periodic(function, "job", is_started=is_started, coalesce=False)
 
 
 def test_leader_whose_default_the_term_might_replace_is_refused():
@@ -190,7 +190,7 @@ def test_leader_whose_default_the_term_might_replace_is_refused():
     ],
 )
 def test_unclear_job_gets_the_run_and_a_warning(function, is_started, caplog):
-    assert adapt_periodic(function, "job", is_started=is_started)(RUN) == function(RUN)
+    assert adapt_periodic(function, "job", is_started=is_started, coalesce=False)(RUN) == function(RUN)
     assert ["gets the PeriodicRun" in each for each in caplog.messages] == [True]
 
 
@@ -206,14 +206,14 @@ def test_unclear_job_gets_the_run_and_a_warning(function, is_started, caplog):
     ],
 )
 def test_job_whose_decorator_supplies_all_arguments_is_warned_of(function, is_started, caplog):
-    assert adapt_periodic(function, "job", is_started=is_started) is function
+    assert adapt_periodic(function, "job", is_started=is_started, coalesce=False) is function
     assert ["pass `lambda: job()`" in each for each in caplog.messages] == [True]
 
 
 def test_only_run_periodic_passes_the_run_to_the_decorator_of_a_function_without_parameters():
     function = wraps(lambda: None)(lambda *given, **_: given)
-    assert adapt_periodic(function, "job", is_started=False)(RUN) == (RUN,)
-    assert adapt_periodic(function, "job", is_started=True)(RUN) == ()
+    assert adapt_periodic(function, "job", is_started=False, coalesce=False)(RUN) == (RUN,)
+    assert adapt_periodic(function, "job", is_started=True, coalesce=False)(RUN) == ()
 
 
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated on demand from Python 3.14")
@@ -221,16 +221,19 @@ def test_annotation_may_name_a_class_that_is_not_imported():
     def job(depth: Unimported = 3):  # noqa: F821
         return depth
 
-    assert adapt_periodic(job, "job", is_started=True)(RUN) == 3
+    assert adapt_periodic(job, "job", is_started=True, coalesce=False)(RUN) == 3
 
 
 def test_command_line_gets_no_run():
-    assert adapt_periodic(partial(subprocess.call, "exit 3", shell=True), "job", is_started=False)(RUN) == 3
+    command = partial(subprocess.call, "exit 3", shell=True)
+    assert adapt_periodic(command, "job", is_started=False, coalesce=False)(RUN) == 3
 
 
 def test_refusal_names_the_parameters_without_their_values():
     with pytest.raises(TypeError, match=r"\(since, password\)") as refusal:
-        adapt_periodic(partial(lambda since=None, password="": since, password="swordfish"), "job", is_started=True)
+        adapt_periodic(
+            partial(lambda since=None, password="": since, password="swordfish"), "job", is_started=True, coalesce=False
+        )
     assert "swordfish" not in str(refusal.value)
 
 

@@ -17,6 +17,7 @@ from inspect import CO_VARARGS, Parameter, getattr_static, unwrap
 from types import FunctionType, MethodType, NoneType, SimpleNamespace, UnionType
 from typing import Any, Final, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from copycat.errors import ConfigurationError
 from copycat.util.forwarding import Forwarding, FunctionBody, forwarding_of_wrapper
 from copycat.util.function_checks import (
     check_hook,
@@ -67,31 +68,35 @@ class _Use(enum.Enum):
     UNKNOWN = enum.auto()
 
 
-def adapt_periodic(function: Callable[..., T], path: str, *, is_started: bool) -> Callable[[Any], T]:
+def adapt_periodic(
+    function: Callable[..., T], path: str, *, is_started: bool, coalesce: bool | None
+) -> Callable[[Any], T]:
     """Return a callable that takes the run, and passes it to a periodic job's function unless that is a mistake.
 
     Args:
         is_started: True for `start_periodic`, which has never passed the run to the decorators of a function without
             parameters. With the older `run_periodic`, programs rely on such decorators getting the run.
+
+    Raises:
+        ConfigurationError: If the function does not get the run, and `coalesce` is None.
     """
     if callable(function):  # otherwise the worker explains the order of the arguments
         check_hook(function, "a periodic job")
-    if is_started:
-        inner = unwrap(function, stop=lambda each: not takes_only_packed_arguments(each))
-        is_decorated = inner is not function and type(inner) is FunctionType
-        if is_decorated and not (inner.__code__.co_argcount or inner.__code__.co_flags & CO_VARARGS):
-            return IgnoringArgument(function)
-    return _adapt(function, path, _RUN)[0]
+    is_withheld = is_started and _is_decorated_without_parameters(function)
+    adapted = IgnoringArgument(function) if is_withheld else _adapt(function, path, _RUN)[0]
+    if coalesce is None and isinstance(adapted, IgnoringArgument):
+        raise ConfigurationError(
+            f"{path!r}: the function does not get its run, so it cannot tell missed runs apart. Pass coalesce=True "
+            "to run once after a downtime, as for a report or a clean-up, or coalesce=False to run once for each "
+            "missed time, as for adding a day's interest"
+        )
+    return adapted
 
 
-def withholds_run(adapted: Callable[..., object]) -> bool:
-    """Return whether a result of `adapt_periodic` calls its function without the run.
-
-    `copycat.blocking` passes a method of its thread pool instead, and the pool has that result.
-    """
-    if type(adapted) is MethodType and type(adapted.__self__).__module__ == "copycat.blocking.function_threads":
-        adapted = vars(adapted.__self__)["_function"]
-    return isinstance(adapted, IgnoringArgument)
+def _is_decorated_without_parameters(function: Callable[..., object]) -> bool:
+    inner = unwrap(function, stop=lambda each: not takes_only_packed_arguments(each))
+    is_decorated = inner is not function and type(inner) is FunctionType
+    return is_decorated and not (inner.__code__.co_argcount or inner.__code__.co_flags & CO_VARARGS)
 
 
 def adapt_leader(function: Callable[..., T], path: str, *, is_on_thread: bool) -> Callable[[Any], T]:
