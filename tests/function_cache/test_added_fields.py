@@ -1,5 +1,6 @@
 """Tests that a stored record is a miss if it lacks a field of its class, and a hit otherwise."""
 
+import collections
 import dataclasses
 import inspect
 from datetime import datetime
@@ -91,6 +92,18 @@ def test_field_at_the_end_of_an_array_like_struct_makes_a_miss():
     stored = store(encoding_for(old), old(1))
 
     assert [is_hit(encoding_for(each), stored) for each in (old, new)] == [True, False]
+
+
+@pytest.mark.parametrize("is_in_model", [False, True])
+def test_added_field_of_a_named_tuple_makes_a_miss(is_in_model):
+    def release(names):
+        cls = collections.namedtuple("Point", names, defaults=[0])
+        return pydantic.create_model("Place", point=(cls, ...)) if is_in_model else cls
+
+    old = release("x")
+    stored = store(encoding_for(old), old(point=(1,)) if is_in_model else (1,))
+
+    assert [is_hit(encoding_for(release(names)), stored) for names in ("x", "x y")] == [True, False]
 
 
 @pytest.mark.parametrize("wrap", [lambda item: [item], lambda item: {item}, lambda item: {item: 1}])
