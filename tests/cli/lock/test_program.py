@@ -156,6 +156,30 @@ async def test_zombie_of_a_daemon_is_no_leftover(tmp_path: Path) -> None:
     os.kill(*await pids_in(tmp_path / "pids", 1), signal.SIGKILL)
 
 
+ENDS_ITS_MAIN_THREAD = """
+import ctypes, os, pathlib, sys, threading, time
+
+def finish():
+    while b") Z " not in pathlib.Path(f"/proc/{os.getpid()}/stat").read_bytes():
+        time.sleep(0.01)
+    time.sleep(1)  # longer than the watchdog's polls are apart
+    pathlib.Path(sys.argv[1]).touch()
+    os._exit(0)
+
+threading.Thread(target=finish).start()
+ctypes.CDLL(None).pthread_exit(0)
+"""
+
+
+@pytest.mark.long
+@linux_only
+async def test_leftover_whose_main_thread_has_ended_is_no_zombie(tmp_path: Path) -> None:
+    (tmp_path / "step.py").write_text(ENDS_ITS_MAIN_THREAD)
+    with running(f"{sys.executable} {tmp_path}/step.py {tmp_path}/done &") as program:
+        assert await program.wait() == 0
+    assert (tmp_path / "done").exists()
+
+
 @pytest.mark.slow
 @linux_only
 @pytest.mark.parametrize(("then", "status"), [("finish", 3), ("lose the lock", 3), ("SIGINT", 130), ("SIGTERM", 143)])

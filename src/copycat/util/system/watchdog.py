@@ -104,7 +104,8 @@ class Process:
         fields = rest.split()
         self.pid = pid
         self.name = name.decode(errors="replace")
-        self.is_zombie = fields[0] == b"Z"
+        # A process whose main thread has ended shows this state, too, while its other threads still run.
+        self.is_zombie = fields[0] == b"Z" and int(fields[17]) <= 1
         self.parent = int(fields[1])
         self.group = int(fields[2])
         self.session = int(fields[3])
