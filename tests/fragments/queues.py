@@ -63,9 +63,10 @@ def workers(*paths, failures=0):
 
 
 async def revived_items(run):
-    mail = await run.cc.create("mail", Mail)
-    for number in range(4):
-        await mail.put(f"item {number}")
+    mail = await run.cc.create("mail", DistributedQueue[str | int])
+    items = ["first", 2, "third", "fourth"]  # the program cannot decode the number
+    for item in items:
+        await mail.put(item)
         try:
             async with mail.take(attempts=1):
                 raise ValueError
@@ -78,7 +79,7 @@ async def revived_items(run):
     await run.start(program)
     await run.settle()
 
-    assert sorted(each.item for each in await mail.waiting()) == [f"item {number}" for number in range(4)]
+    assert [each.item for each in await mail.waiting()] == items
     assert [each async for each in mail.dead()] == []
 
 
