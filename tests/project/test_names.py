@@ -48,7 +48,7 @@ FIELDS: dict[type[msgspec.Struct], str] = {
     Configuration: "cluster_id members passive removed incarnations former removed_at refused_until",
     Metadata: "term vote member_id incarnation cluster_id members incarnations sequence begins_with passive "
     "diverged_at lives outdated awaits_vote levels lease_ms acknowledged earlier_starts clock level_max count_downtime "
-    "diverged_advice level_wait",
+    "diverged_advice level_wait data_bytes_at_shortage",
     ClockReading: "term time boot_id boot_ms wall_ms",
     Levels: "in_force tried tried_since_ms",
     SnapshotHeader: "index term chain time cluster_id configuration configuration_index",

@@ -27,7 +27,9 @@ def fake_data(users=0, builtin=0, *, is_sole=True, members_on_host=1):
     """Return a counter whose latest count has these sizes in MiB, and which records the urgency of each request."""
     facts = MemberFacts(True, is_sole, members_on_host, has_users_state=users > 0, stored_bytes=0)
     requests = []
-    return SimpleNamespace(
+    data = SimpleNamespace(
+        bytes_at_shortage=None,
+        save_shortage=lambda size: setattr(data, "bytes_at_shortage", size),
         latest=DataCount(users * MIB, builtin * MIB),
         has_changed=True,
         is_state_being_copied=False,
@@ -35,6 +37,7 @@ def fake_data(users=0, builtin=0, *, is_sole=True, members_on_host=1):
         requests=requests,
         request_count=lambda is_urgent=False: requests.append(is_urgent),
     )
+    return data
 
 
 def look(used, *, host=None, container=None, admitted=0):
@@ -62,10 +65,11 @@ def test_reserve_follows_from_the_state_and_the_members(data, free, expected):
 
 
 def test_removed_data_may_be_replaced_unless_the_new_data_takes_more_memory():
-    rule = MemoryReserve()
+    rule, data = MemoryReserve(), fake_data()
 
-    def is_refused(data, used):
-        rule.update(look(used, host=440 - used), fake_data(builtin=data), has_counted=True)
+    def is_refused(size, used):
+        data.latest = DataCount(0, size * MIB)
+        rule.update(look(used, host=440 - used), data, has_counted=True)
         return rule.is_refusing
 
     steps = [(300, 400), (301, 400), (100, 400), (300, 400), (301, 400), (100, 400), (150, 420), (100, 420)]
@@ -150,6 +154,42 @@ def test_shortage_refuses_only_growing_data_and_ends_with_removals(kind):
         await pages.put(-1, PAGE)
 
     simulate(scenario, 1, resources=[Album])
+
+
+async def restart(cluster, *, free, total=101):
+    """Restart the sole member, which finds this much free memory from its first measurement on."""
+    memory = cluster.nodes["a"].memory
+    cluster.crash("a")
+    memory.used, memory.free = 0, FreeMemory(int(free * MIB), None, total * MIB)
+    cluster.start("a")
+    memory.used = 100 * MIB
+    await cluster.elected()
+
+
+@pytest.mark.long
+def test_programs_that_each_write_little_are_refused_until_the_shortage_has_ended():
+    async def scenario(cluster):
+        client = await cluster.client()
+        pages = await client.create("pages", DistributedMap)
+        await fill(pages.put, 0, 8)
+        accepted = []
+        for number in range(8):
+            await restart(cluster, free=1)
+            accepted.append(await fill(pages.put, 100 + number, 1))
+        assert accepted == [1] * 4 + [0] * 4
+        await restart(cluster, free=900, total=1000)
+        await restart(cluster, free=1)
+        await pages.put(-1, PAGE)
+
+    simulate(scenario, 1)
+
+
+@pytest.mark.parametrize(("at_shortage", "is_holding"), [(None, False), (100 * MIB, True)])
+def test_start_beside_a_neighbour_waits_for_a_count_only_if_the_shortage_is_not_new(at_shortage, is_holding):
+    rule, data = MemoryReserve(), fake_data(builtin=100)
+    data.bytes_at_shortage = at_shortage
+    rule.update(look(200, host=10), data, is_start=True)
+    assert rule.is_holding is is_holding
 
 
 @pytest.mark.long

@@ -74,6 +74,15 @@ class DataCounter:
             or (driver.requests.admission is None and driver.executor.applied_index < driver.replay_end_index)
         )
 
+    @property
+    def bytes_at_shortage(self) -> int | None:
+        """The size of the data when the present shortage of memory began, or None. It outlasts a restart."""
+        return self._driver.metadata.data_bytes_at_shortage
+
+    def save_shortage(self, data_bytes: int | None) -> None:
+        """Replace `bytes_at_shortage`."""
+        self._driver.metadata.save_shortage(data_bytes)
+
     def describe_member(self) -> MemberFacts:
         """Return what the reserve of memory depends on, besides the data."""
         driver = self._driver

@@ -13,6 +13,9 @@ A refusal helps only if the data grows. During a shortage, the leader therefore 
 once the data has grown by 1 MiB. Between counts, the rule assumes the worst of all growth. That estimate can start a
 count, or make commands wait for one, but only a count leads to a refusal.
 
+The size at the beginning of a shortage is stored until the shortage ends. If each start or term allowed the growth
+again, a program that is restarted after every refusal would use up the reserve, and could not open its data any more.
+
 This module does no I/O.
 
 Source: protocol §5.3.
@@ -102,6 +105,9 @@ class CountedData(Protocol):
     def has_changed(self) -> bool: ...
     @property
     def is_state_being_copied(self) -> bool: ...
+    @property
+    def bytes_at_shortage(self) -> int | None: ...
+    def save_shortage(self, data_bytes: int | None) -> None: ...
     def describe_member(self) -> MemberFacts: ...
     def request_count(self, *, is_urgent: bool = False) -> None: ...
     def resume_commands(self) -> None: ...
@@ -123,9 +129,8 @@ class Measurement(NamedTuple):
 
 
 class _Shortage(NamedTuple):
-    """What the first count of a shortage has found, and the least data that any count has found since."""
+    """How much memory may be needed while removed data is replaced, and the least data of this shortage."""
 
-    data_bytes: int
     demand_bytes_max: int
     data_bytes_min: int
 
@@ -158,11 +163,12 @@ class MemoryReserve:
         """The free memory beyond the reserve, which is negative during a shortage."""
         return self.free_bytes - self.reserve_bytes
 
-    def update(self, now: Measurement, data: CountedData, *, has_counted: bool = False) -> None:
+    def update(self, now: Measurement, data: CountedData, *, has_counted: bool = False, is_start: bool = False) -> None:
         """Apply the rule to a new measurement, and request a count if one is needed.
 
         Args:
             has_counted: Whether `data.latest` has just been counted.
+            is_start: Whether this member has just become the leader.
         """
         facts = data.describe_member()
         if has_counted:
@@ -172,14 +178,31 @@ class MemoryReserve:
             self._reserve_at_count = self.reserve_bytes
         if self.room_bytes < 0 and facts.is_leader:
             self._handle_shortage(now, data, facts, has_counted=has_counted)
+            if is_start and facts.is_sole:
+                self._hold_for_first_count(now, data, facts)
             return
         self.is_refusing = self.is_holding = self.is_crowded = False
         self._reference = self._shortage = None
+        if self.room_bytes >= 0 and not data.is_state_being_copied:  # during a start, the state is still incomplete
+            data.save_shortage(None)
         limit = now.used + self.room_bytes
         is_uncertain = self.reserve_bytes - self._reserve_at_count > max(MEBIBYTE, limit // UNCERTAIN_LIMIT_DIVISOR)
         is_near = now.used >= limit * NEAR_LIMIT_FRACTION
         if is_near and is_uncertain and not data.is_state_being_copied and _has_room_to_count(now, data.latest, facts):
             data.request_count()
+
+    def _hold_for_first_count(self, now: Measurement, data: CountedData, facts: MemberFacts) -> None:
+        """Make commands wait for a count, because a short program would otherwise end before any count.
+
+        A new shortage that other programs have caused holds nothing.
+        """
+        is_lasting = data.bytes_at_shortage is not None or not self._fits_alone(now, facts)
+        if is_lasting and _has_room_to_count(now, data.latest, facts):
+            self.is_holding = True
+            data.request_count(is_urgent=True)
+
+    def _fits_alone(self, now: Measurement, facts: MemberFacts) -> bool:
+        return now.used * facts.members_on_host + self.reserve_bytes <= now.free.total
 
     def _estimate_reserve(self, now: Measurement, count: DataCount | None, facts: MemberFacts) -> None:
         builtin_copies = SOLE_BUILTIN_STATE_COPIES if facts.is_sole else BUILTIN_STATE_COPIES
@@ -204,11 +227,13 @@ class MemoryReserve:
         if has_counted or self._reference is None:
             self._reference = now
         if has_counted and data.latest is not None:
-            self._judge_count(now, data.latest.total_bytes)
+            first_bytes = data.latest.total_bytes if data.bytes_at_shortage is None else data.bytes_at_shortage
+            data.save_shortage(first_bytes)
+            self._judge_count(now, data.latest.total_bytes, first_bytes)
             self.is_holding = False
         has_room_to_count = _has_room_to_count(now, data.latest, facts)
         is_certain = self._shortage is not None or not has_room_to_count
-        self.is_crowded = is_certain and now.used * facts.members_on_host + self.reserve_bytes <= now.free.total
+        self.is_crowded = is_certain and self._fits_alone(now, facts)
         if has_counted:
             return
         if self.is_refusing:
@@ -227,16 +252,16 @@ class MemoryReserve:
         if self.is_holding or (is_due and has_room_to_count):
             data.request_count(is_urgent=self.is_holding)
 
-    def _judge_count(self, now: Measurement, data_bytes: int) -> None:
+    def _judge_count(self, now: Measurement, data_bytes: int, first_bytes: int) -> None:
         """Decide whether the data has grown during the shortage.
 
         Removed data may be replaced, although the process seldom shrinks. But the new data may need more memory for
         each encoded byte, so the replacement also ends when it has used a quarter of the memory that was free.
         """
         demand = now.used + self.reserve_bytes
-        first = self._shortage or _Shortage(data_bytes, demand + self.free_bytes // 4, data_bytes)
+        first = self._shortage or _Shortage(demand + self.free_bytes // 4, first_bytes)
         self._shortage = first._replace(data_bytes_min=min(first.data_bytes_min, data_bytes))
-        allowed = first.data_bytes if demand <= first.demand_bytes_max else self._shortage.data_bytes_min
+        allowed = first_bytes if demand <= first.demand_bytes_max else self._shortage.data_bytes_min
         self.is_refusing = data_bytes >= allowed + DATA_GROWTH_BYTES_MAX
 
 

@@ -306,6 +306,16 @@ class Directory:
         """Return a job for the disk thread that stores the wait for a level, for the next start."""
         return lambda: self._save(level_wait=wait)
 
+    @property
+    def data_bytes_at_shortage(self) -> int | None:
+        """The stored size of the data at the beginning of a shortage of memory, or None if there is no shortage."""
+        size = self._require_metadata().data_bytes_at_shortage
+        return None if size is msgspec.UNSET else size
+
+    def make_save_shortage_job(self, data_bytes: int | None) -> Callable[[], None]:
+        """Return a job for the disk thread that replaces `data_bytes_at_shortage`."""
+        return lambda: self._save(data_bytes_at_shortage=msgspec.UNSET if data_bytes is None else data_bytes)
+
     def clear_rolled_back_flag(self) -> None:
         """Durably clear the flag that marks this directory as having lost acknowledged data.
 

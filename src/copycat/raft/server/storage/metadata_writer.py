@@ -27,6 +27,7 @@ class MetadataWriter:
 
     Attributes:
         next_ack_save_ms: When to call `save_peer_acks` next.
+        data_bytes_at_shortage: The latest argument of `save_shortage`, in this run or in an earlier run.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class MetadataWriter:
         fail: Callable[[BaseException], None],
     ) -> None:
         self.next_ack_save_ms = 0
+        self.data_bytes_at_shortage = directory.data_bytes_at_shortage
         self._directory = directory
         self._worker = RetryingWorker(disk)
         self._raft = raft
@@ -63,6 +65,12 @@ class MetadataWriter:
 
     def clear_rolled_back_flag(self, on_cleared: Callable[[], None]) -> None:
         self.save(self._directory.clear_rolled_back_flag, on_cleared)
+
+    def save_shortage(self, data_bytes: int | None) -> None:
+        """Save the size of the data at the beginning of a shortage of memory, or None at its end."""
+        if data_bytes != self.data_bytes_at_shortage:
+            self.data_bytes_at_shortage = data_bytes
+            self.save(self._directory.make_save_shortage_job(data_bytes))
 
     def save_peer_acks(self, now: int) -> None:
         """Save the latest acknowledgement from each other member to disk.
