@@ -60,8 +60,9 @@ FIELDS: dict[type[msgspec.Struct], str] = {
     Alternative: "name untagged items fields dropped values derived is_scalar is_converted",
     InitialValue: "kind text digest",
     _Digests: "version commands hooks configure methods implicit",
-    lines.ExportHeader: "copycat format release time cluster index levels left_out schemas deep_values",
-    lines.ExportLine: "resource type version durable key member value item part ttl_ms delay_ms id keep_id_ms",
+    lines.ExportHeader: "copycat format release time cluster index levels left_out schemas deep_values cache_limits",
+    lines.ExportLine: "resource type version durable key member value item part ttl_ms delay_ms id keep_id_ms "
+    "set_aside attempts",
     lines.ExportTrailer: "end resources entries",
     actions.HandOver: "of",
     actions.Snapshot: "of",
