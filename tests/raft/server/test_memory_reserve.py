@@ -232,7 +232,7 @@ def test_commands_that_wait_for_a_count_are_applied_in_order():
         await pages.put("turn", 0)
         node.server.memory.poll()
         admission = node.server.driver.requests.admission
-        node.server.driver.requests.data.is_active = False  # so that the commands arrive before the count
+        node.server.driver.data.is_active = False  # so that the commands arrive before the count
         assert node.server.memory.is_holding
         calls = [pages.put("turn", number + 1) for number in range(3)]
         await asyncio.sleep(0.05)

@@ -8,7 +8,7 @@ Unlike a quota, the count includes the history that is retained for watchers, wh
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -18,6 +18,7 @@ from copycat.raft.machine.tables import EncodedPart, Steps
 from copycat.raft.protocol.entries import FragmentedPart
 from copycat.raft.server.driver import Driver
 from copycat.raft.server.identity import Identity
+from copycat.raft.server.memory import MemoryMonitor
 from copycat.raft.server.memory_reserve import DataCount, MemberFacts
 from copycat.raft.server.requests.usage import COUNT_BYTES_PER_PASS
 from copycat.util.waiting import TICK_SECONDS
@@ -35,16 +36,14 @@ class DataCounter:
     Attributes:
         latest: The result of the latest count, or None before the first one.
         is_active: Whether the driver must call `advance`.
-        on_progress: Called with True when a count has finished, and with False when a snapshot that delayed a count has
-            ended. In the second case the request is dropped, because the snapshot may have been its only cause.
     """
 
-    def __init__(self, driver: Driver, identity: Identity) -> None:
+    def __init__(self, driver: Driver, identity: Identity, memory: MemoryMonitor) -> None:
         self.latest: DataCount | None = None
         self.is_active = False
-        self.on_progress: Callable[[bool], None] = lambda _has_counted: None
         self._driver = driver
         self._identity = identity
+        self._memory = memory
         self._is_requested = False
         self._awaits_snapshot = False
         self._resumes_commands = False
@@ -52,6 +51,7 @@ class DataCounter:
         self._counted_version: tuple[int, int, int] | None = None
         self._counted_at = 0.0
         self._next_count_at = 0.0
+        memory.watch_data(self)
 
     @property
     def has_changed(self) -> bool:
@@ -108,6 +108,10 @@ class DataCounter:
         self._resumes_commands = self.is_active = True
         self._driver.wake()
 
+    def on_leading(self) -> None:
+        """Let the memory rule judge the data before this leader accepts its first command."""
+        self._memory.on_leading()
+
     def advance(self) -> None:
         """Start or continue the requested count. The driver calls this after it has applied entries."""
         driver = self._driver
@@ -115,9 +119,9 @@ class DataCounter:
             self._continue_count(self._count)
         elif self._is_requested and self.is_state_being_copied:
             self._awaits_snapshot |= driver.snapshots.taker.is_snapshot_in_progress
-        elif self._awaits_snapshot:
+        elif self._awaits_snapshot:  # drop the request, because the snapshot may have been its only cause
             self._awaits_snapshot = self._is_requested = False
-            self.on_progress(False)
+            self._memory.on_count_progress(has_counted=False)
         elif self._is_requested:
             self._is_requested = False
             self._count = _Count(self._version(), asyncio.get_running_loop().time())
@@ -142,7 +146,7 @@ class DataCounter:
         self._counted_version = count.version
         self._count = None
         self.latest = DataCount(count.users_bytes, count.builtin_bytes)
-        self.on_progress(True)
+        self._memory.on_count_progress(has_counted=True)
 
     def _hosts(self) -> Iterable[MachineHost]:
         return self._driver.executor.machines.hosts.values()

@@ -10,7 +10,6 @@ the snapshots only if they fit, and will end the shortage.
 from copycat.io.storage.log import Log
 from copycat.io.storage.snapshots import SNAPSHOTS_RETAINED
 from copycat.raft.protocol.entries import ItemKind
-from copycat.raft.server.data_size import DataCounter
 from copycat.raft.server.driver import Driver
 
 SNAPSHOTS_PER_ATTEMPT = SNAPSHOTS_RETAINED + 1  # a log file can outlast two snapshots
@@ -24,7 +23,7 @@ class SpaceReclaimer:
         self._snapshots_left = 0
         self._attempted_data_bytes: int | None = None  # at the latest attempt of this shortage
 
-    def poll(self, driver: Driver, data: DataCounter) -> None:
+    def poll(self, driver: Driver) -> None:
         """Count the data or request a snapshot, if the member's own disk is low. Call this each second."""
         taker = driver.snapshots.taker
         if not driver.snapshots.disk_space.is_low:
@@ -35,9 +34,10 @@ class SpaceReclaimer:
         elif self._snapshots_left:
             self._request_snapshot(driver)
         elif _would_snapshots_help(driver, 0):  # otherwise no removal can help, and a count is wasted
-            self._begin_attempt_if_useful(driver, data)
+            self._begin_attempt_if_useful(driver)
 
-    def _begin_attempt_if_useful(self, driver: Driver, data: DataCounter) -> None:
+    def _begin_attempt_if_useful(self, driver: Driver) -> None:
+        data = driver.data
         # A busy member's count is always a little out of date, so it is used even if a new one is due.
         if data.has_changed:
             data.request_count()
