@@ -5,6 +5,7 @@ PATCHED: "first", before Copycat is imported; "later", as in gunicorn with --pre
 
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -99,6 +100,14 @@ def listening(cc: blocking.Copycat) -> None:
         assert [heard.get(), heard.get()] == [(1, MAIN)] * 2
     jobs.close()
     worker.get()
+
+    # gevent's `Event.set` is compiled, and takes no argument.
+    elected, stop = threading.Event(), threading.Event()
+    election = cc.create("election", blocking.DistributedLeaderElection)
+    election.on_election(elected.set, on_lost=stop.set)
+    assert elected.wait(30)
+    election.close()
+    assert stop.wait(30)
 
 
 def busy(cc: blocking.Copycat) -> None:

@@ -162,3 +162,9 @@ def test_each_listener_of_both_apis_refuses_a_mistake_when_it_is_registered(row)
             await row.prepare(program, refresh if row.count else lambda event: None)
 
     run(row.api, check, is_real=row.is_real)
+
+
+def test_compiled_function_gets_the_event_only_if_it_has_a_parameter():
+    events = []
+    prepare_callback(events.append, "event")(1)
+    assert prepare_callback(events.copy, "event")(2) == [1]
