@@ -64,7 +64,7 @@ PLAIN_CALLS = {
     "put": ("map", lambda m: m.put("a", 1, mode=EPHEMERAL), r"t\.use\(handle\)\.put\("),
     "copy": ("map", lambda m: m.with_timeout(5).remove("a"), r"t\.use\(handle\)\.remove\("),
     "update": ("map", lambda m: m.update("a", lambda _: 1), r"t\.use"),
-    "keys": ("map", lambda m: m.keys(), r"use t\.use\(handle\), which has get, put, remove, or"),
+    "keys": ("map", lambda m: m.keys(), r"use t\.use\(handle\), which has add, contains_key, get, insert, .*, or"),
     "delete": ("map", lambda m: m.delete(), r"t\.use"),
     "contains": ("set", lambda s: s.contains("a"), r"\.contains\("),
     "set": ("value", lambda v: v.set(1), r"\.set\("),

@@ -292,6 +292,11 @@ async def run_transaction(program, function):
     return program.call(program.cc.transaction, function)
 
 
+async def update_in_transaction(program, function):
+    handle = await program.create(DistributedMap)
+    return program.call(program.cc.transaction, lambda t: t.use(handle).update("key", function))
+
+
 async def run_periodically(method, program, function):
     async def start():
         await program.call(getattr(program.cc, method), "job", function, every=0.02, coalesce=False)
@@ -321,6 +326,7 @@ add_call("DistributedMap.update(function)", partial(call_method, DistributedMap,
 add_call(
     "DistributedAtomicValue.update(function)", partial(call_method, DistributedAtomicValue, "update", []), answer=1
 )
+add_call("MapView.update(function)", update_in_transaction, answer=1)
 for resource in (DistributedAtomicValue, DistributedCounter):
     add_call(f"{resource.__name__}.wait_for(condition)", partial(call_method, resource, "wait_for", []), answer=True)
 for name, resource in {

@@ -107,7 +107,8 @@ def test_exception_of_function_is_raised_or_logged_and_stops_nothing_else(row, e
 def test_function_can_call_copycat_or_is_refused_instead_of_hanging(row):
     async def check(program):
         # A transaction's function may not use the handle of a resource that has a view.
-        probe = await program.create(DistributedCache if "transaction" in row.name else DistributedCounter, "probe")
+        is_in_transaction = row.name.startswith(("Copycat.transaction", "MapView."))
+        probe = await program.create(DistributedCache if is_in_transaction else DistributedCounter, "probe")
         results = []
 
         def add(*_):

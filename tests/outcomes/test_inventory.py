@@ -41,6 +41,7 @@ CALLS_WITHOUT_ROW = {
     "These run the code of a row: MapView.get, DistributedMap.watch, DistributedQueue.take or Copycat.backup": """
         CounterView.get SetView.contains ValueView.get EventStream.watch next_scope CopycatReplica.backup
         CounterView.add MapView.put MapView.remove SetView.add SetView.remove
+        MapView.add MapView.contains_key MapView.insert MapView.update
     """,
     "These are blocking forms of a row": """
         MachineHandle.__call__ MachineHandle.start MachineHandle.watch DistributedAtomicValue.start

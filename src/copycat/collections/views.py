@@ -1,13 +1,32 @@
 """The views through which a transaction reads and writes maps and sets."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
+import msgspec
+
 from copycat.collections import map_machine as machine
+from copycat.errors import UsageError
 from copycat.resource import PersistenceMode, encode_lifetime
-from copycat.resource.entries import EntryResult, can_check_lifetimes
-from copycat.resource.view import BufferedWrite, ResourceView, TransactionWrites, VersionedValue, WriteResult
+from copycat.resource.entries import (
+    EntryResult,
+    Removal,
+    can_check_lifetimes,
+    check_keep_ttl,
+    check_update_function,
+    check_update_result,
+)
+from copycat.resource.state import check_number, checked_add, decode_number
+from copycat.resource.view import (
+    BufferedWrite,
+    ReadingCall,
+    ResourceView,
+    TransactionWrites,
+    VersionedValue,
+    WriteResult,
+)
+from copycat.util.usage_hints import add_usage_hints
 from copycat.util.waiting import Duration
 
 if TYPE_CHECKING:
@@ -67,6 +86,99 @@ class MapView(ResourceView, Generic[K, V]):
         encoded = self._map._encode_typed_key(key)
         return WriteResult(self, "remove", self._read_previous_value, self._write(encoded, None), encoded, key)
 
+    def contains_key(self, key: K) -> Coroutine[Any, Any, bool]:
+        """Return whether the map contains `key`. The transaction raises UsageError unless this call is awaited."""
+        return ReadingCall(self, "contains_key", self._map._encode_typed_key(key), lambda stored: stored is not None)
+
+    def insert(
+        self, key: K, value: V, *, ttl: Duration | None = None, mode: PersistenceMode = _PERSISTENT
+    ) -> Coroutine[Any, Any, bool]:
+        """Set the value of `key` only if the key is absent, and return whether it was set.
+
+        The transaction raises UsageError unless this call is awaited.
+        """
+        encoded = self._map._encode_typed_key(key)
+        data = self._map._encode_typed_value(self._preserve_moved_fields(encoded, self._map._value_type, value))
+        encode_lifetime(ttl, mode)  # a mistake must show even while the key is present
+
+        def insert_if_absent(stored: bytes | None) -> bool:
+            if stored is None:
+                self._primary_view._decoded.pop(encoded, None)  # the new value is not derived from a removed value
+                self._write(encoded, data, ttl, mode)
+            return stored is None
+
+        return ReadingCall(self, "insert", encoded, insert_if_absent)
+
+    def add(self, key: K, number: int = 1) -> Coroutine[Any, Any, int]:
+        """Add `number` to the integer at `key`, keep the entry's lifetime, and return the new value.
+
+        An absent key counts as 0. The transaction raises UsageError unless this call is awaited.
+
+        Raises:
+            TypeError: If the value is not an int.
+            ValueError: If the sum does not fit in 64 bits.
+        """
+        self._map._encode_typed_value(check_number(number))  # raises if the handle's value type does not allow ints
+        encoded = self._map._encode_typed_key(key)
+
+        def add_to(stored: bytes | None) -> int:
+            total = checked_add(0 if stored is None else decode_number(stored), number)
+            self._write(encoded, msgspec.msgpack.encode(total), keep_ttl=stored is not None)
+            return total
+
+        return ReadingCall(self, "add", encoded, add_to)
+
+    def update(
+        self,
+        key: K,
+        function: Callable[[V | None], V | Removal],
+        *,
+        ttl: Duration | None = None,
+        mode: PersistenceMode = _PERSISTENT,
+        keep_ttl: bool | None = None,
+    ) -> Coroutine[Any, Any, V | None]:
+        """Set `key` to `function(value)`, as `DistributedMap.update` does, and return the new value.
+
+        The transaction raises UsageError unless this call is awaited.
+        """
+        encoded = self._check_update(key, function, ttl, mode, keep_ttl)
+        return ReadingCall(self, "update", encoded, lambda _: self._update_fetched(key, function, ttl, mode, keep_ttl))
+
+    def _check_update(
+        self, key: K, function: object, ttl: Duration | None, mode: PersistenceMode, keep_ttl: bool | None
+    ) -> bytes:
+        """Validate the arguments of `update`, even those that a removal would not use. Return the encoded key."""
+        encode_lifetime(ttl, mode)
+        check_keep_ttl(keep_ttl)
+        check_update_function(function)
+        return self._map._encode_typed_key(key)
+
+    def _update_fetched(
+        self,
+        key: K,
+        function: Callable[[V | None], V | Removal],
+        ttl: Duration | None,
+        mode: PersistenceMode,
+        keep_ttl: bool | None,
+    ) -> V | None:
+        """Update a key that the attempt has read or written. The blocking API calls this on the function's thread."""
+        first = self._primary_view
+        encoded = self._map._encode_typed_key(key)
+        earlier = first._writes.get(encoded)
+        stored = first._reads[encoded].value if earlier is None else earlier[0]
+        decode: Callable[[bytes | None], V | None] = partial(self._map._decode_or_default, key, None)
+        value = check_update_result(function(self._decode_read(encoded, stored, self._map._value_type, decode)))
+        if first._writes.get(encoded) is not earlier:
+            raise UsageError(
+                f"update on {self._map.path!r}: the transaction has written the key {key!r} while the function of "
+                "update ran, and that write would be lost: let only the function's result change the key"
+            )
+        if value is not None:
+            self.put(key, value, ttl=ttl, mode=mode, keep_ttl=keep_ttl)
+        elif stored is not None:
+            self.remove(key)
+        return value
+
     async def _read_previous_value(self, earlier: BufferedWrite | None, encoded: bytes, key: K) -> V | None:
         decode: Callable[[bytes | None], V | None] = partial(self._map._decode_or_default, key, None)
         return self._decode_read(encoded, await self._read_after(earlier, encoded), self._map._value_type, decode)
@@ -74,6 +186,17 @@ class MapView(ResourceView, Generic[K, V]):
     async def _fetch_entry(self, key: bytes) -> VersionedValue:
         answer: EntryResult | None = await self._query(machine.ENTRY, (key,), "get")
         return VersionedValue(*answer) if answer is not None else VersionedValue(None, 0)
+
+
+MAP_VIEW_USAGE_HINTS: Final = {
+    "put_if_absent": "await view.insert(key, value)",
+    "discard": "await view.contains_key(key), and then view.remove(key)",
+    "replace": "await view.get(key), and then view.put(key, value)",
+    "compare_and_set": "await view.get(key), and then view.put(key, value)",
+    "add(ttl=)": "await view.insert(key, 0, ttl=seconds), and then await view.add(key)",
+    ".*": "get, contains_key, put, insert, add, update or remove. Make other calls before or after the transaction",
+}
+add_usage_hints(MapView, MAP_VIEW_USAGE_HINTS)
 
 
 class SetView(ResourceView, Generic[M]):
