@@ -77,7 +77,7 @@ async def take_item(cell):
 
 QUERIES = [
     *(query(MAP, each) for each in ("is_empty", "items", "keys", "size", "values")),
-    *(query(MAP, each, "a") for each in ("contains_key", "get")),
+    *(query(MAP, each, "a") for each in ("contains_key", "get", "ttl")),
     query(MAP, "contains_value", 1),
     query(MAP, "entry", "a", shown=lambda entry: entry.value),
     query(MAP, "get_many", ["a", "b"]),

@@ -266,6 +266,7 @@ NEEDS = {
     "IS_HOLDER": Right.LOCK,
     "CHECK_NO_LATER_TERM": Right.LOCK,
     "CHECK_VALUES": Right.READ,
+    "TIME_LEFT": Right.READ,
     "WRITE": Right.READ | Right.WRITE,  # of a transaction, which is told what was there
     "WRITE_KEEPING": Right.READ | Right.WRITE,
     "WRITE_CHECKING": Right.READ | Right.WRITE,
