@@ -1,5 +1,8 @@
 """Tests of how the command line chooses the type of a key, and of its writes under `copycat lock`."""
 
+import json
+from uuid import UUID
+
 import pytest
 
 from copycat.collections import DistributedCache, DistributedMap, DistributedSet
@@ -39,6 +42,72 @@ async def test_guess_is_text_and_is_reported_on_stderr(cc, run, kind, value):
 @pytest.mark.parametrize("text", ["ann", '"7"', "007", "null", "[7]"])
 async def test_key_with_one_meaning_is_no_guess(run, text):
     assert (await run("put", "ids", text, "x"))[::2] == (0, "")
+
+
+OLD_ID = UUID("0b7e1c52-0000-4000-8000-000000000001")
+NEW_ID = UUID("9f3a6d10-0000-4000-8000-000000000002")
+
+
+async def create_with_keys(cc, kind, *keys):
+    ids = await cc.create("ids", kind)
+    for key in keys:
+        await (ids.add(key) if kind is DistributedSet else ids.put(key, "x"))
+    return ids
+
+
+@pytest.mark.parametrize(("kind", "value"), [(DistributedSet, []), (DistributedMap, ["x"])])
+@pytest.mark.parametrize(
+    ("existing", "text", "key"),
+    [
+        ([OLD_ID], str(NEW_ID), NEW_ID),
+        ([OLD_ID], NEW_ID.hex.upper(), NEW_ID),
+        ([OLD_ID], json.dumps({"$uuid": str(NEW_ID)}), NEW_ID),
+        ([False], "true", True),
+        (["ann"], str(NEW_ID), str(NEW_ID)),
+        ([7, "ann"], "bob", "bob"),
+        ([("eu", 1), 7], "8", 8),
+        ([7], '"ann"', "ann"),
+    ],
+)
+async def test_key_gets_the_type_of_existing_keys(cc, run, kind, value, existing, text, key):
+    ids = await create_with_keys(cc, kind, *existing)
+    assert (await run("put", "ids", text, *value))[::2] == (0, "")
+    assert {each async for each in ids} == {*existing, key}
+    for command in ("get", "remove"):
+        assert (await run(command, "ids", text))[::2] == (0, "")
+    assert {each async for each in ids} == {*existing}
+
+
+@each_kind
+@pytest.mark.parametrize(
+    ("existing", "text"), [(7, "007"), (7, "true"), (7, str(NEW_ID)), (OLD_ID, "7"), (b"ann", "ann"), (("eu", 1), "7")]
+)
+async def test_key_of_another_type_than_all_existing_keys_is_refused(cc, run, kind, value, existing, text):
+    ids = await create_with_keys(cc, kind, existing)
+    status, _, error = await run("put", "ids", text, *value)
+    assert status == 1
+    assert "nothing was written. Pass --key-json" in error
+    assert [each async for each in ids] == [existing]
+
+
+@each_kind
+async def test_first_uuid_is_text_and_is_reported_on_stderr(cc, run, kind, value):
+    ids = await cc.create("ids", kind)
+    status, _, error = await run("put", "ids", str(NEW_ID), *value)
+    assert (status, [each async for each in ids]) == (0, [str(NEW_ID)])
+    assert f"""for a UUID, write '{{"$uuid": "{NEW_ID}"}}' --key-json""" in error
+
+
+@pytest.mark.parametrize("arguments", ["k null", "ann 1 --key-json", "k 1 --guard door:1"])
+async def test_refused_put_creates_no_map(cc, run, arguments):
+    await cc.create("door", DistributedLock)
+    assert (await run("put", "ids", *arguments.split()))[0] == 1
+    assert await cc.paths() == ["door"]
+
+
+async def test_guarded_put_creates_its_map(cc, run):
+    async with await cc.create("door", DistributedLock) as held:
+        assert await run("put", "ids", "k", "1", "--guard", f"door:{held.token}") == (0, "k: 1\n", "")
 
 
 async def test_missing_key_names_the_spelling_of_its_other_type(cc, run):

@@ -2,7 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
+from functools import partial
 
 from copycat.adapters.base import (
     EXPIRY_AND_LISTENER_SECTION_FIELDS,
@@ -23,10 +23,10 @@ from copycat.adapters.base import (
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
 from copycat.adapters.key_argument import (
-    describe_choice,
-    is_ambiguous,
     missing_key_error,
     parse_json_key,
+    report_guess,
+    require_known_key_type,
 )
 from copycat.collections import DistributedCache
 from copycat.collections import cache as cache_machine
@@ -91,10 +91,10 @@ class CacheAdapter(ResourceAdapter[JsonCache]):
                 f"{arguments.path!r} is a cache: name the key, copycat put {arguments.path} KEY VALUE"
             )
         key = _parse_key(arguments, arguments.key)
-        if not arguments.is_key_json and is_ambiguous(arguments.key):
-            with suppress(CopycatError):  # the write does not need the right to read, or servers that can list keys
-                if not isinstance(await anext(handle.keys(), None), str):
-                    arguments.notify(describe_choice(arguments.key, key))
+        if arguments.may_read and not arguments.is_key_json:
+            query_keys = partial(handle.query, cache_machine.KEYS, what="keys")
+            if not await require_known_key_type(arguments, arguments.key, key, query_keys):
+                report_guess(arguments, arguments.key)
         if not await handle.put(key, arguments.value, guard=arguments.guard):
             raise CopycatError(f"{arguments.path!r} has a size limit that is too small for this value")
         return output_line(

@@ -27,8 +27,10 @@ from copycat.adapters.base import (
 )
 from copycat.adapters.json_form import key_from_json, key_to_json, value_to_json
 from copycat.adapters.key_argument import (
+    QueryKeys,
     missing_key_error,
     parse_key_argument,
+    parse_key_to_write,
 )
 from copycat.collections import DistributedMap, map_machine
 from copycat.errors import ResourceTypeError
@@ -93,7 +95,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             async for key, value in handle.items(arguments.prefix):
                 yield output_line(f"{format_inline_value(key)}\t{format_inline_value(value)}", key=key, value=value)
             return
-        key = await parse_key_argument(arguments, arguments.key, handle.keys())
+        key = await parse_key_argument(arguments, arguments.key, _query_keys(handle))
         entry = await handle.entry(key)
         if entry is None:
             raise missing_key_error(arguments, key)
@@ -104,7 +106,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
             raise ResourceTypeError(
                 f"{arguments.path!r} is a map: name the key, copycat put {arguments.path} KEY VALUE"
             )
-        key = await parse_key_argument(arguments, arguments.key, handle.keys(), reports_guess=True)
+        key = await parse_key_to_write(arguments, arguments.key, _query_keys(handle))
         value = arguments.value
         previous = await handle.put(key, value, guard=arguments.guard)
         return output_line(
@@ -115,7 +117,7 @@ class MapAdapter(ResourceAdapter[JsonMap]):
         )
 
     async def delete(self, handle: JsonMap, arguments: CliArguments) -> OutputLine:
-        key = await parse_key_argument(arguments, self.require_key_to_delete(arguments), handle.keys())
+        key = await parse_key_argument(arguments, self.require_key_to_delete(arguments), _query_keys(handle))
         previous = await handle.remove(key, guard=arguments.guard)
         if previous is None:
             raise missing_key_error(arguments, key)
@@ -126,10 +128,14 @@ class MapAdapter(ResourceAdapter[JsonMap]):
     async def watch(self, handle: JsonMap, arguments: CliArguments) -> AsyncIterator[OutputLine]:
         key = None
         if arguments.key is not None:
-            key = await parse_key_argument(arguments, arguments.key, handle.keys(), reports_guess=True)
+            key = await parse_key_argument(arguments, arguments.key, _query_keys(handle), reports_guess=True)
         async for changes in handle.watch(key if isinstance(key, str) else arguments.prefix):
             for each in changes:
                 if key is None or key == each.key:
                     now = "removed" if each.new is None else format_inline_value(each.new)
                     facts = {"key": each.key, "old": each.old, "new": each.new, "version": each.version}
                     yield output_line(f"{format_inline_value(each.key)}\t{now}", **facts)
+
+
+def _query_keys(handle: JsonMap) -> QueryKeys:
+    return lambda prefix, after: handle.query(map_machine.PAGE, prefix, after, map_machine.KEYS, what="keys")

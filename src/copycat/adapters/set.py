@@ -2,6 +2,7 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from typing import Any
 
 from copycat.adapters.base import (
@@ -24,8 +25,10 @@ from copycat.adapters.base import (
 )
 from copycat.adapters.json_form import key_from_json, key_to_json
 from copycat.adapters.key_argument import (
+    QueryKeys,
     missing_key_error,
     parse_key_argument,
+    parse_key_to_write,
 )
 from copycat.collections import DistributedSet
 from copycat.collections import set as set_machine
@@ -81,22 +84,24 @@ class SetAdapter(ResourceAdapter[JsonSet]):
             async for member in handle.members(arguments.prefix):
                 yield output_line(format_inline_value(member), member=member)
             return
-        member = await parse_key_argument(arguments, arguments.key, handle.members())
+        member = await parse_key_argument(arguments, arguments.key, _query_members(handle))
         if not await handle.contains(member):
             raise missing_key_error(arguments, member, "member")
         yield output_line(format_standalone_value(member), member=member)
 
     async def put(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        member = arguments.value
-        if arguments.is_key_json or not isinstance(member, str):
-            member = await parse_key_argument(arguments, arguments.text, handle.members(), reports_guess=True)
+        member = await parse_key_to_write(arguments, arguments.text, _query_members(handle))
         is_new = await handle.add(member, keep_ttl=True, guard=arguments.guard)
         return output_line(
             f"{format_inline_value(member)}: {'added' if is_new else 'a member already'}", member=member, is_new=is_new
         )
 
     async def delete(self, handle: JsonSet, arguments: CliArguments) -> OutputLine:
-        member = await parse_key_argument(arguments, self.require_key_to_delete(arguments), handle.members())
+        member = await parse_key_argument(arguments, self.require_key_to_delete(arguments), _query_members(handle))
         if not await handle.remove(member, guard=arguments.guard):
             raise missing_key_error(arguments, member, "member")
         return output_line(f"{format_inline_value(member)}: removed", member=member)
+
+
+def _query_members(handle: JsonSet) -> QueryKeys:
+    return partial(handle.query, set_machine.PAGE, what="members")
