@@ -211,10 +211,10 @@ def test_lines_of_one_state_machine_must_be_contiguous() -> None:
         (b"\x00\x01", "this is not an export"),
         (b'{"name":"ann"}\n', "this is not an export"),
         (WHOLE.replace(b'"format":1', b'"format":2'), "format 2, and this release reads 1"),
-        (json.dumps(json.loads(FIRST), indent=2).encode(), "must be on a single line"),
+        (json.dumps(json.loads(FIRST), indent=2).encode(), "each JSON object on a single line"),
         (WHOLE.decode().encode("latin-1"), "line 4: the line is not UTF-8"),
         (gzip.compress(WHOLE), "gunzip -c"),
-        (WHOLE.decode().encode("utf-16"), "UTF-16"),
+        (WHOLE.decode().encode("utf-16"), "must be uncompressed UTF-8"),
         (WHOLE + WHOLE, "line 12: there is more data after the last line"),
     ],
 )

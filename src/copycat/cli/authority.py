@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from copycat.errors import ConfigurationError
+from copycat.io.transport.tls import PEM_FORM_ADVICE
 from copycat.io.transport.transport import CA_NAME_PREFIX, CLOCK_SKEW_ALLOWANCE_SECONDS, Role, principal_uri
 from copycat.util import system
 
@@ -70,8 +71,12 @@ class CertificateAuthority:
             certificate = x509.load_pem_x509_certificate((directory / CERTIFICATE_FILE).read_bytes())
         except OSError as error:
             raise ConfigurationError(f"{error.filename} cannot be read: {error.strerror}") from error
-        except (TypeError, ValueError) as error:  # TypeError means that the key is encrypted
+        except TypeError as error:  # the key is encrypted
             raise ConfigurationError(f"{directory} has no usable CA: {error}") from error
+        except ValueError as error:
+            raise ConfigurationError(
+                f"{directory} has no usable CA: {KEY_FILE} or {CERTIFICATE_FILE} is not PEM. {PEM_FORM_ADVICE}"
+            ) from error
         if key.public_key() != certificate.public_key():
             raise ConfigurationError(f"{directory}: {KEY_FILE} is not the key of {CERTIFICATE_FILE}")
         return cls(key, certificate)  # type: ignore[arg-type]  # a CA's key is a signing key

@@ -286,7 +286,7 @@ def decode_text_file(file: Path, data: bytes) -> str:
     try:
         return TextIOWrapper(BytesIO(data), "utf-8-sig").read()
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise SettingError(f"{file} must be uncompressed UTF-8, and line {line} is not: save it as UTF-8") from error
 
 

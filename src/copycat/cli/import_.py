@@ -4,6 +4,7 @@ import asyncio
 import os
 import sys
 from argparse import Namespace
+from contextlib import AsyncExitStack
 
 from copycat.cli.command import (
     ADDRESSES_ARGUMENT,
@@ -21,11 +22,12 @@ from copycat.cli.command import (
     suppress_logging,
 )
 from copycat.cli.files import KEEP_LIFETIMES_SETTING, describe_file_age, rereadable_input_path
-from copycat.cli.servers import open_cluster_location, require_cluster_location
+from copycat.cli.servers import EmptyFolderError, open_cluster_location, require_cluster_location
 from copycat.client import CopycatClient
 from copycat.errors import CopycatError, StorageError
-from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, import_state
+from copycat.portable.importing import INCOMPLETE_NOTE_PREFIX, Import, import_state, verify_export
 from copycat.raft.protocol.rights import escape_unprintable
+from copycat.util.threads import to_thread
 
 SETTINGS = (
     MEMBERS_OR_DIRECTORY_SETTING,
@@ -126,10 +128,14 @@ def import_(options: Namespace) -> int:
 
 
 async def _import(options: Namespace, source: str, progress: ImportProgress) -> Import:
-    async with (
-        open_cluster_location(options, may_begin=True) as (members, client_options),
-        CopycatClient(members, timeout=options.timeout, **client_options) as client,
-    ):
+    async with AsyncExitStack() as stack:
+        try:
+            members, client_options = await stack.enter_async_context(open_cluster_location(options))
+        except EmptyFolderError:
+            # An invalid file must not leave an empty cluster, which `restore` would refuse and `backup` would accept.
+            await to_thread(verify_export, source)
+            members, client_options = await stack.enter_async_context(open_cluster_location(options, may_begin=True))
+        client = await stack.enter_async_context(CopycatClient(members, timeout=options.timeout, **client_options))
         try:
             done = await import_state(
                 client,

@@ -1,11 +1,14 @@
 """What `tls=` may name, what is said of files that cannot be used, and renewals."""
 
 import asyncio
+import gzip
 import logging
 import ssl
 import time
+from base64 import b64encode
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -70,6 +73,29 @@ def test_invalid_pem_file_error_explains_the_problem(certificates: Certificates)
         assert words in str(caught.value)
 
 
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda data: data.replace(b"-----\n-----", b"----------"),
+        lambda data: data.replace(b"\n", b" "),
+        lambda data: data.replace(b"\n", rb"\n"),
+        lambda data: b"  " + data.replace(b"\n", b"\n  "),
+        lambda data: data.decode().encode("utf-16"),
+        lambda data: data.decode().encode("utf-16-le"),
+        b64encode,
+        gzip.compress,
+    ],
+    ids=["joined", "flattened", "escaped", "indented", "utf-16", "utf-16 without a mark", "base64", "gzip"],
+)
+@pytest.mark.parametrize("load", [Credentials, partial(ThirdPartyServerCredentials, request_client_certificate=False)])
+def test_error_for_a_changed_pem_file_names_the_expected_form(certificates: Certificates, save: Any, load: Any) -> None:
+    file = certificates.member("a")
+    file.write_bytes(save(file.read_bytes()))
+
+    with pytest.raises(ConfigurationError, match="uncompressed UTF-8 with its original line breaks"):
+        load(file)
+
+
 def encrypted(key: str) -> str:
     loaded = load_pem_private_key(key.encode(), None)
     return loaded.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"password")).decode()
@@ -83,7 +109,7 @@ def test_unreadable_credentials_file_raises_configuration_error(certificates: Ce
     ):
         Credentials(tmp_path)
     (tmp_path / "a.pem").write_bytes(b"\xff\x00")
-    with pytest.raises(ConfigurationError, match="it is not a text file"):
+    with pytest.raises(ConfigurationError, match="it is not UTF-8"):
         Credentials(tmp_path / "a.pem")
 
 

@@ -252,7 +252,7 @@ def advise_on_backup(problem: str) -> str:
         return (
             "name a file exactly as `copycat backup` wrote it, uncompressed; for example, run gunzip -c FILE.gz > FILE"
         )
-    return "use another backup"
+    return "use another backup, or if this file is a copy, copy the original again in binary mode"
 
 
 def open_snapshot(disk: Disk, path: str) -> SnapshotFile:
