@@ -171,6 +171,20 @@ async def test_get_does_not_print_the_default_for_a_resource_that_permissions_hi
 
 
 @pytest.mark.slow
+async def test_user_without_the_right_to_read_can_put_and_remove_text_keys(run: Run) -> None:
+    key = "9f3a6d10-0000-4000-8000-000000000002"
+    await run("grant", "orders", "write,create", "inbox", "--prepare")
+    await run("grant", "orders", "create", "other", "--prepare")
+    await run("access", "on")
+
+    assert (await run("put", "inbox", key, "1", by="orders"))[0] == 0
+    assert (await run("remove", "inbox", key, by="orders"))[0] == 0
+    assert json.loads((await run("access", "log", "--json"))[1])["refusals"] == []
+    assert (await run("put", "other", key, "1", by="orders"))[0] == EXIT_UNAVAILABLE
+    assert "other" not in (await run("resources"))[1]
+
+
+@pytest.mark.slow
 async def test_unreadable_path_does_not_hide_other_paths_from_listings(run: Run, tmp_path: Path) -> None:
     url = f"copycat://{(tmp_path / 'members').read_text()}"
     async with copycat.open(url, tls=tmp_path / "admin.pem") as cc:
@@ -465,7 +479,10 @@ async def test_quota_command_sets_shows_and_removes_a_quota(run: Run, tmp_path: 
             (None, "shop", 1),
             ("", None, 0),
         ]
-    assert await run("quota", "remove", "--path", "shop") == (0, "path shop: no quota")
+    assert (await run("quota", "remove", "--user", "shop"))[0] == 1
+    assert await run("quota", "remove", "--path", "shop/") == (0, "path shop: no quota")
+    status, message = await run("quota", "remove", "--path", "shop")
+    assert (status, "path shop has no quota, so nothing was removed" in message) == (1, True)
     assert (await run("quota", "set", "--path", "shop", "--entries", "0"))[0] == 1
 
 

@@ -33,13 +33,14 @@ members = "a=10.0.0.1:5001,b=10.0.0.2:5001,c=10.0.0.3:5001"
 data = "/var/lib/copycat"
 ```
 
-`members` may also be a list there. A table that names no command, such as `[Server]`, is ignored with a warning.
+The file must be UTF-8. `members` may also be a list there, and line breaks may replace its commas anywhere. A table
+that names no command, such as `[Server]`, is ignored with a warning.
 
 A `--timeout` is in seconds, or names its unit: `90s`, `5m`. With `--json`, commands
 print JSON, with the fields listed below.
 
 Every command exits with 2 after a usage error. Unless it lists other statuses, it exits with: 0 success; 1 not found,
-or failed; 3 the cluster refused, or did not respond; 130 interrupted. The message says why a command failed.
+or failed; 3 the cluster refused, or did not respond; 130 after Ctrl-C, and 143 after SIGTERM.
 
 Where a command takes a FILE to read or to write, `-` is stdin or stdout, and messages go to stderr. A pipe is read or
 written. A link stays, and the file it leads to is replaced.

@@ -449,15 +449,15 @@ def quota(options: Namespace) -> int:
         raise SettingError(
             "name at least one limit, such as --commands 1000" if options.action == "set" else "remove takes no limits"
         )
-    whose = describe_quota_key(
-        quota_key(USER_QUOTA_SCOPE, options.user) if options.path is None else quota_key(PATH_QUOTA_SCOPE, options.path)
-    )
+    path = options.path and options.path.rstrip("/")  # as the cluster stores it
+    owner = quota_key(USER_QUOTA_SCOPE, options.user) if path is None else quota_key(PATH_QUOTA_SCOPE, path)
+    whose = describe_quota_key(owner)
 
     async def remove_quota(access: Access) -> None:
-        # The cluster normalizes the name, and accepts the removal of a quota that does not exist.
-        before = {*map(_format_quota_owner, await access.quotas())}
+        exists = owner in map(_format_quota_owner, await access.quotas())
+        # Remove it in any case. A user who may not do so sees only some quotas, and must get the refusal.
         await access.set_quota(**team)
-        if before <= {*map(_format_quota_owner, await access.quotas())}:
+        if not exists:
             raise CopycatError(f"{whose} has no quota, so nothing was removed; copycat quota lists all quotas")
 
     if is_limited:
