@@ -191,12 +191,11 @@ def sources_with(word):
 
 
 def test_only_the_methods_of_the_table_assign_the_state():
-    names = "_state", "_loss_cause", "_loss_reason"
     assigning = {
         function.name
         for function in ast.walk(ast.parse(CLAIMS.read_text("utf-8")))
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
-        and any(not isinstance(use.ctx, ast.Load) for use in attributes_named(names, function))
+        and any(re.search(r"\._ends(\[0\] =|\.| =)", ast.unparse(each)) for each in function.body)
     }
     assert assigning - {"__init__"} == {method for _, method in documented_table()} == {*TRANSITIONS}
 
