@@ -10,10 +10,12 @@ It therefore takes no tasks while it has such a failure to store for each of its
 
 import logging
 from collections.abc import Callable
-from threading import RLock, Thread
+from threading import RLock
 from typing import Final
 
 from celery.exceptions import NotRegistered, Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+
+from copycat.util.threads import new_daemon_thread
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +43,7 @@ def store_later(task_id: str, error: Exception, store: Callable[[], object]) -> 
         if has_timed_out:
             _timed_out_task_ids.add(task_id)
     if needs_thread:
-        Thread(target=_store_all, name="copycat-celery-states", daemon=True).start()
+        new_daemon_thread(_store_all, "copycat-celery-states").start()
 
 
 def should_pause_pool(process_count: int) -> bool:

@@ -15,9 +15,9 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
-from typing import Final, ParamSpec, TypeVar, TypeVarTuple
+from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
 
 from copycat.util.clock import monotonic, running_loop
 from copycat.util.gate import Gate, get_unpatched_attribute, gevent_hub, is_gevent_patched, new_acquired_lock
@@ -58,7 +58,7 @@ class ManagedThread(threading.Thread):
     """
 
     def __init__(self, work: Callable[[], object], name: str, request_stop: Callable[[], object] | None = None) -> None:
-        super().__init__(target=work, name=name, daemon=True)
+        super().__init__(target=work, name=name, daemon=True, **_empty_context_option())
         self.request_stop = request_stop
         self.is_parked = False
         self._exited: Gate | None = None  # set only if the thread was started bypassing gevent
@@ -214,13 +214,27 @@ def _close_gevent_hub() -> None:
         hub.throw()  # `destroy` leaves the hub's greenlet suspended, which keeps it from ever being collected
 
 
+def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread:
+    """Return a plain daemon thread that inherits no context variables. It is not started yet."""
+    return threading.Thread(target=work, name=name, daemon=True, **_empty_context_option())
+
+
+def _empty_context_option() -> dict[str, Any]:
+    """Return the arguments of `Thread` that give it an empty context, which is not the default without the GIL.
+
+    Copycat starts threads on demand. They outlive the call that happens to start them, and must not keep its fences,
+    its deadlines or the application's variables.
+    """
+    return {"context": Context()} if sys.version_info >= (3, 14) else {}
+
+
 def start_application_thread(work: Callable[[], object], name: str) -> None:
     """Start a daemon thread that uses Copycat as the application does, and that the exit does not wait for.
 
     Under gevent, it is a greenlet of the application's thread. A greenlet of one of Copycat's threads would end with
     that thread, and so would the listeners of any Copycat that it had opened.
     """
-    thread = threading.Thread(target=work, name=name, daemon=True)
+    thread = new_daemon_thread(work, name)
     if (greenlets := getattr(threading.current_thread(), "greenlets", None)) is None:
         thread.start()
     else:
