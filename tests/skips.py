@@ -9,6 +9,7 @@ EXPECTED_REASONS: Final = (
     # Other versions of Python run these tests.
     r"(from|before) Python 3\.\d+$",
     r"^this Python starts no thread at its end$",
+    r"^the GIL prevents this switch of threads$",
     # These tests need privileges, which a runner or its container may withhold.
     r"^only root ",
     r"^strace: .*Operation not permitted",

@@ -5,6 +5,7 @@ the server needs the GIL about ten times, and would wait that long for each poll
 therefore pause regularly, but only during such a call: otherwise a pause would just cost time.
 """
 
+import sys
 import threading
 import time
 from math import inf
@@ -23,6 +24,8 @@ SKIPPED_PAUSES: Final = 32
 
 POLLING_GAP_SECONDS_MAX: Final = 0.002
 """A thread counts as polling, and may be paused, only if its calls of `pause_reader` are at most this far apart."""
+
+_is_gil_enabled: Final = getattr(sys, "_is_gil_enabled", lambda: True)  # an import may enable the GIL at any time
 
 
 class _ThreadState(threading.local):
@@ -51,7 +54,7 @@ class BlockedCalls:
         thread = self._thread
         if thread.pauses_to_skip > 0:
             thread.pauses_to_skip -= 1
-        elif (calls := self._start_times.copy()) and running_loop() is None:
+        elif (calls := self._start_times.copy()) and running_loop() is None and _is_gil_enabled():
             if monotonic() < min(max(calls.values()) + PRIORITY_SECONDS, thread.resumed_at + POLLING_GAP_SECONDS_MAX):
                 time.sleep(PAUSE_SECONDS)
             thread.resumed_at = monotonic()
