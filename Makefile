@@ -56,9 +56,13 @@ nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, each P
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal --timeout 600 -m nightly $(ARGS)
 	@$(BIN)/python -m tools.windows --quick
 	@$(BIN)/python -m tools.versions --quick $(VERSIONS_ARGS)
+	@$(BIN)/python -m tools.free_threaded --all $(filter --allow-missing,$(VERSIONS_ARGS))
 
 versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
+
+threads: $(STAMP)  ## Run the tests of threads on free-threaded Python
+	@$(BIN)/python -m tools.free_threaded $(ARGS)
 
 windows: $(STAMP)  ## Run the tests on Windows Python, under Wine
 	@$(BIN)/python -m tools.windows $(ARGS)
@@ -142,5 +146,5 @@ $(STAMP): INSTALL_STEPS = $(INSTALL) 'pip>=24.2' \
 $(STAMP): requirements-dev.lock pyproject.toml
 	$(set-up)
 
-.PHONY: help run test check fix docs test-long nightly versions windows coverage bench clean
+.PHONY: help run test check fix docs test-long nightly versions threads windows coverage bench clean
 .PHONY: lint types contracts arm search soak canaries mutants fuzz judges calls release
