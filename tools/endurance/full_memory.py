@@ -101,6 +101,7 @@ async def main():
             for written in range(BATCH, number * 10**6 // VALUE_BYTES + 1, BATCH):
                 await write(data, written - BATCH)
         elif step == "fill":
+            written = number
             while await write_within(3, data, written):
                 written += BATCH
             await cc.backup("full.backup")
@@ -284,6 +285,8 @@ def run_case(container: Container, place: str, kind: str, options: Namespace) ->
                 entries, megabytes = case.run_step("load", options.megabytes, options.filler)
             else:
                 entries, megabytes = case.run_step("fill")
+                for _ in range(options.refills):
+                    entries, megabytes = case.run_step("fill", entries)
             filled_peak, container.peak_bytes = container.peak_bytes, 0
             case.run_step("reduce" if options.filler else "halve", entries)
         except StepFailedError as error:
@@ -305,6 +308,7 @@ def main() -> int:
     parser.add_argument("--cap", type=int, default=400, help="in MiB")
     parser.add_argument("--places", nargs="+", choices=PLACES, default=PLACES)
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
+    parser.add_argument("--refills", type=int, default=0, help="how often the refused writer is restarted")
     parser.add_argument("--filler", metavar="PYTHON")
     parser.add_argument("--megabytes", type=int, default=100)
     parser.add_argument("--outer-namespace", help=SUPPRESS)
