@@ -45,6 +45,7 @@ from tests.support.waiting import wait_until
 
 MEMBERS = [Member(name, "127.0.0.1", port) for name, port in zip("abc", (5001, 5002, 5003), strict=True)]
 CHANCE = random.Random(7)
+AHEAD_MS = 600_000  # a sole member's start skips to the real clock, so pretended restores must come after that time
 
 
 def read(path: Path, kind: type[StateMachine] = Notebook, *, now_ms: int = INDEX_EPOCH_UNIX_MS) -> RestoredState:
@@ -250,7 +251,7 @@ async def used(restored: dict[str, RestoredState], path: Path | None = None) -> 
 async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path, days: int) -> None:
     """The members are restored at different times. In one cluster, the clocks of their hosts differ by hours."""
     await backed_up(tmp_path / "backup")
-    now_ms = read(tmp_path / "backup").executor.context.wall_ms + days * 86_400_000
+    now_ms = read(tmp_path / "backup").executor.context.wall_ms + AHEAD_MS + days * 86_400_000
     last = read(tmp_path / "backup").base.index
 
     for moments in ([10], [20, 25, 3_600_000], [3_600_001, 7_200_000, 9_000_000], [9_000_001]):
@@ -266,7 +267,7 @@ async def test_restoring_a_backup_again_never_reuses_log_indexes(tmp_path: Path,
 @pytest.mark.long
 async def test_restoring_an_older_backup_does_not_reuse_indexes_of_a_newer_restore(tmp_path: Path) -> None:
     await backed_up(tmp_path / "monday")
-    monday_ms = read(tmp_path / "monday").executor.context.wall_ms
+    monday_ms = read(tmp_path / "monday").executor.context.wall_ms + AHEAD_MS
     await used({"a": read(tmp_path / "monday", now_ms=monday_ms + 1000)}, tmp_path / "tuesday")
     _, last = await used({"a": read(tmp_path / "tuesday", now_ms=monday_ms + 2000)})
 
