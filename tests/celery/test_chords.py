@@ -424,6 +424,18 @@ def test_body_goes_to_the_queue_of_its_task_although_the_worker_of_the_header_la
     assert [each.headers["task"] for each in shop.take("bodies")] == [chord_shop.POLL, "body"]
 
 
+@pytest.mark.parametrize("canvas", [chain, group])
+def test_tasks_of_a_body_keep_their_queue_although_all_tasks_inherit_another(shop, canvas):
+    shop.app.Task.queue = "celery"
+    shop.body.queue = "bodies"
+    chord([shop.echo.s(1)])(canvas(shop.body.s(), shop.body.s()))
+
+    shop.run_tasks()
+
+    assert not shop.read_notes()
+    assert {each.headers["task"] for each in shop.take("bodies")} == {chord_shop.POLL, "body"}
+
+
 def test_poll_is_no_child_of_the_task_that_starts_its_chord(shop):
     def begin(task):
         chord([shop.echo.s(1)])(shop.body.s())

@@ -107,7 +107,8 @@ class CountedChords:
         header = _ids_of(results)
         task_ids = list(_flatten(header))
         body.options[MARK_OPTION] = [chord_id, len(task_ids)]
-        _pin_route(body, self._app.tasks.get(body.task))
+        if not body.subtask_type:  # the options of a canvas would override the routes of its tasks
+            _pin_route(body, self._app.tasks.get(body.task))
         poll = partial(send_poll, self._backend, group_id, chord_id, task_ids, body)
         began = monotonic()
         poll()  # first, so that an outage raises what `delay()` raises
