@@ -252,6 +252,15 @@ def test_beat_refuses_a_key_prefix_that_is_not_its_namespace(site):
     assert site.beat(broker_transport_options=options | {"open": {"namespace": "shop"}}).schedule == {}
 
 
+def test_beat_does_not_advise_the_removal_of_another_brokers_key_prefix(site):
+    settings = {"broker_url": "memory://", "beat_place": site.url}
+    options = {"global_keyprefix": "shop:"}
+    with pytest.raises(ConfigurationError, match=r'at beat_place\. Stop all beats, and then put .*"namespace": "shop"'):
+        site.beat(broker_transport_options=options, **settings)
+
+    assert site.beat(broker_transport_options=options | {"open": {"namespace": "shop"}}, **settings).schedule == {}
+
+
 def test_standby_beat_does_not_warn_while_active_beat_sends_its_entries(site, caplog):
     sending, waiting = site.beat("report"), site.beat("report")
     for _ in range(4):

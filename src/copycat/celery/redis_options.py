@@ -3,14 +3,27 @@
 docs/reference/redis-options.md lists all options, including those that are harmless.
 """
 
+import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
 
+from copycat.celery.internals import find_sending_app
+from copycat.celery.role import is_worker_or_beat
 from copycat.errors import ConfigurationError
 from copycat.plugins import FrameworkLocation, key_text
 
 if TYPE_CHECKING:
+    from celery import Celery
     from kombu import Connection
+
+_log = logging.getLogger(__name__)
+
+_PRIORITY_ADVICE: Final = (
+    "To use priorities, set task_queue_max_priority in senders and workers, and give urgent tasks the highest number, "
+    "whereas Redis runs the lowest number first"
+)
+_UNRANKED_PRIORITY: Final = f"a task's priority has no effect without a maximum priority: remove it. {_PRIORITY_ADVICE}"
 
 
 def check_redis_options(client: "Connection", location: FrameworkLocation) -> None:
@@ -26,9 +39,7 @@ def check_redis_options(client: "Connection", location: FrameworkLocation) -> No
             raise _separation_error(name, options[name], location)
     if options.get("priority_steps") is not None:
         raise ConfigurationError(
-            "priority_steps has no effect in Copycat: remove it. To use priorities, set task_queue_max_priority, and "
-            "give urgent tasks the highest number, whereas Redis runs the lowest number first",
-            option="priority_steps",
+            f"priority_steps has no effect in Copycat: remove it. {_PRIORITY_ADVICE}", option="priority_steps"
         )
     for name, value in (("use_ssl", client.ssl), ("user", client.userid), ("password", client.password)):
         if value:
@@ -41,8 +52,44 @@ def check_redis_options(client: "Connection", location: FrameworkLocation) -> No
 
 def check_key_prefix(options: Mapping[str, Any], location: FrameworkLocation) -> None:
     """Raise ConfigurationError if `global_keyprefix` in the transport's options is not the location's namespace."""
-    if not location.is_namespaced_by(prefix := options.get("global_keyprefix")):
+    if location.is_namespaced_by(prefix := options.get("global_keyprefix")):
+        return
+    if location.setting != "beat_place":
         raise _separation_error("global_keyprefix", prefix, location)
+    # The broker may be Redis, where the removal of the prefix would merge the applications' queues.
+    raise ConfigurationError(
+        f"global_keyprefix is {prefix!r}, but only a namespace keeps schedules apart at beat_place. Stop all beats, "
+        f'and then put "open": {{"namespace": "{key_text(prefix).strip(":/")}"}} into broker_transport_options',
+        option="global_keyprefix",
+    )
+
+
+def check_unranked_priority() -> None:
+    """Check the send of a message that has a priority, although its queue has no maximum priority.
+
+    An application that gives any queue a maximum follows RabbitMQ. Its default or inherited priority also reaches its
+    other queues, where it expects no effect.
+
+    Raises:
+        ConfigurationError: If the sending application relies on the priorities of Redis, which need no maximum. Workers
+            and beat only warn, because an error would lose a retry, a successor or a scheduled run.
+    """
+    app = find_sending_app()
+    if app is None or _has_ranked_queue(app):
+        return
+    if not is_worker_or_beat():
+        raise ConfigurationError(_UNRANKED_PRIORITY, option="priority")
+    _warn_about_unranked_priority()
+
+
+def _has_ranked_queue(app: "Celery") -> bool:
+    queues = tuple(app.amqp.queues.values())  # another thread may add a queue
+    return any(each.max_priority or (each.queue_arguments or {}).get("x-max-priority") for each in queues)
+
+
+@cache
+def _warn_about_unranked_priority() -> None:
+    _log.warning("%s", _UNRANKED_PRIORITY)
 
 
 def _separation_error(name: str, value: Any, location: FrameworkLocation) -> ConfigurationError:

@@ -18,6 +18,7 @@ LOGGER_NAMES: Final = (
     "copycat.celery.chords",
     "copycat.celery.consumer",
     "copycat.celery.deferred_states",
+    "copycat.celery.redis_options",
     "copycat.celery.refusals",
     "copycat.celery.schedule",
     "copycat.channels",
