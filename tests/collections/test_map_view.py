@@ -203,3 +203,13 @@ def test_blocking_view_returns_results_and_calls_the_function_on_the_callers_thr
         assert list(stock.items()) == [("key", 5)]
         with pytest.raises(AttributeError, match=r"write view\.insert"):
             cc.transaction(lambda t: t.use(stock).put_if_absent("key", 1))
+
+
+@pytest.mark.slow
+def test_blocking_transaction_uses_a_handle_of_a_users_subclass():
+    class Stock(blocking.DistributedMap[str, int], of=DistributedMap):
+        pass
+
+    with blocking.open() as cc:
+        stock = cc.create("stock", Stock)
+        assert cc.transaction(lambda t: t.use(stock).add("key")) == stock.get("key") == 1
