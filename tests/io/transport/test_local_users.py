@@ -3,8 +3,10 @@
 import asyncio
 import errno
 import os
+import shutil
 import socket
 import struct
+import subprocess
 import sys
 from contextlib import closing
 
@@ -106,6 +108,27 @@ def test_caller_that_has_gone_counts_neither_as_root_nor_as_the_next_owner_of_it
 
             assert "the caller's user is unknown" in users.why_refused(listener.getsockname(), peer)
     assert "the caller's user is unknown" in users.why_refused(None, None)
+
+
+CHECK_ONE_CALLER = """
+import socket
+from copycat.io.transport.local_users import LocalUserCheck
+
+with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as caller:
+    print(LocalUserCheck().why_refused(listener.getsockname(), listener.accept()[1]))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("user", "is_admitted"), [(1000, True), (65_534, False)])
+def test_user_namespace_refuses_callers_if_its_own_id_is_that_of_all_outside_users(user, is_admitted):
+    unshare = ["unshare", "--user", f"--map-user={user}"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("only root can allow user namespaces, which this host lacks")
+
+    why = subprocess.check_output([*unshare, sys.executable, "-c", CHECK_ONE_CALLER], text=True).strip()
+
+    assert why == "" if is_admitted else "user namespace shows all other users as 65534, too" in why
 
 
 @pytest.mark.slow

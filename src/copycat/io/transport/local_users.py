@@ -50,10 +50,15 @@ class LocalUserCheck:
         except OSError as error:  # this may pass, so the text is not that of a refusal, after which a client gives up
             return f"AF_NETLINK does not tell which user calls ({error.strerror}): allow AF_NETLINK; or {ADVICE}"
         own = os.geteuid()
-        if user in (own, ROOT_USER):
+        if user is None:
+            caller = "the caller's user is unknown"
+        elif user not in (own, ROOT_USER):
+            caller = f"the caller is user {user}"
+        elif self._owners.is_ambiguous(user):
+            caller = f"the server's user namespace shows all other users as {user}, too"
+        else:
             return ""
         admitted = "root" if own == ROOT_USER else f"user {own} and root"
-        caller = "the caller's user is unknown" if user is None else f"the caller is user {user}"
         return f"{NOT_ALLOWED_MESSAGE_PREFIX}without TLS, this port admits only {admitted}, and {caller}: {ADVICE}"
 
     def close(self) -> None:

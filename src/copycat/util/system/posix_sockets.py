@@ -3,6 +3,7 @@
 import _socket
 import asyncio
 import errno
+import fcntl
 import os
 import socket
 import struct
@@ -141,6 +142,8 @@ NLM_F_REQUEST: Final = 1
 NLMSG_ERROR: Final = 2
 LOOPBACK_INTERFACE: Final = 1  # in every network namespace; sockets that are bound to no interface match, too
 ALL_BITS: Final = 0xFFFF_FFFF  # as a mask, every state; as a cookie, none
+OVERFLOW_USER: Final = 65_534  # "nobody", and every user who has no id in this process's user namespace
+NS_GET_USERNS: Final = 0xB701
 
 _DIAG_REQUEST_HEAD: Final = struct.Struct("=IHH8x BB2xI")  # nlmsghdr, and inet_diag_req_v2 up to its ports
 _DIAG_PORTS: Final = struct.Struct("!HH")
@@ -202,6 +205,20 @@ class SocketOwners:
         # A socket that its process has closed has no inode, and is reported as root's. If the socket is gone entirely,
         # the kernel reports a listener at the same port instead, whose other port is 0.
         return user if inode and found_ports == ports else None
+
+    def is_ambiguous(self, user: int) -> bool:
+        """Return whether `find_user` also gives this id for the sockets of other users.
+
+        That requires a user namespace that shares its network with users outside it. Source: ioctl_ns(2).
+        """
+        if user != OVERFLOW_USER:
+            return False
+        try:
+            with open("/proc/self/ns/net", "rb", buffering=0) as network:
+                _socket.close(fcntl.ioctl(network, NS_GET_USERNS))
+        except OSError as error:
+            return error.errno == errno.EPERM  # the network belongs to an outer user namespace
+        return False
 
     def probe(self) -> None:
         """Ask about a socket of this process, and raise OSError unless the answer is right."""

@@ -192,6 +192,9 @@ class SocketOwners:
     def find_user(self, own: Sequence[Any], other: Sequence[Any]) -> int | None:
         return None
 
+    def is_ambiguous(self, user: int) -> bool:
+        return False
+
     def probe(self) -> None:
         raise OSError(errno.ENOSYS, "Windows does not tell who owns a socket")
 
