@@ -137,6 +137,25 @@ async def test_release_is_refused_if_the_holder_has_moved_on(backend: str, chang
 
 @both_backends
 @virtual
+async def test_release_of_a_key_is_refused_if_the_holder_has_taken_another_key_of_the_table(backend: str) -> None:
+    async with ClusterOfUsers() as cluster:
+        console = await open_console(cluster, backend)
+        ann = await cluster.user("ann")
+        session = ann._session.session_id
+        orders = await ann.create("orders", DistributedLocks[int])
+        grant = ["orders", await orders.lock(7)]
+        await orders.lock(8)
+
+        refused = await act(console, "end session", session, holds=["orders"], grant=grant)
+        assert "now also holds more of 'orders'" in refused.text
+        assert evicted_sessions(cluster) == set()
+        holds = (await read(console, "session", id=session))["holds"]
+        assert holds == ["orders", "orders"]
+        assert (await act(console, "end session", session, holds=holds, grant=grant)).status == 200
+
+
+@both_backends
+@virtual
 async def test_release_ends_the_holder_of_a_key_or_of_an_item(backend: str) -> None:
     async with ClusterOfUsers() as cluster:
         console = await open_console(cluster, backend)

@@ -236,6 +236,18 @@ def test_release_is_refused_once_the_holder_has_taken_another_lock(servers: Serv
         page.wait_for("#outcome", "The session of billing is ended")
 
 
+def test_release_of_one_key_names_the_other_keys_that_the_session_loses(servers: Servers, page: Page) -> None:
+    client = servers.client("packer")
+    for path, keys in (("parcels", 3), ("shelves", 2)):
+        table = client.create(path, blocking.DistributedLocks[int])
+        for key in range(keys):
+            table.lock(key)
+    page.open(f"{servers.url('a')}?open=parcels")
+
+    page.click("#content button", "Release")
+    page.wait_for("#ask", "It also holds 2 more of parcels, 2 of shelves[.]")
+
+
 def test_ending_a_session_is_refused_until_the_dialog_has_named_all_that_it_holds(servers: Servers, page: Page) -> None:
     worker, leaver = servers.client("worker"), servers.client("leaver")
     page.open(servers.url("a"))

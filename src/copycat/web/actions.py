@@ -4,6 +4,7 @@ Minutes can pass between the page that an operator has read and the confirmation
 operator saw, and the action is refused if that is no longer true.
 """
 
+from collections import Counter
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct
@@ -39,7 +40,7 @@ class EndSession(Struct, frozen=True, kw_only=True):
     """Ends the session `of`.
 
     Attributes:
-        holds: The paths that the operator agreed to take from the session. It must hold no others.
+        holds: The path of each grant that the operator agreed to take from the session. It must hold no more.
         grant: For a release, the path and the fencing token that the session must still hold.
     """
 
@@ -67,8 +68,9 @@ class EndSession(Struct, frozen=True, kw_only=True):
         # This check comes after the scan of the catalog, so that little time passes until the session is ended.
         if self.grant is not None:
             await self._require_holder(reading, *self.grant)
-        if self.holds is not None and (new := sorted({*holds}.difference(self.holds))):
-            raise ConfigurationError(f"the session now also holds {', '.join(map(repr, new))}; it was not ended")
+        if self.holds is not None and (new := Counter(holds) - Counter(self.holds)):
+            paths = ", ".join(f"more of {path!r}" if path in self.holds else repr(path) for path in new)
+            raise ConfigurationError(f"the session now also holds {paths}; it was not ended")
 
     async def _require_holder(self, reading: Reading, path: str, token: int) -> None:
         entry = await reading.run_query(CATALOG, GET, path)

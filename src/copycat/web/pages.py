@@ -9,14 +9,8 @@ from copycat.adapters.json_form import key_from_json
 from copycat.adapters.key_argument import parse_json_key
 from copycat.coordination.locks import LIST_REQUESTS_WITH_KEYS, LocksMachine
 from copycat.coordination.wait_queue import LIST_REQUESTS, LISTED_REQUESTS_MAX, UNKNOWN_AGE
-from copycat.errors import (
-    CopycatError,
-    PermissionDeniedError,
-    UnknownResourceError,
-)
-from copycat.io.http import (
-    HttpError,
-)
+from copycat.errors import CopycatError, PermissionDeniedError, UnknownResourceError
+from copycat.io.http import HttpError
 from copycat.periodic.status import list_jobs
 from copycat.raft.protocol.status import StatusDetailsRequest
 from copycat.resource.operations import CATALOG, GET, LIST, PAGE_ITEMS_MAX, SESSIONS, Entry, is_durable
@@ -132,7 +126,7 @@ async def list_sessions(reader: Reading, parameters: QueryParameters) -> dict[st
             shown[id_] |= {"member": member, "silent_ms": silent_ms}
     held, is_complete = await _find_held_resources_by_session(reader, shown)
     for id_, paths in held.items():
-        shown[id_]["holds"] = paths
+        shown[id_]["holds"] = [*dict.fromkeys(paths)]
     return {
         "sessions": list(shown.values()),
         "more": len(rows) > reader.rows_per_page,
@@ -148,7 +142,7 @@ def _parse_session_id(text: str) -> int:
 
 
 async def read_session(reader: Reading, id_: int) -> dict[str, Any]:
-    """Return a session's `timeout_ms`, the paths that it `holds`, and whether that list is complete.
+    """Return a session's `timeout_ms`, the path of each grant that it `holds`, and whether that list is complete.
 
     Raises:
         UnknownResourceError: If the session has ended.
@@ -171,6 +165,8 @@ async def _find_held_resources_by_session(
 ) -> tuple[dict[int, list[str]], bool]:
     """Return the paths of the resources that each given session holds, by session id, and whether that is all.
 
+    A path is repeated for each key, permit or item that the session holds there.
+
     Only the first `CATALOG_PAGES_MAX` pages of the catalog, and the first holders of each resource, are scanned.
     """
     found: dict[int, list[str]] = {}
@@ -183,8 +179,9 @@ async def _find_held_resources_by_session(
         for (path, _), line in zip(held, lines, strict=True):
             holders = [] if is_error(line) else line[2]
             is_complete &= not is_error(line) and len(holders) == line[0]
-            for session in {session for session, *_ in holders if session in sessions}:
-                found.setdefault(session, []).append(path)
+            for session, *_ in holders:
+                if session in sessions:
+                    found.setdefault(session, []).append(path)
         if len(rows) < PAGE_ITEMS_MAX:
             return found, is_complete
         after = rows[-1][0]

@@ -320,6 +320,16 @@ function showOutcome(text, className) {
   setChildren($("outcome"), [el("span", { class: className }, text), el("button", { click: () => $("outcome").replaceChildren() }, "Dismiss")]);
 }
 
+// `holds` repeats a path for each key, permit or item. One grant at the path `released` is left out.
+function describeHolds(holds, released) {
+  const counts = new Map();
+  for (const path of holds) counts.set(path, (counts.get(path) ?? 0) + 1);
+  return [...counts].flatMap(([path, count]) => {
+    if (path === released) return count > 1 ? `${formatNumber(count - 1)} more of ${path}` : [];
+    return count > 1 ? `${formatNumber(count)} of ${path}` : path;
+  });
+}
+
 // `grant` is the path and the token to release, or undefined to end the session as such.
 function endSessionButton(id, name, grant) {
   if (endingSessions.has(id)) return el("span", { class: "soft" }, "Ending…");
@@ -332,7 +342,7 @@ function endSessionButton(id, name, grant) {
     text: "Looking up what its session holds…",
     lookUp: async () => {
       const { holds, are_holds_complete, timeout_ms, stale } = await fetchJson("session.json", { id });
-      const others = holds.filter(path => path !== grant?.[0]);
+      const others = describeHolds(holds, grant?.[0]);
       const rest = grant ? " else" : "";
       const held = others.length ? `It ${grant ? "also " : ""}holds ${others.join(", ")}${are_holds_complete ? "" : ", and perhaps more"}.`
         : are_holds_complete ? `It holds no${grant ? " other" : ""} lock, leadership or item.` : `There is too much to search for what${rest} it holds.`;
