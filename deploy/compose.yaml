@@ -25,7 +25,7 @@ x-member: &member
 
 x-environment: &environment
   COPYCAT_MEMBERS: a=a:5001,b=b:5001,c=c:5001
-  COPYCAT_INSECURE: "yes" # only these containers are on this network
+  COPYCAT_INSECURE: "yes" # admits these containers, and every user of this host at the published ports
 
 services:
   a:
