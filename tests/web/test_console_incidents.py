@@ -36,7 +36,7 @@ SCREENSHOTS = os.environ.get("SCREENSHOTS")
 PHONE, DESKTOP = 375, 1280
 LONG_NAME = "billing_" * 8
 PANELS_WITH_DATA = ("#jobs", "#resources .browse > :first-child", "#resource", "#sessions")
-CLUSTER_PANELS = ("#members", "[aria-labelledby=hour-title]", "[aria-labelledby=happened-title]")
+CLUSTER_PANELS = ("#members", "[aria-labelledby=hour-title]", "[aria-labelledby=happened-title]", "#quotas")
 ATTEMPTS = 10  # of an action that a busy host makes time out
 
 
@@ -296,12 +296,14 @@ def test_transfer_to_a_lost_member_reports_its_failure(servers: Servers, page: P
 def test_every_panel_shows_the_age_of_its_data_without_a_majority(servers: Servers, page: Page, kind: str) -> None:
     client = servers.client("exited")
     add_failed_job(client, "nightly-report")
+    client.access.set_quota(path=LONG_NAME, entries=1_000)
     client.create(f"{kind}/stuck", blocking.DistributedLock).lock()
     with console_url(servers, kind, "a") as url:
         page.open(f"{servers.url('a')}?open={kind}/stuck")
         page.wait_for("#content", "exited holds it")  # so a has applied it
         page.open(f"{url}?open={kind}/stuck")
         page.wait_for("#content", "exited holds it")
+        page.wait_for("#quotas", "of 1,000")
         servers.kill(["b", "c"])
 
         page.wait_for("#state", "Nothing can be written")
@@ -312,6 +314,7 @@ def test_every_panel_shows_the_age_of_its_data_without_a_majority(servers: Serve
         page.wait_for("#seen", "old data$")
         assert not re.search(r"\d writes per second", page.text("#charts"))
         assert "Up to date" not in page.text("#members")
+        page.browser.wait_for("$('quotas').hidden")  # only a leader counts the usage
         page.check_widths("no-majority")
         page.click("#content button", "Release")
         page.wait_for("#ask", "This is old data")
@@ -330,7 +333,6 @@ def test_member_that_restarts_alone_says_that_it_shows_only_its_snapshot(
     page.open(servers.url("a"))
     page.click("#members button", "Snapshot")
     page.confirm("")
-    page.wait_for("#outcome", "a has taken a snapshot")
     servers.client("writer").create(f"{kind}/newer", blocking.DistributedMap).put("ann", 41)
     servers.clients.close()
     servers.kill()
@@ -354,11 +356,16 @@ async def answers(servers: Servers, name: str) -> bool | None:
 
 
 def test_page_of_a_dead_member_shows_the_age_of_every_panel_and_the_runbook(servers: Servers, page: Page) -> None:
-    add_failed_job(servers.client("reporter"), "nightly-report")
+    client = servers.client("reporter")
+    add_failed_job(client, "nightly-report")
+    client.access.set_quota(path=LONG_NAME, entries=1_000)
     page.open(f"{servers.url('c')}?open=nightly-report")
-    for panel in ("#content", "#job-list", "#session-list", "#resource-list"):
+    for panel in ("#content", "#job-list", "#session-list", "#resource-list", "#quota-list"):
         page.wait_for(panel, ".")
     page.wait_for("#content", "There is no leader")
+    page.click("#members button", "Snapshot")
+    page.confirm("")
+    page.wait_for("#outcome", "c has taken a snapshot")
     page.click("#members button", "Snapshot")
     servers.kill(["c"])
 
@@ -372,6 +379,21 @@ def test_page_of_a_dead_member_shows_the_age_of_every_panel_and_the_runbook(serv
     page.wait_for("#runbook", "kill -CONT")
     page.browser.run("return showRunbook('member-replaced')")
     assert not re.search(r"copycat .*\b[abc]\b", page.text("#runbook")), "a command names a member that may be healthy"
+
+
+@pytest.mark.nightly
+def test_page_of_a_paused_member_shows_the_age_of_every_panel(servers: Servers, page: Page) -> None:
+    add_failed_job(servers.client("reporter"), "nightly-report")
+    page.open(f"{servers.url('c')}?open=nightly-report")
+    for panel in ("#content", "#job-list", "#session-list", "#resource-list", "#member-list"):
+        page.wait_for(panel, ".")
+    os.kill(servers.process_id("c"), signal.SIGSTOP)
+    try:
+        for panel in (*PANELS_WITH_DATA, "#members"):
+            page.wait_for(panel, "Old data, loaded")
+        page.wait_for("#state", "Member c does not answer[^]*has not responded")
+    finally:
+        servers.kill(["c"])
 
 
 @pytest.mark.nightly
