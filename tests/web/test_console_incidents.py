@@ -370,6 +370,7 @@ def test_page_of_a_dead_member_shows_the_age_of_every_panel_and_the_runbook(serv
     servers.kill(["c"])
 
     page.confirm("cannot be reached. It is unknown whether the action was performed")
+    assert page.text("#outcome") == ""
     page.click("#ask-no")
     for panel in (*PANELS_WITH_DATA, *CLUSTER_PANELS):
         page.wait_for(panel, r"Old data, loaded [\d.]+ (s|min) ago")

@@ -300,6 +300,7 @@ async function performAction(action) {
   $("ask-yes").disabled = true;
   $("ask-no").textContent = "Close";  // the action can no longer be cancelled
   $("ask-error").textContent = "";
+  $("outcome").replaceChildren();  // an earlier success could be taken for this action's
   try {
     await request("act", ACTION_TIMEOUT_SECONDS, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(action.request) });
     if (action.request.action === "end session") endingSessions.add(action.request.of);
