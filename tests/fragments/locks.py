@@ -143,7 +143,7 @@ finally:
 
 ROWS = [
     Simulated(
-        "lock/1",
+        "lock/2",
         "one process at a time is inside",
         exclusion("stay()"),
         wrong={LOCK_THAT_CANCELS_NOTHING: LOST_SESSION},
@@ -154,7 +154,7 @@ ROWS = [
     Simulated("lock#several-at-a-time/1", "one process at a time has the three locks", exclusion("stay(7, 8, 0)")),
     Simulated("lock#read-write-lock/1", "a writer is alone", exclusion("stay(is_shared=True)", "stay()")),
     Simulated("lock#semaphore/1", "at most four tasks are inside", exclusion("stay(limit=4)", tasks=2)),
-    Simulated("election/1", "one process at a time leads, and each gets its turn", exclusion("stay()")),
+    Simulated("election/2", "one process at a time leads, and each gets its turn", exclusion("stay()")),
     Simulated("group/1", "the program prints what the page shows, and its members leave", team_of_two),
     NoInvariant("group/2", "the output of group/1, whose test compares it"),
     Simulated(

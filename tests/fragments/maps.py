@@ -267,7 +267,7 @@ with await flags.on_update(lambda change: write(change.key, change.new), on_gap=
 """
 
 ROWS = [
-    Simulated("map/1", "the updated entry still expires, and the other stays", expiring_entry),
+    Simulated("map/2", "the updated entry still expires, and the other stays", expiring_entry),
     Simulated("map#ranges/1", "each lasting key of the range appears once, in descending order", range_of_scores),
     Simulated("map#versions/1", "no write overwrites another", versioned_write),
     Simulated("map#listening/1", "updates arrive once and in order, and continue after a gap", listener),

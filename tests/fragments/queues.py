@@ -120,7 +120,7 @@ async with mail.take() as job:
 """
 
 ROWS = [
-    Simulated("queue/1", "each program that puts an item also does one", one_item),
+    Simulated("queue/2", "each program that puts an item also does one", one_item),
     Simulated("queue#a-worker/1", "each item is done, by one worker at a time, four at once", workers("mail")),
     NoInvariant("queue#the-states-of-an-item/1", "a diagram"),
     Simulated(

@@ -7,17 +7,24 @@ from textwrap import indent
 from copycat import ClientState, Transaction
 from copycat.atomic import DistributedAtomicValue, DistributedCounter
 from copycat.collections import DistributedMap, DistributedSet
-from copycat.coordination import DistributedQueue
+from copycat.coordination import DistributedLeaderElection, DistributedQueue
 from copycat.errors import ApplicationError, Outcome, RetryableError, SessionExpiredError
 from tests.fragments.checks import printed, record_changes, writing
 from tests.fragments.queues import is_drained
-from tests.fragments.rows import NoInvariant, SameAs, Simulated
+from tests.fragments.rows import NoInvariant, Simulated
 from tests.fragments.simulation import CANCELLATION, KILL, LOST_SESSION, TIMEOUT, Process, define
 
 Numbers = DistributedMap[str, int]
 IMPORTS = {
     each.__name__: each
-    for each in (DistributedAtomicValue, DistributedCounter, DistributedMap, DistributedQueue, DistributedSet)
+    for each in (
+        DistributedAtomicValue,
+        DistributedCounter,
+        DistributedLeaderElection,
+        DistributedMap,
+        DistributedQueue,
+        DistributedSet,
+    )
 }
 LATE_SECONDS = 12.0  # the last process comes after the end of any fault
 
@@ -114,6 +121,57 @@ async def rate_limit(run):
     await run.settle()
 
     assert 10 - (run.attempt_count - 3) <= sum(admitted) <= 10
+
+
+async def debouncing(run):
+    definitions = run.text.partition("worker = ")[0]
+    edits, indexed = [], []
+
+    async def program(process):
+        names = await process.execute(definitions, **IMPORTS)
+        if process.number == 2:
+            for pause in (0.01, 0.01, 1.0, 0.99, 1.02, 0):  # some edits come while the job runs
+                edits.append(run.cluster.now)
+                await names["edited"]("home")
+                await asyncio.sleep(pause)
+            return
+        names["print"] = lambda *_: indexed.append(run.cluster.now)
+        await names["pending"].run(names["index"])
+
+    pending = await run.cc.create("pending", DistributedQueue[tuple[str, int]])
+    *_, editor = await run.start(program, 3)
+
+    async def is_finished():
+        return editor.has_ended and await is_drained(pending)
+
+    await run.settle(is_finished, "the last edit to be handled")
+
+    assert indexed[-1] >= edits[-1] + 1
+    assert len(indexed) < len(edits)
+    assert await (await run.cc.create("edits", Numbers)).is_empty()
+
+
+async def leaderboard(run):
+    await run.start(lambda process: process.execute(**IMPORTS), 3)
+    await run.settle()
+
+    points = await (await run.cc.create("points", Numbers)).items()
+    ranking = await run.cc.create("ranking", DistributedSet[tuple[int, str]])
+    assert await ranking.members(reverse=True) == sorted(((total, name) for name, total in points), reverse=True)
+    assert dict(points)["ann"] >= 3 * 1300
+
+
+async def leaders_address(run):
+    address = await run.cc.create("scheduler/address", DistributedAtomicValue[str])
+    changes = await record_changes(address)
+    text = run.text.replace('"10.0.0.1:8000"', "str(term.epoch)")
+    await run.start(lambda process: process.execute(text, **IMPORTS), 3)
+    await run.settle()
+    await address.get()  # the events of earlier changes arrive first
+
+    epochs = [int(change.new) for change in changes if change.new]
+    assert len(epochs) >= 3
+    assert epochs == sorted(set(epochs))
 
 
 async def sale(run):
@@ -242,13 +300,6 @@ async def session_states(run):
     await run.settle()
 
 
-async def distinct_numbers(run):
-    await run.start(Process.execute, 3)
-    await run.settle()
-
-    assert printed(run, "no number was given twice:") == [(True,)] * 3
-
-
 async def one_seat(run):
     await run.start(Process.execute, 3)
     await run.settle()
@@ -297,26 +348,23 @@ while True:
 """
 
 ROWS = [
-    SameAs("tutorial#1-one-of-us-works/1", "examples/one_of_us.py"),
-    NoInvariant("tutorial#1-one-of-us-works/2", "the output of the program before it"),
     NoInvariant(
-        "tutorial#2-five-minutes-at-the-prompt/1", "one user's transcript, which tests/project/test_docs.py compares"
+        "tutorial#1-five-minutes-at-the-prompt/1", "one user's transcript, which tests/project/test_docs.py compares"
     ),
-    NoInvariant("tutorial#2-five-minutes-at-the-prompt/2", "the end of that transcript"),
-    Simulated("tutorial#3-a-program/1", "no number is given twice", distinct_numbers),
+    NoInvariant("tutorial#1-five-minutes-at-the-prompt/2", "the end of that transcript"),
     Simulated(
-        "tutorial#a-class-of-your-own/1",
+        "tutorial#2-a-class-of-your-own/1",
         "the seat is booked once",
         one_seat,
         resources=lambda text: [define(text)["Seats"]],
     ),
-    NoInvariant("tutorial#4-three-hosts/1", "the arguments of `open`, with an empty body"),
-    NoInvariant("tutorial#4-three-hosts/2", "starts examples/workers.py, which has a row"),
+    NoInvariant("tutorial#3-three-hosts/1", "the arguments of `open`, with an empty body"),
+    NoInvariant("tutorial#3-three-hosts/2", "starts examples/workers.py, which has a row"),
     NoInvariant(
-        "tutorial#5-servers-and-clients-elsewhere/1", "starts servers; tests/project/test_docs.py parses the commands"
+        "tutorial#4-servers-and-clients-elsewhere/1", "starts servers; tests/project/test_docs.py parses the commands"
     ),
-    NoInvariant("tutorial#5-servers-and-clients-elsewhere/2", "opens a client and a map, and neither reads nor writes"),
-    Simulated("tutorial#6-when-something-is-wrong/1", "the printed outcome is true", single_writes(reported_outcome)),
+    NoInvariant("tutorial#4-servers-and-clients-elsewhere/2", "opens a client and a map, and neither reads nor writes"),
+    Simulated("tutorial#5-when-something-is-wrong/1", "the printed outcome is true", single_writes(reported_outcome)),
     NoInvariant("recipes/1", "the imports of the recipes"),
     Simulated("recipes#event/1", "no process passes before the event is set, and all pass afterwards", event),
     Simulated(
@@ -335,6 +383,9 @@ ROWS = [
     Simulated("recipes#several-values-for-a-key/1", "the list has exactly the values of its key", multimap),
     Simulated("recipes#messages-to-one-process/1", "each message is handled", inbox),
     Simulated("recipes#rate-limit/1", "all processes together admit at most ten calls", rate_limit),
+    Simulated("recipes#debouncing/1", "a page is indexed after its last edit, but not after each", debouncing),
+    Simulated("recipes#leaderboard/1", "the ranking has each player once, with the points of the map", leaderboard),
+    Simulated("recipes#the-leaders-address/1", "no former leader's address replaces a later one", leaders_address),
     Simulated("use-transactions/1", "each apple that leaves the stock is counted as sold", sale),
     Simulated(
         "use-transactions#exactly-once/1",

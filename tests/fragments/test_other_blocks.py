@@ -47,6 +47,7 @@ ELSEWHERE: Final = {
     "docs/reference/web-servers.md": "tests/fragments",
     "docs/how-to/run-a-periodic-job.md": "tests/plugins/test_periodic_page.py",
     "docs/topics/stopping.md": "tests/fragments",
+    "docs/first-hour.md": "tests/fragments",
     "docs/tutorial.md": "names hosts and servers",
     "docs/topics/logging.md": "changes how this process logs",
 }

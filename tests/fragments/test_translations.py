@@ -35,6 +35,7 @@ from copycat.etcd.messages import PutRequest, RangeRequest
 from copycat.testing import simulate
 from tests.etcd.peer import Etcd
 from tests.fragments.hosts import running_hosts
+from tests.fragments.inventory import FRAGMENTS
 from tests.fragments.translations import code_for, offered_for
 from tests.support.redis_server import running_redis
 from tests.support.waiting import block_until
@@ -43,7 +44,7 @@ pytestmark = pytest.mark.long
 
 SESSION_SECONDS = 5
 RESOURCES = {
-    **dict.fromkeys(("users", "hits", "scores"), DistributedMap[str, int]),
+    **dict.fromkeys(("users", "hits"), DistributedMap[str, int]),
     **dict.fromkeys(("invoices", "lock"), DistributedLock),
     "orders": DistributedLocks[int],
     "shards": DistributedLocks[str],
@@ -507,15 +508,18 @@ async def test_set_answers_as_in_redis(one, other, r):
         assert await reader.call(code_for("r.sadd", ".add")) == r.sadd("online", "ann")
 
 
-def test_ranking_is_that_of_redis(r):
-    with blocking.open() as cc:
-        is_set = "DistributedSet" in offered_for("r.zadd")
-        names = {"scores": cc.create("scores", blocking.DistributedSet if is_set else blocking.DistributedMap)}
-        for name, points in (("ann", 1200), ("cyd", 50), ("bob", 1300), ("ann", 1300), ("dan", 900)):
-            r.zadd("scores", {name: points})
-            eval(code_for("r.zadd", "scores.").replace("ann", name).replace("1200", str(points)), names)
+@simulated
+async def test_ranking_is_that_of_redis(one, other, r):
+    recipe = FRAGMENTS["recipes#leaderboard/1"].text.partition("await asyncio.gather")[0]
+    names = {"cc": one.cc, "copycat": copycat, "DistributedMap": DistributedMap, "DistributedSet": DistributedSet}
+    await eval(compile(recipe, "<recipes>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    for name, points in (("ann", 1200), ("cyd", 50), ("bob", 1300), ("ann", 100), ("dan", 900), ("cyd", -70)):
+        r.zincrby("scores", points, name)
+        await names["score"](name, points)
 
-        assert list(eval(code_for("r.zrange", "scores."), names)) == r.zrange("scores", 0, -1, withscores=True)
+    ranking = await names["ranking"].members(ordered=True)
+
+    assert [(name, points) for points, name in ranking] == r.zrange("scores", 0, -1, withscores=True)
 
 
 # -- queues, topics and groups -----------------------------------------------------------------------------------------

@@ -5,87 +5,22 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from itertools import count
 
 import pytest
 
 from copycat import blocking
 from copycat.errors import LockTimeoutError
-from copycat.testing.processes import clean_environment, free_ports
+from copycat.testing.processes import free_ports
 from tests.examples.production import eventually, request
 from tests.examples.programs import GUNICORN, UVICORN, printed
-from tests.fragments.inventory import FRAGMENTS
+from tests.fragments.programs import replace, text_of
 from tests.fragments.simulation import FAULTS, run_scenario
 from tests.fragments.web import FASTAPI, GUIDE, MIRROR
-from tests.support import forked
 from tests.support.certificates import Certificates
 
 pytestmark = [pytest.mark.posix, pytest.mark.process, pytest.mark.long, pytest.mark.timeout(600)]
-
-
-def text_of(key):
-    return FRAGMENTS[key].text
-
-
-def replace(text, old, new):
-    assert old in text
-    return text.replace(old, new)
-
-
-class Program:
-    """A process group that runs Python in a folder, and writes its output to a file there."""
-
-    def __init__(self, folder, arguments, name):
-        self._log = folder / f"{name}.log"
-        environment = clean_environment() | {"HOME": str(folder), "PYTHONDONTWRITEBYTECODE": "1"}
-        start = subprocess.Popen if arguments[0] == "-m" else forked.Popen  # uvicorn spawns its workers
-        with self._log.open("w") as log:
-            self.process = start(
-                [sys.executable, *arguments],
-                cwd=folder,
-                env=environment,
-                stdin=subprocess.PIPE,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    @property
-    def output(self):
-        return self._log.read_text()
-
-    def wait_for(self, pattern):
-        assert eventually(lambda: re.search(pattern, self.output)), self.output
-        return re.search(pattern, self.output)
-
-    def resume(self):
-        """Let a call of `input` return."""
-        self.process.stdin.close()
-
-    def kill(self):
-        with suppress(ProcessLookupError):
-            os.killpg(self.process.pid, signal.SIGKILL)
-        self.process.wait()
-        self.process.stdin.close()
-
-
-@pytest.fixture
-def start(home, monkeypatch):
-    """A function that starts Python with the given arguments in the home folder."""
-
-    def start(*arguments):
-        program = Program(home, arguments, next(numbers))
-        stack.callback(program.kill)
-        return program
-
-    monkeypatch.setenv("COPYCAT_KEEPER", "0")  # so that a kill also hits the process that serves the directory
-    numbers = count()
-    with ExitStack() as stack:
-        yield start
 
 
 # -- the guide ---------------------------------------------------------------------------------------------------------
@@ -212,6 +147,29 @@ def test_test_of_the_guide_passes_on_its_own_data(home, start):
 
     assert tests.process.wait() == 0, tests.output
     assert not (home / "shop-data").exists()
+
+
+FIRST_READ = """
+import shop
+if hasattr(shop.app, "test_client"):
+    with shop.supervisor:
+        print(shop.app.test_client().get("/orders/7").json)
+else:
+    async def main():
+        async with shop.supervisor:
+            print(await shop.show_order("7"))
+    import asyncio; asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("source", [FLASK, FASTAPI], ids=["flask", "fastapi"])
+def test_new_site_answers_a_read_that_arrives_before_work_begins(source, home, start):
+    pytest.importorskip("flask" if source is FLASK else "fastapi")
+    (home / "shop.py").write_text(replace(source, ", work=work", ""))
+
+    site = start("-c", FIRST_READ)
+
+    site.wait_for("{'shipped': False}")
 
 
 @pytest.mark.nightly_after(1)

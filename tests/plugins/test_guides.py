@@ -77,7 +77,7 @@ def make_holder(name):
     """Return a guide's program that holds a lock named "invoices" until it is killed."""
     settings = blocks(DJANGO)[0]
     if name == "lock":
-        program = blocks(DOCS / "resources/lock.md")[0]
+        program = blocks(DOCS / "resources/lock.md")[1]
         return replace(program, 'print("no other process writes invoices")', HOLD)
     if name == "coming from":
         opening = re.search(r"`cc` is `copycat\.(.*?)`", (DOCS / "reference/coming-from.md").read_text("utf-8"))[1]

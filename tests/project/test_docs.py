@@ -244,6 +244,10 @@ async def test_recipes_run_in_order_in_the_repl(
         "['555-0100', '555-0199']",
         "reload",
         str([True] * 10 + [False]),
+        "indexing home",
+        "[None, None, None]",
+        "[(1300, 'ann'), (1200, 'bob')]",
+        "serving at 10.0.0.1:8000",
     ]
 
 

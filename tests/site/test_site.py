@@ -37,6 +37,22 @@ def test_pipes_are_unescaped_only_in_the_code_of_tables() -> None:
     assert text == outside_tables + r"| `int | None` \| `A|B|C` | works |"
 
 
+@needs_site
+@needs_browser
+@pytest.mark.long
+def test_first_example_of_a_resource_has_a_tab_for_each_api() -> None:
+    visible_code = """return [...document.querySelectorAll(".tabbed-block")]
+        .filter(each => each.offsetHeight).map(each => each.textContent)"""
+    with Browser() as browser:
+        for page in ("lock", "election", "map", "queue"):
+            browser.open((look.SITE / "resources" / f"{page}.html").as_uri())
+            for number, call in enumerate(("blocking.open(", "asyncio.run(")):
+                browser.run("document.querySelectorAll('.tabbed-labels label')[arguments[0]].click()", number)
+                (code,) = browser.run(visible_code)
+
+                assert call in code
+
+
 def test_menu_and_docs_index_have_the_same_five_groups() -> None:
     listed = (ROOT / "docs" / "README.md").read_text(encoding="utf-8").splitlines()
     groups = [title for each in MENU for title in each]

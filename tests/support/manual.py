@@ -42,6 +42,7 @@ PROGRAMS = [
     if any(start in block for start in PROGRAM_MARKERS)
     and "def test_" not in block
     and page != CHANGE_MEMBERS_PAGE  # which has a test of its own, too
+    and page.stem != "first-hour"  # tests/fragments/test_first_hour.py
     and "Event().wait()" not in block  # which serves until it is stopped: tests/etcd/test_page.py
     and block not in EXAMPLES_TEXT.values()  # which have tests of their own
 ]

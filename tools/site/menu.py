@@ -16,7 +16,7 @@ def _pages(folder: str, *names: str) -> Entries:
 MENU: Final[Entries] = [
     {
         "Start": [
-            *("index.md", "tutorial.md"),
+            *("index.md", "first-hour.md", "tutorial.md"),
             *_pages("how-to", "use-copycat-in-a-web-application", "run-on-one-worker"),
             *("when-to-use.md", "ways-to-run.md", "faq.md"),
         ]
