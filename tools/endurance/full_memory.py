@@ -104,7 +104,7 @@ async def main():
             written = number
             while await write_within(3, data, written):
                 written += BATCH
-            await cc.backup("full.backup")
+            await cc.backup("full.backup", force=True)
         else:
             assert await data.size() >= number, "data is missing"
             for first in range(0, number // 2 if step == "halve" else number - number // 5, BATCH):
