@@ -54,6 +54,7 @@ NUMBERED = (
     "copycat.coordination.semaphore",
     "copycat.coordination.topic",
     "copycat.coordination.permit_pool",
+    "copycat.raft.machine.skips",
     "copycat.etcd.machine",
 )
 """Modules whose numbers are in logs, in snapshots and on the wire."""
