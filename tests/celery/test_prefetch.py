@@ -270,3 +270,19 @@ def test_task_that_leaves_the_pool_unacknowledged_frees_its_process():
         await consumer.close()
 
     simulate(scenario, members=1)
+
+
+def test_consumer_that_does_not_prefetch_returns_its_messages_after_the_pool_has_stopped():
+    async def scenario(cluster):
+        queue, pool = await fill(cluster, "a", range(2)), Pool(2)
+        consumer, received = await start_consumer(cluster, "a", 8, pool=pool, attempts=1)
+        await asyncio.sleep(0.3)
+        start_tasks(consumer, received, pool, acks_late=True)
+        consumer.cancel("a")
+        del pool._worker.pool.num_processes  # a prefork pool that has stopped raises AttributeError, too
+
+        await consumer.close()
+
+        assert [each.attempts for each in await queue.waiting()] == [0, 0]
+
+    simulate(scenario, members=1)
