@@ -170,6 +170,8 @@ def run(site: Site, chord_count: int, random: Random, *, old_workers: int = 0) -
         moment = random.randint(1, len(numbers) * HEADER_SIZE // 2)
         deadline = time.monotonic() + STALL_SECONDS_MAX
         while not (pool := site.find_pool(workers[victim])) and time.monotonic() < deadline:
+            if workers[victim].poll() is not None:  # Celery exits if a pool process dies during the worker's start
+                workers[victim] = site.start_worker(victim, is_old=victim < old_workers)
             time.sleep(0.1)
         print(*numbers, sep="\n", file=sender.stdin, flush=True)
         while sum(number >= first for (number,) in site.read("parts")) < moment and time.monotonic() < deadline:
