@@ -21,8 +21,8 @@ INSTALLATION_SECONDS_MAX: Final = 120
 
 PYTEST: Final = "-m", "pytest", "-q", "-p", "no:cacheprovider"
 
-FURTHER_TESTS: Final = ("blocking", "holders", "function_cache", "shared", "util", "channels", "django")
-"""The folders with the most threads. With --all, their tests join those that every Python runs."""
+FURTHER_TESTS: Final = ("blocking", "function_cache", "shared", "util")
+"""The folders with the most threads. With --all, their quick tests join those that every Python runs."""
 
 
 def find_or_install_python() -> Path | None:
@@ -43,10 +43,10 @@ def list_runs(*, is_complete: bool) -> list[Sequence[str]]:
     if not is_complete:
         return [[*PYTEST, "tests/threads"]]
     chosen = versions.pytest_paths([*FURTHER_TESTS, *versions.QUICK_TESTS])
-    chosen += versions.pytest_paths(versions.SLOW_TESTS, "--ignore=")
+    chosen += versions.pytest_paths([*versions.SLOW_TESTS, *versions.DEV_TOOL_TESTS], "--ignore=")
     return [
         [*PYTEST, "tests/threads"],
-        [*PYTEST, "-m", "not (long or process or nightly)", *chosen],
+        [*PYTEST, "-m", "not (slow or long or process or nightly)", *chosen],
         ["-m", "copycat", "chaos", "--seconds", "60", "--faults", "kill,pause,partition,client"],
         ["-m", "tools.endurance.threads", "servers", "--seconds", "60"],
         ["-m", "tools.endurance.threads", "directory", "--seconds", "60"],

@@ -9,6 +9,9 @@ from tests.support.waiting import block_until
 
 
 def test_on_lost_that_needs_the_thread_of_its_callback_runs_there_after_a_busy_listener(monkeypatch, caplog):
+    def on_elected(_epoch):
+        connections.append(None if connections else sqlite3.connect(":memory:"))  # only the first one gets closed
+
     def on_lost(_epoch):
         connections[0].close()  # SQLite refuses other threads
         closed.set()
@@ -22,7 +25,7 @@ def test_on_lost_that_needs_the_thread_of_its_callback_runs_there_after_a_busy_l
     with blocking.open() as cc:
         election = cc.create("election", blocking.DistributedLeaderElection)
         topic = cc.create("news", blocking.DistributedTopic[int])
-        with election.on_election(lambda _: connections.append(sqlite3.connect(":memory:")), on_lost=on_lost):
+        with election.on_election(on_elected, on_lost=on_lost):
             block_until(lambda: connections)
             topic.on_message(occupy_thread)
             topic.publish(1)
