@@ -9,6 +9,7 @@ import select
 import ssl
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime
 from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from itertools import count
@@ -23,6 +24,7 @@ from copycat.etcd import gateway
 from copycat.etcd.grpc import HEALTH_CHECK_METHOD
 from copycat.etcd.service import RPC_BY_GRPC_METHOD, grpc_method_for_rpc
 from copycat.io.transport.tcp import TcpTransport
+from copycat.periodic import JobRecord
 from copycat.raft.inquiry import administer
 from copycat.raft.protocol.rights import AdminCommand
 from copycat.raft.protocol.status import AccessRequest
@@ -39,7 +41,7 @@ from tests.support.waiting import block_until
 
 PUBLIC = "public status, own quotas"
 DATA = "data"
-OPERATIONS = "backups, members, quotas, ending sessions"
+OPERATIONS = "backups, exports, members, quotas, ending sessions"
 RIGHTS = "users and rights"
 HEALTH = "health, runbooks, metrics without paths"
 CONSOLE = "paths in metrics, console"
@@ -66,12 +68,12 @@ SUBCOMMANDS = {
     "watch": (DATA, "map", ""),
     "resources": (DATA, "", "mail"),
     "queue": (DATA, "mail", ""),
-    "jobs": (DATA, "--run job", "there is no periodic job"),
+    "jobs": (DATA, "", "every 60.0 s"),
     "locks": (DATA, "", "held"),
     "lock": (DATA, "free -- true", ""),
-    "export": (DATA, "", SECRET),
     "import": (DATA, "{folder}/export", ""),
-    "release": (OPERATIONS, "held", "is not held"),
+    "export": (OPERATIONS, "", SECRET),
+    "release": (OPERATIONS, "held-{number}", "is ended"),
     "member": (OPERATIONS, "promote a", ""),
     "backup": (OPERATIONS, "{folder}/{number}.backup", ""),
     "quota": (OPERATIONS, "set --user nobody --sessions 9", ""),
@@ -236,15 +238,21 @@ class Server:
             if self._is_shared:
                 self.owner = ends.enter_context(blocking.open(self._folder / "data", shared=True))
             else:
-                tls = self._folder / "admin.pem" if self.has_tls else None
-                self.owner = ends.enter_context(blocking.open(f"copycat://127.0.0.1:{self._ports['member']}", tls=tls))
+                self.owner = ends.enter_context(self._connect())
             self._fill()
             yield
+
+    def _connect(self):
+        tls = self._folder / "admin.pem" if self.has_tls else None
+        return blocking.open(f"copycat://127.0.0.1:{self._ports['member']}", tls=tls)
 
     def _fill(self) -> None:
         self.owner.create("map", blocking.DistributedMap).put("key", SECRET)
         self.owner.create("mail", blocking.DistributedQueue).put(SECRET)
         self.owner.create("held", blocking.DistributedLock)
+        self.owner.create("job", blocking.DistributedLeaderElection)
+        record = JobRecord(next_run=datetime(2999, 1, 1, tzinfo=UTC), schedule="every 60.0 s")
+        self.owner.create("job/last-run", blocking.DistributedAtomicValue[JobRecord]).set(record)
         if self.has_tls:
             everything = Right.READ | Right.WRITE | Right.CREATE | Right.LOCK | Right.METRICS
             self.owner.access.grant("app", "", everything, prepare=True)
@@ -363,6 +371,10 @@ class Server:
         line = [name, "--members", address, "--tls", str(self._file_of(caller) or ""), *given]
         if name == "watch":
             return self._watch(line)
+        if name == "release":
+            with self._connect() as holder:
+                holder.create(f"held-{number}", blocking.DistributedLock).lock()
+                return evidence in copycat(*line).stdout
         if words == "map old":
             self.owner.get("map", blocking.DistributedMap).put("old", 1)
         if name == "import":

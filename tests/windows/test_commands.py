@@ -158,8 +158,8 @@ def test_three_servers_with_tls_serve_commands_and_stop_at_the_end_of_input(
         capsys.readouterr()
         assert call("get", "users", "ann", "--json", *cluster) == 0
         assert json.loads(capsys.readouterr().out)["value"] == 41
-        with urlopen(f"http://127.0.0.1:{http}/script.js") as response:
-            assert response.headers.get_content_type() == "text/javascript"
+        with urlopen(f"http://127.0.0.1:{http}/runbooks/no_leader") as response:
+            assert b"copycat status" in response.read()
 
         for process in (a, b, c):
             _, errors = process.communicate()
