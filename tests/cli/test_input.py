@@ -1,7 +1,11 @@
-"""What commands do with an empty folder, with files in the wrong form, and with unusual arguments."""
+"""What commands do with an empty folder, with files in the wrong form, with unusual arguments, and at SIGTERM."""
 
 import gzip
 import json
+import os
+import signal
+import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -11,6 +15,7 @@ from copycat import blocking
 from copycat.cli.main import main
 from copycat.errors import ConfigurationError
 from copycat.raft.protocol.members import parse_members, parse_servers
+from tests.support.command_line import COPYCAT
 
 KEY = "-é\x9b\u202e"
 
@@ -94,3 +99,26 @@ def test_members_may_be_listed_on_several_lines(text: str) -> None:
 def test_other_separators_comments_and_encodings_among_members_are_refused(text: str) -> None:
     with pytest.raises(ConfigurationError, match="separate members with commas or line breaks"):
         parse_servers(text)
+
+
+@pytest.mark.slow
+@pytest.mark.process
+@pytest.mark.posix
+@pytest.mark.parametrize("on_sigint", [signal.SIG_DFL, signal.SIG_IGN], ids=["foreground", "background"])
+def test_export_cleans_up_after_sigterm_and_dies_of_it(on_sigint: signal.Handlers) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(100)
+        with (
+            subprocess.Popen(
+                [*COPYCAT, "export", f"127.0.0.1:{silent.getsockname()[1]}"],
+                env={**os.environ, "TMPDIR": os.path.abspath("empty")},
+                stderr=subprocess.PIPE,
+                preexec_fn=lambda: signal.signal(signal.SIGINT, on_sigint),
+            ) as process,
+            silent.accept()[0],
+        ):
+            assert os.listdir("empty")
+            process.terminate()
+            _, error = process.communicate()
+
+    assert (process.returncode, error, os.listdir("empty")) == (-signal.SIGTERM, b"", [])

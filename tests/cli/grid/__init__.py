@@ -1,0 +1,1 @@
+"""A nightly grid that runs every `copycat` subcommand, as a real process, in ordinary situations."""
