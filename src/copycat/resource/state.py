@@ -104,7 +104,9 @@ NUMBER_BYTES_MAX: Final = 9  # the encoded size of a 64-bit integer
 def check_number(number: Any) -> int:
     """Validate a caller's argument and return it. Raise ConfigurationError unless it is a 64-bit int."""
     if number.__class__ is not int or not NUMBER_MIN <= number <= NUMBER_MAX:
-        raise ConfigurationError(f"a counter takes a 64-bit int, not {number!r}")
+        raise ConfigurationError(
+            f"counting takes a 64-bit int, not {number!r}. For other numbers, use `update` of a map or a value"
+        )
     return int(number)
 
 
