@@ -343,6 +343,17 @@ async def test_writes_and_expiries_are_those_of_redis(one, other, r, write):
         assert found == dict.fromkeys(keys) | expected, seconds
 
 
+@simulated
+async def test_remaining_lifetimes_are_those_of_redis(one, other, r):
+    for key, ttl in (("permanent", None), ("expiring", 3000)):
+        r.set(key, 7, ex=ttl)
+        await other.call("users.put(key, 7, ttl=ttl)", key=key, ttl=ttl)
+
+    for key in ("missing", "permanent", "expiring"):
+        expected = {-1: None, -2: 0}.get(seconds := r.ttl(key), pytest.approx(seconds, rel=0.1))
+        assert await one.call(code_for("r.ttl(key)"), key=key) == expected
+
+
 @pytest.mark.parametrize("mention", ["kazoo `create`", "ephemeral=True"])
 @simulated
 async def test_only_one_client_creates_a_node(one, other, mention):

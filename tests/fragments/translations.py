@@ -72,6 +72,7 @@ ROWS = [
     row("shelve", "a view behaves as a shelf and as a set do", "views_behave_as_a_shelf_and_a_set"),
     row("SETNX", "keys are claimed and expire as in Redis", "writes_and_expiries_are_those_of_redis"),
     row("keepttl", "the expiry stays, as in Redis", "writes_and_expiries_are_those_of_redis"),
+    row("r.ttl(key)", "the remaining lifetime is that of Redis", "remaining_lifetimes_are_those_of_redis"),
     row("timedelta", "the key expires as in Redis", "writes_and_expiries_are_those_of_redis"),
     row("memcached", "a full cache drops the oldest write", "full_cache_drops_the_oldest_write"),
     row("r.incr(key)", "counts add up, and never expire", "counts_are_those_of_redis"),
