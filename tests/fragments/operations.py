@@ -150,7 +150,6 @@ def deployment():
         ),
         NoInvariant("deploy#2-install-the-servers/4", READS_STATUS),
         NoInvariant("deploy#4-connect-your-programs/1", "it only opens a Copycat"),
-        NoInvariant("deploy#5-test-a-restore/1", "it repeats two commands of back-up-and-restore, which have rows"),
         NoInvariant("deploy#restart-one-after-another/1", "an operator types each line, and reads the status between"),
         NoInvariant("deploy#container/1", STARTS_A_SERVER),
         Tested(
