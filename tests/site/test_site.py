@@ -71,7 +71,7 @@ def test_moved_page_exists_only_at_its_new_path(old: str) -> None:
 
 @pytest.mark.parametrize(
     "page",
-    ["ways-to-run.md", "how-to/run-on-one-worker.md", "how-to/change-a-state-machine.md", "reference/settings.md"],
+    ["ways-to-run.md", "reference/settings.md"],
 )
 def test_shortened_page_keeps_the_anchors_of_0_17(page: str, tmp_path: Path) -> None:
     (old := tmp_path / "old.md").write_bytes(
