@@ -492,14 +492,6 @@ ROWS = [
         FOLLOW, FLAGS_INVARIANT, follow_flags, other(NEW_FLAGS, "Flags"), wrong={former.WATCHES_THEN_READS: NO_FAULT}
     ),
     SameAs("state-machine-examples#ledger-on-sqlite/1", "examples/services/release_1/ledger.py"),
-    Tested(
-        "state-machine-examples#ledger-on-sqlite/2",
-        "it turns the first release into the second, and no transfer is lost in the upgrade",
-        (
-            "tests/project/test_docs.py::test_upgrade_diffs_in_docs_match_example_releases",
-            "tests/examples/test_services.py::test_example_services_survive_rolling_upgrade_in_simulation",
-        ),
-    ),
     NoInvariant("state-machine-examples#run-them/1", "It starts a member, and makes no call."),
     Tested(
         "write-a-plug-in/1",

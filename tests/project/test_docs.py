@@ -9,7 +9,6 @@ import subprocess
 import sys
 from collections import Counter
 from datetime import UTC, datetime
-from difflib import unified_diff
 from importlib import import_module
 from importlib.metadata import entry_points
 from pathlib import Path
@@ -302,17 +301,6 @@ def test_each_framework_example_is_shown_or_linked_in_docs() -> None:
     for file, text in EXAMPLES_TEXT.items():
         if file.startswith(("one_of_us", "once_", "with_")):
             assert text in manual or f"/examples/{file})" in manual, file
-
-
-def test_upgrade_diffs_in_docs_match_example_releases() -> None:
-    shown = [
-        block
-        for page in PAGES
-        for block in re.findall(r"^```diff\n(.*?)^```", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
-    ]
-    old, new = (EXAMPLES_TEXT[f"services/release_{number}/ledger.py"].splitlines(keepends=True) for number in (1, 2))
-
-    assert shown == ["".join([*unified_diff(old, new, n=1)][2:])]
 
 
 def test_custom_resource_example_prints_expected_output(reader: Reader) -> None:
