@@ -1,14 +1,14 @@
 """`copycat simulate`: what it says, and what it calls too little."""
 
 import json
-import logging
 import os
 import re
 import signal
 import subprocess
+import threading
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -28,6 +28,7 @@ from copycat_trials.faults import FAULTS
 from copycat_trials.nemesis import Action
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, Report, Settings, run_seed
 from copycat_trials.seeds.script import Script, parse
+from copycat_trials.seeds.workers import Job, Workers
 from copycat_trials.workload.ledger import LedgerMachine
 from tests.support.command_line import copycat, finish, start
 from tests.support.waiting import block_until
@@ -154,7 +155,7 @@ def test_simulate_prints_progress_to_stderr(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     bad = replace(ample(1), problems=["25: a token is gone"])
-    monkeypatch.setattr("copycat.cli.simulate.run_all", lambda *_: iter([ample(0), bad, ample(2)]))
+    monkeypatch.setattr(Workers, "run_all", lambda *_: iter([ample(0), bad, ample(2)]))
     monkeypatch.setattr("copycat.cli.simulate.PROGRESS_INTERVAL_SECONDS", -1)  # between two lines
 
     assert main(["simulate", "--seeds", "3"]) == 1
@@ -207,19 +208,82 @@ def test_workers_exit_when_simulate_is_terminated() -> None:
         finish(process)
 
 
+def spin() -> None:
+    while True:
+        pass
+
+
+def spin_with_the_gil() -> None:
+    re.match(r"(a+)+$", "a" * 64 + "b")
+
+
+def block() -> None:
+    threading.Event().wait()
+
+
+def job_of(run, seed: int) -> Job:
+    return Job(run, Report(seed=seed, settings=Settings()))
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.nightly_after(1)
+@pytest.mark.parametrize("hang", [spin_with_the_gil, spin, block])
+def test_hanging_seed_fails_with_its_stack_and_later_seeds_run(hang, capfd: pytest.CaptureFixture[str]) -> None:
+    with Workers(1, timeout=1) as workers:
+        hung, later = workers.run_all([job_of(hang, 4), job_of(partial(Report, seed=5, settings=Settings()), 5)])
+
+    assert format_failure(hung, FAULT_PHASE_SECONDS).splitlines() == [
+        "seed 4 failed; run it again: copycat simulate --seed 4",
+        "  the run exceeded its time limit of 1 s. Standard error shows where it was",
+    ]
+    assert f" in {hang.__name__}\n" in capfd.readouterr().err
+    assert (later.seed, later.problems) == (5, [])
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_seed_whose_process_dies_fails_and_reports_keep_their_order() -> None:
+    jobs = [job_of(partial(Report, seed=seed, settings=Settings()), seed) for seed in range(4)]
+    jobs[1] = job_of(partial(os._exit, 7), 1)
+
+    with Workers(2, timeout=600) as workers:
+        reports = list(workers.run_all(jobs))
+
+    assert [report.seed for report in reports] == [0, 1, 2, 3]
+    assert [report.problems for report in reports] == [[], ["the process of the run ended with status 7"], [], []]
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.nightly_after(2)
+@pytest.mark.parametrize(
+    ("arguments", "last_line"),
+    [
+        (["--seeds", "2", "--jobs", "1"], "2 of 2 seeds failed"),
+        (["--shrink", "--write", "script.txt"], "cannot be shrunk or saved"),
+        (["--seed", "3", "--schedule", "copies"], "Standard error shows where it was"),
+    ],
+)
+def test_simulate_exits_with_1_if_a_seed_exceeds_the_timeout(
+    arguments: list[str], last_line: str, tmp_path: Path, capsys, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    assert main(["simulate", "--timeout", "0.01", *arguments]) == 1
+
+    shown = capsys.readouterr().out
+    assert "exceeded its time limit of 0.01 s" in shown
+    assert shown.endswith(f"{last_line}\n")
+    assert not list(tmp_path.iterdir())
+
+
 # -- simulate script ---------------------------------------------------------------------------------------------------
 #
 # `copycat simulate --script`, `--write` and `--shrink`: one simulation, written down.
 
 
 TEXT = "copycat-simulation/1\nseed 5\nseconds 3\n\n       1 kill members=a,b,c until 2\n"
-
-
-@pytest.fixture(autouse=True)
-def _keep_logging() -> Iterator[None]:
-    """In a process of its own the command silences all logging."""
-    yield
-    logging.disable(logging.NOTSET)
 
 
 @pytest.mark.long
@@ -262,6 +326,7 @@ def test_shrink_flag_minimizes_a_failing_seed_and_writes_the_script(
 ) -> None:
     append = LedgerMachine._append
     monkeypatch.setattr(LedgerMachine, "_append", lambda *arguments: append(*arguments) + 1)
+    monkeypatch.setattr(Workers, "run", lambda _, job: job.run())  # a child process would lack the bug
     file = tmp_path / "script.txt"
 
     status = main(["simulate", "--seed", "0", "--seconds", "4", "--shrink", "--tries", "20", "--write", str(file)])

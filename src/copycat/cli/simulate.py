@@ -1,21 +1,17 @@
 """`copycat simulate`: runs clusters in virtual time under random, seeded faults, and reports failures."""
 
 import json
-import logging
 import os
 import sys
 import time
 from argparse import Namespace
-from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from math import ceil, sqrt
-from multiprocessing import active_children, get_context, parent_process
 from pathlib import Path
 from statistics import median
-from threading import Thread
 
 from copycat import __version__
 from copycat.cli.command import (
@@ -32,14 +28,18 @@ from copycat.cli.command import (
 from copycat.cli.files import rereadable_input_path, stream_for_status_messages, writable_output_path
 from copycat.cli.text import format_number, format_table
 from copycat.testing.simulator.marks import MARKS
-from copycat.util.system.commands import POOL_WORKERS_MAX, shield_children_from_interrupts
+from copycat.util.system.commands import POOL_WORKERS_MAX
 from copycat.util.typedefs import JsonObject
 from copycat_trials.faults import FAULTS
 from copycat_trials.seeds.run import FAULT_PHASE_SECONDS, REPORT_COUNTER_FIELDS, Report, run_seed
-from copycat_trials.seeds.schedules import SCHEDULES, run_schedule
+from copycat_trials.seeds.schedules import SCHEDULES, blank_report, run_schedule
 from copycat_trials.seeds.script import Script, ScriptError, parse
-from copycat_trials.seeds.settings import SPECIAL_CONDITION_PREDICATES
+from copycat_trials.seeds.settings import SPECIAL_CONDITION_PREDICATES, Settings
 from copycat_trials.seeds.shrink import SHRINK_RUNS_MAX, shrink
+from copycat_trials.seeds.workers import Job, Workers
+
+TIMEOUT_SECONDS = 600.0
+"""The default limit on the real time of one run. A seed normally takes a few seconds, so only a hang reaches it."""
 
 SETTINGS = (
     Setting(
@@ -68,6 +68,12 @@ SETTINGS = (
         help=f"run this scenario, varied by each seed, instead of random faults: {', '.join(SCHEDULES)}",
     ),
     Setting(name="jobs", metavar="N", parse=positive_integer, help="the number of processes (default: one per CPU)"),
+    Setting(
+        name="timeout",
+        metavar="S",
+        parse=positive_duration,
+        help="real seconds after which a seed fails (default: 600, or ten times its simulated seconds if that is more)",
+    ),
     Setting(name="script", metavar="FILE", help="run the script in this file instead of random faults"),
     Setting(name="shrink", is_switch=True, help="if the run fails, search for a smaller run with the same failure"),
     Setting(
@@ -86,6 +92,8 @@ example: copycat simulate --seeds 20
 Each seed determines a cluster, a client workload and a mix of faults. The same seed reproduces the same run, byte for
 byte. If a seed fails, the output shows how to reproduce it. --shrink then removes faults one by one as long as the run
 still fails, and prints the remaining faults as a short script.
+
+A seed also fails if it exceeds --timeout. Its stack is then printed on standard error, and the other seeds continue.
 
 With --schedule, one of these scenarios runs instead, and the seed decides its timing and the affected member:
 {schedules}
@@ -121,21 +129,24 @@ def simulate(options: Namespace) -> int:
     jobs = min(count, options.jobs or os.cpu_count() or 1, POOL_WORKERS_MAX)
     started = last_progress = time.monotonic()
     reports: list[Report] = []
-    for report in run_all(range(first, first + count), options.seconds, jobs, options.schedule):
-        reports.append(report)
-        if options.json:
-            continue
-        if report.problems or count == 1:
-            text = format_report(report) if count == 1 else format_failure(report, options.seconds, options.schedule)
-            print(text, flush=True)
-        if time.monotonic() - last_progress > PROGRESS_INTERVAL_SECONDS and len(reports) < count:
-            last_progress = time.monotonic()
-            failed = sum(bool(each.problems) for each in reports)
-            print(
-                f"{format_number(len(reports))} of {format_number(count)} seeds, {failed} failed",
-                file=sys.stderr,
-                flush=True,
-            )
+    with Workers(jobs, _timeout_of(options, options.seconds)) as workers:
+        seeds = range(first, first + count)
+        for report in workers.run_all(_job_of_seed(seed, options.seconds, options.schedule) for seed in seeds):
+            reports.append(report)
+            if options.json:
+                continue
+            if count == 1:
+                print(format_report(report), flush=True)
+            elif report.problems:
+                print(format_failure(report, options.seconds, options.schedule), flush=True)
+            if time.monotonic() - last_progress > PROGRESS_INTERVAL_SECONDS and len(reports) < count:
+                last_progress = time.monotonic()
+                failed = sum(bool(each.problems) for each in reports)
+                print(
+                    f"{format_number(len(reports))} of {format_number(count)} seeds, {failed} failed",
+                    file=sys.stderr,
+                    flush=True,
+                )
     # A schedule causes only its own scenario, so pass 0 seconds to skip the coverage check.
     totals = summarize_reports(reports, options.seconds if options.schedule is None else 0, time.monotonic() - started)
     if options.json:
@@ -145,46 +156,26 @@ def simulate(options: Namespace) -> int:
     return 1 if totals["failed"] or totals["shortcomings"] else 0
 
 
-def run_all(seeds: Iterable[int], seconds: float, jobs: int, schedule: str | None = None) -> Iterator[Report]:
-    """Simulate each seed, using `jobs` processes, and yield the reports in the order of `seeds`."""
-    work = partial(_run_one_seed, seconds=seconds, schedule=schedule)
-    if jobs == 1:
-        yield from map(work, seeds)
-        return
-    others = active_children()
-    with ProcessPoolExecutor(jobs, mp_context=get_context("spawn"), initializer=_exit_with_parent) as pool:
-        try:
-            # Ctrl-C reaches every process of the terminal, but only this process should handle it.
-            with shield_children_from_interrupts():
-                waiting = deque(pool.submit(work, seed) for seed in seeds)
-            while waiting:
-                yield waiting.popleft().result()
-        # This includes an interrupted caller. Without the kill, the pool would finish every seed, or wait forever.
-        except BaseException:
-            for worker in active_children():
-                if worker not in others:
-                    worker.kill()
-            raise
+def _timeout_of(options: Namespace, simulated_seconds: float) -> float:
+    timeout: float | None = options.timeout
+    return timeout or TIMEOUT_SECONDS * max(1.0, simulated_seconds / FAULT_PHASE_SECONDS)
 
 
-def _exit_with_parent() -> None:
-    """Make this worker exit when the command is killed. It would otherwise wait forever for its next seed."""
-
-    def wait_and_exit() -> None:
-        if (parent := parent_process()) is not None:
-            parent.join()
-            os._exit(1)
-
-    Thread(target=wait_and_exit, daemon=True).start()
+def _job_of_seed(seed: int, seconds: float, schedule: str | None = None) -> Job:
+    if schedule is not None:
+        return Job(partial(run_schedule, schedule, seed), blank_report(schedule, seed))
+    report = Report(seed=seed, settings=Settings.of_seed(seed), fault_seconds=seconds)
+    return Job(partial(run_seed, seed, seconds=seconds), report)
 
 
-def _run_one_seed(seed: int, seconds: float, schedule: str | None) -> Report:
-    logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
-    return run_seed(seed, seconds=seconds) if schedule is None else run_schedule(schedule, seed)
+def _job_of_script(script: Script) -> Job:
+    return Job(script.run, Report(seed=script.seed, settings=script.settings, fault_seconds=script.seconds))
 
 
 def format_report(report: Report) -> str:
     """Format the report of one seed as text."""
+    if report.is_aborted:
+        return "\n  ".join([f"seed {report.seed}: failed", str(report.settings), *report.problems])
     lines = [
         f"seed {report.seed}: {'failed' if report.problems else 'ok'}, trace {report.trace}",
         f"  {report.settings}",
@@ -207,7 +198,7 @@ def format_failure(report: Report, seconds: float, schedule: str | None = None) 
         [
             f"seed {report.seed} failed; run it again: {command}",
             *(f"  {each}" for each in report.problems),
-            *([f"  shrink it: {command} --shrink"] if schedule is None else []),
+            *([f"  shrink it: {command} --shrink"] if schedule is None and not report.is_aborted else []),
         ]
     )
 
@@ -326,13 +317,12 @@ def run_script(options: Namespace) -> int:
         )
     if options.script and options.seconds != FAULT_PHASE_SECONDS:
         raise SettingError("a script sets its own duration: leave out --seconds")
-    logging.disable(logging.CRITICAL)  # a cluster under faults logs a lot
     if options.script:
         with rereadable_input_path(options.script) as path:
             given = _read_script(Path(path))
-        report = (given if options.seed is None else replace(given, seed=options.seed)).run()
+        job = _job_of_script(given if options.seed is None else replace(given, seed=options.seed))
     else:
-        report = run_seed(options.seed or 0, seconds=options.seconds)
+        job = _job_of_seed(options.seed or 0, options.seconds)
 
     messages = stream_for_status_messages(options.write)
 
@@ -340,11 +330,21 @@ def run_script(options: Namespace) -> int:
         if not options.json:
             print(text, file=messages, flush=True)
 
-    print_message(format_report(report))
-    script = Script.of(report)
-    if options.shrink and report.problems:
-        script = shrink(script, tries=options.tries, tell=print_message)
-        print_message(f"\n{script}")
+    with Workers(1, _timeout_of(options, job.blank_report.fault_seconds)) as workers:
+        report = workers.run(job)
+        print_message(format_report(report))
+        if report.is_aborted:
+            if options.shrink or options.write:
+                print_message("the run did not end, so it cannot be shrunk or saved")
+            if options.json:
+                print(json.dumps({**report.as_dict(), "script": None}), file=messages)
+            return 1
+        script = Script.of(report)
+        if options.shrink and report.problems:
+            script = shrink(
+                script, tries=options.tries, run=lambda each: workers.run(_job_of_script(each)), tell=print_message
+            )
+            print_message(f"\n{script}")
     if options.write:
         with writable_output_path(options.write) as path:
             _write_script(Path(path), script)

@@ -108,6 +108,9 @@ def is_valid_file_name(name: str) -> bool:
 @contextmanager
 def shield_children_from_interrupts() -> Iterator[None]:
     """Keep Ctrl-C from ever reaching the processes that are started within the `with` block."""
+    from multiprocessing import resource_tracker  # most commands start no process
+
+    resource_tracker.ensure_running()  # otherwise the first process starts it, which unblocks the signal
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
