@@ -9,12 +9,15 @@ permissions:
   contents: read
 
 jobs:
-  # Both workflows run again here, because their earlier runs may have tested other commits.
+  # These workflows run again here, because their earlier runs may have tested other commits.
   ci:
     uses: ./.github/workflows/ci.yml
 
   nightly:
     uses: ./.github/workflows/nightly.yml
+
+  canaries:
+    uses: ./.github/workflows/canaries.yml
 
   build:
     runs-on: ubuntu-24.04
@@ -43,7 +46,7 @@ jobs:
 
   # A job of its own, so that the tests and their dependencies have no right to publish.
   publish:
-    needs: [ci, nightly, build]
+    needs: [ci, nightly, canaries, build]
     runs-on: ubuntu-latest
     timeout-minutes: 10
     environment: pypi

@@ -3,6 +3,7 @@
 Each search is a process of its own, `python -m tests.canaries.search`, for the mistake stays in a process for good.
 """
 
+import faulthandler
 import json
 import logging
 import os
@@ -25,6 +26,8 @@ SECONDS = 20.0
 SEEDS_MAX = 200
 CPU_SECONDS_MAX = 800.0
 """The budget of one search: it must find the canary within both. A seed takes a few seconds."""
+SEED_TIMEOUT_SECONDS = 600.0
+"""The real time after which a seed counts as hung. The search then prints its stack, and fails."""
 
 SIMULATIONS = {
     "cluster": ("copycat_trials.seeds.run", "run_seed"),
@@ -92,7 +95,8 @@ def search(
         check=False,
     )
     if child.returncode:
-        raise SearchError(f"{name}: {child.stderr.strip()[-4000:]}")
+        *_, last_seed_output = re.split(r"^(?=seed \d+$)", child.stderr, flags=re.MULTILINE)
+        raise SearchError(f"{name}: {last_seed_output.strip()}")
     return Finding(**json.loads(child.stdout))
 
 
@@ -118,7 +122,10 @@ def _look(canary: Canary | None, simulation: str, first: int, seeds: int, cpu_se
     started = time.process_time()
     tried = 0
     while tried < seeds and time.process_time() - started < cpu_seconds:
+        print(f"seed {first + tried}", file=sys.stderr, flush=True)  # shown only if the search fails
+        faulthandler.dump_traceback_later(SEED_TIMEOUT_SECONDS, exit=True)
         report = run(first + tried)
+        faulthandler.cancel_dump_traceback_later()
         tried += 1
         spent = round(time.process_time() - started, 2)
         for problem in report.problems:

@@ -1,4 +1,4 @@
-"""Tests of the workflow that simulates new seeds. Its script runs with stand-ins for `date` and `copycat`."""
+"""Tests of the workflows that run the simulator. The script for new seeds runs with stand-ins for its commands."""
 
 import os
 import subprocess
@@ -65,3 +65,11 @@ def test_failure_fails_the_job_and_names_the_commit_and_the_commands(job, tmp_pa
     assert done.stdout.endswith(summary)
     assert f"git checkout {COMMIT} && copycat simulate --seed {seeds.start} --seeds {len(seeds)}\n" in summary
     assert ("copycat simulate --seed 20280101007\n" in summary) == has_failed_seed
+
+
+def test_publishing_waits_for_a_workflow_that_searches_for_all_canaries():
+    release = yaml.safe_load(WORKFLOW.with_name("release.yml").read_text("utf-8"))["jobs"]
+    (job,) = yaml.safe_load((ROOT / release["canaries"]["uses"]).read_text("utf-8"))["jobs"].values()
+
+    assert "canaries" in release["publish"]["needs"]
+    assert job["steps"][-1] == {"run": "make canaries"}
