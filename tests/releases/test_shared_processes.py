@@ -42,6 +42,20 @@ with blocking.open(sys.argv[1], shared=True, timeout=150) as cc:
 """
 
 
+IS_NEWER = """
+import sys
+from copycat.shared.holder import RELEASE, _parse_release_version as parse
+
+print(parse(sys.argv[1]) > parse(RELEASE))
+"""
+
+
+@pytest.mark.long
+def test_previous_release_takes_this_version_for_the_newer_one(old: Release) -> None:
+    """Otherwise its workers would take the directory from this release's keeper."""
+    assert subprocess.check_output([sys.executable, "-c", IS_NEWER, RELEASE], env=old.environment()).strip() == b"True"
+
+
 @pytest.mark.long
 def test_other_release_takes_over_lock_and_data_after_kill(old: Release, tmp_path: Path) -> None:
     """Each kill causes a takeover. The new serving process reads the last-will file, which releases the lock."""
@@ -119,6 +133,11 @@ def test_keepers_and_workers_of_both_releases_take_over_from_each_other(old: Rel
         workers.pop(0).communicate()
         add_with_each_worker()
         assert keeper_release() == RELEASE
+
+        keeper_pid = serving_pid()
+        start(old)  # a worker of an older release leaves the keeper alone
+        workers.pop().communicate()
+        assert serving_pid() == keeper_pid
 
         os.kill(serving_pid(), signal.SIGKILL)
         add_with_each_worker()
