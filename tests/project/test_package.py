@@ -89,7 +89,7 @@ def test_version_matches_changelog_wheel_metadata_and_readme() -> None:
 
     assert latest == copycat.__version__ == WheelBuilder(str(ROOT)).metadata.version
     assert earlier == [f"0.{minor}.0" for minor in range(18, 0, -1)]
-    assert f"It is a beta of {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text("utf-8")
+    assert f"It is a release candidate for {latest.rpartition('.')[0]}:" in (ROOT / "README.md").read_text("utf-8")
 
 
 @pytest.mark.slow
