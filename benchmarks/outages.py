@@ -3,8 +3,8 @@
     python -m benchmarks.outages DIRECTORY
 
 This program fills the file system of DIRECTORY, so use a small dedicated one: `mount -t tmpfs -o size=400m tmpfs
-DIRECTORY`. It needs `redis-server` and `pip install redis`. The frameworks use their default settings, and Redis writes
-an append-only file.
+DIRECTORY`. It needs `redis-server` and `pip install redis hiredis`. The frameworks use their default settings, and
+Redis writes an append-only file.
 """
 
 import logging
@@ -23,6 +23,7 @@ from tempfile import TemporaryDirectory
 from threading import Event
 from typing import Any, NamedTuple
 
+from benchmarks.harness.peer_servers import can_measure_redis
 from copycat.testing.processes import free_ports
 
 COPYCAT = "Copycat"
@@ -174,6 +175,10 @@ def main(mount_point: Path) -> None:
 
     if shutil.disk_usage(mount_point).total > FILE_SYSTEM_BYTES_MAX:
         raise SystemExit(f"{mount_point} is not on a small file system of its own, and would be filled")
+    notes: list[str] = []
+    if not can_measure_redis(notes):
+        raise SystemExit(*notes)
+    print(*notes)
     settings.configure()
     logging.disable()
     rows: dict[tuple[str, str], list[str]] = {}

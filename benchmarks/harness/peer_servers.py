@@ -35,17 +35,20 @@ class PeerSystem:
         library: The module name of its Python client.
         package: The Debian package that provides its servers.
         programs: The executables and files that its servers need.
+        accelerators: The optional modules that its users install for speed, without which a comparison is unfair.
     """
 
     name: str
     library: str
     package: str
     programs: tuple[str, ...]
+    accelerators: tuple[str, ...] = ()
 
     def skip_reason(self) -> str | None:
         """Return a sentence that explains why this system cannot be measured on this machine, or None if it can."""
-        if importlib.util.find_spec(self.library) is None:
-            return f"{self.name} was left out: {self.library} is not installed (`pip install -e '.[peers]'`)."
+        for module in (self.library, *self.accelerators):
+            if importlib.util.find_spec(module) is None:
+                return f"{self.name} was left out: {module} is not installed (`pip install -e '.[peers]'`)."
         absent = [each for each in self.programs if shutil.which(each) is None and not Path(each).exists()]
         if absent:
             return f"{self.name} was left out: {absent[0]} is not there (Debian's package {self.package})."
@@ -56,8 +59,18 @@ ETCD = PeerSystem("etcd", "aetcd", "etcd-server", ("etcd",))
 ZOOKEEPER = PeerSystem("ZooKeeper", "kazoo", "zookeeper", ("java", str(ZOOKEEPER_JAR)))
 PYSYNCOBJ = PeerSystem("PySyncObj", "pysyncobj", "", ())
 PEERS = (ETCD, ZOOKEEPER, PYSYNCOBJ)
-REDIS = PeerSystem("Redis", "redis", "redis-server", ("redis-server",))
-"""Redis is not replicated here, and `hosts` starts it."""
+REDIS = PeerSystem("Redis", "redis", "redis-server", ("redis-server",), ("hiredis",))
+"""Redis is not replicated here, and `hosts` starts it. Its client uses hiredis whenever that is installed."""
+
+REDIS_CLIENT_NOTE_PREFIX = "Redis's client was measured"
+HIREDIS_NOTE = f"{REDIS_CLIENT_NOTE_PREFIX} with hiredis."
+
+
+def can_measure_redis(notes: list[str]) -> bool:
+    """Return whether Redis can be measured, and add a note that says how, or why not."""
+    reason = REDIS.skip_reason()
+    notes.append(reason or HIREDIS_NOTE)
+    return reason is None
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from typing import Final
 from benchmarks.cases.cluster import traffic
 from benchmarks.cases.host import cache, calls, machines
 from benchmarks.cases.host.machines import FORK, INDEXED, PICKLED
-from benchmarks.harness.peer_servers import ETCD, ZOOKEEPER
+from benchmarks.harness.peer_servers import ETCD, REDIS_CLIENT_NOTE_PREFIX, ZOOKEEPER
 from benchmarks.reporting.charts import grouped_bar_chart
 from benchmarks.reporting.figures import P99_MS, PER_SECOND, Column
 from benchmarks.reporting.report import BUSY_MACHINE_WARNING, Report, format_ratio, was_busy
@@ -153,13 +153,15 @@ def read_report(directory: Path, benchmark: str) -> Report:
 
 
 def describe_sources(reports: Sequence[Report]) -> str:
-    """Name the benchmarks behind a table and the release that each measured, and warn if the machine was busy."""
+    """Name the benchmarks behind a table, their releases and Redis's client, and warn if the machine was busy."""
     links_by_release: dict[str, list[str]] = {}
     for report in reports:
         link = f"[`{report['benchmark']}`](../../benchmarks/results/README.md#{report['benchmark']})"
         links_by_release.setdefault(report["machine"]["copycat"], []).append(link)
     sources = "; ".join(f"{', '.join(links)} with Copycat {release}" for release, links in links_by_release.items())
-    return f"Measured by {sources}." + (f"\n\n{BUSY_MACHINE_WARNING}" if any(map(was_busy, reports)) else "")
+    notes = (note for report in reports for note in report["notes"] if note.startswith(REDIS_CLIENT_NOTE_PREFIX))
+    text = " ".join([f"Measured by {sources}.", *notes])
+    return f"{text}\n\n{BUSY_MACHINE_WARNING}" if any(map(was_busy, reports)) else text
 
 
 def draw_peers_chart(directory: Path) -> str:

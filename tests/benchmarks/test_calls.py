@@ -7,6 +7,7 @@ import pytest
 from benchmarks.__main__ import main
 from benchmarks.harness.benchmark import Options
 from benchmarks.harness.hosts import System, combine_results, worker_pool
+from benchmarks.harness.peer_servers import can_measure_redis
 from benchmarks.reporting.performance_page import format_calls_table
 from benchmarks.workers.timing import time_steps
 
@@ -70,3 +71,15 @@ def test_directory_that_is_not_a_checkout_is_refused(tmp_path: Path, capsys: pyt
         main(["writes", "--against", str(tmp_path)])
 
     assert "is not a checkout of Copycat" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("has_hiredis", [False, True])
+def test_redis_is_measured_only_with_hiredis(has_hiredis: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "importlib.util.find_spec", lambda name: None if name == "hiredis" and not has_hiredis else name
+    )
+    monkeypatch.setattr("shutil.which", str)
+    notes: list[str] = []
+
+    assert can_measure_redis(notes) == has_hiredis
+    assert ("measured with hiredis" if has_hiredis else "left out: hiredis is not installed") in notes[0]

@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from importlib.util import find_spec
 from typing import Any
 
 from benchmarks import ROOT
@@ -59,7 +58,7 @@ NOTES = (
     "All reads are linearizable, and all writes are flushed. The clients of Copycat's servers and of etcd talk to the "
     "leader. etcd's client is aetcd, and its mirror is a watch. Redis runs with `appendfsync always`. Its client is "
     f"`redis.asyncio` with {REDIS_CONNECTIONS} connections to a Unix socket, "
-    f"{'with' if find_spec('hiredis') else 'without'} hiredis, and its mirror subscribes to the values that the writer "
+    "with hiredis, and its mirror subscribes to the values that the writer "
     "publishes. A keeper serves the shared directory, whose reader may answer reads locally.",
 )
 

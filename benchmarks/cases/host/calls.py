@@ -5,7 +5,6 @@ reverses their order. Copycat and Redis store the data in a separate process, an
 """
 
 import asyncio
-import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
@@ -29,6 +28,7 @@ from benchmarks.harness.hosts import (
     WorkerPool,
     worker_pool,
 )
+from benchmarks.harness.peer_servers import can_measure_redis
 from benchmarks.reporting.figures import Column, Ratio
 from copycat.cli.measuring import Measurements
 
@@ -238,10 +238,8 @@ def copycat_systems(pool: WorkerPool, options: Options) -> dict[str, Starter]:
 def available_peers(pool: WorkerPool, notes: list[str]) -> dict[str, Starter]:
     """Return a function that starts each other installed system, by name, and add a note about each missing system."""
     systems: dict[str, Starter] = {}
-    if shutil.which("redis-server") and find_spec("redis"):
+    if can_measure_redis(notes):
         systems |= {REDIS: partial(pool.redis, "always"), REDIS_EVERYSEC: partial(pool.redis, "everysec")}
-    else:
-        notes.append("Redis was left out: redis-server or the package redis is not installed.")
     if find_spec("diskcache"):
         systems[DISKCACHE] = pool.diskcache
     else:

@@ -6,7 +6,6 @@ syncing.
 """
 
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 from benchmarks.harness.benchmark import Benchmark, Case, ChartSpec, Options, Plan
+from benchmarks.harness.peer_servers import can_measure_redis
 from benchmarks.reporting.figures import PER_SECOND, Ratio
 from copycat.cli.measuring import Measurements
 from copycat.testing.processes import free_ports
@@ -58,14 +58,12 @@ def system_urls(directory: Path, notes: list[str], stack: ExitStack) -> Iterator
     if TMPFS_DIRECTORY.is_dir():
         in_memory = stack.enter_context(TemporaryDirectory(prefix="frameworks-", dir=TMPFS_DIRECTORY))
         found[COPYCAT_IN_MEMORY] = f"copycat://{in_memory}/data"
-    program = shutil.which("redis-server")
-    if program is None or find_spec("redis") is None:
-        notes.append("Redis was left out: redis-server or the package redis is not there.")
+    if not can_measure_redis(notes):
         yield found
         return
     (port,) = free_ports(1)
     process = subprocess.Popen(
-        [program, "--port", str(port), "--bind", "127.0.0.1"], cwd=directory, stdout=subprocess.DEVNULL
+        ["redis-server", "--port", str(port), "--bind", "127.0.0.1"], cwd=directory, stdout=subprocess.DEVNULL
     )
     try:
         yield {**found, REDIS: f"redis://127.0.0.1:{port}/0"}

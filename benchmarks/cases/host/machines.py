@@ -16,8 +16,9 @@ from functools import partial
 
 from benchmarks import ROOT
 from benchmarks.cases.host.calls import COPYCAT, REDIS
+from benchmarks.harness import peer_servers
 from benchmarks.harness.benchmark import Benchmark, Case, ChartSpec, Options, Plan
-from benchmarks.harness.peer_servers import PYSYNCOBJ, PeerSystem
+from benchmarks.harness.peer_servers import HIREDIS_NOTE, PYSYNCOBJ, PeerSystem
 from benchmarks.reporting.figures import Column, Ratio
 from benchmarks.workers.shops.workload import Job
 from copycat.cli.measuring import Measurements, read_result, spawn
@@ -25,7 +26,7 @@ from copycat.cli.measuring import Measurements, read_result, spawn
 SQLITE = "SQLite"
 PEERS = (
     PYSYNCOBJ,
-    PeerSystem(REDIS, "redis", "redis-server", ("redis-server",)),
+    peer_servers.REDIS,
     PeerSystem(SQLITE, "sqlite3", "", ()),
 )
 INDEXED = "indexed"
@@ -115,6 +116,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         return
     absent = [why for peer in PEERS if (why := peer.skip_reason()) is not None]
     systems = [COPYCAT, *(peer.name for peer in PEERS if peer.skip_reason() is None)]
+    client_notes = [HIREDIS_NOTE] if REDIS in systems else []
     cases = [
         Case(
             case_name(system, size, variant),
@@ -127,7 +129,7 @@ async def prepare(options: Options) -> AsyncIterator[Plan]:
         if system in (COPYCAT, *peers)
     ]
     cases.append(Case(BLOCKING_CASE, partial(measure, options, BLOCKING, 0, ())))
-    yield Plan(cases, notes=[*NOTES, *absent], alternates_order=True)
+    yield Plan(cases, notes=[*NOTES, *client_notes, *absent], alternates_order=True)
 
 
 def goal_ratio(column: Column, peer: str, goal: float, variant: Variant = ()) -> Ratio:
