@@ -41,7 +41,9 @@ EXCEPTIONS = [
         at("thread pool", "run_in_executor", *([] if THREADS_INHERIT_CONTEXT else ["thread"])),
         "Writes from `threading.Thread`, `ThreadPoolExecutor` or `run_in_executor`",
     ),
-    Unfenced("an empty context", at("empty context"), "Start it outside, or through `contextvars.Context().run(…)`"),
+    Unfenced(
+        "an empty context", at("empty context"), "Start it outside the block, or through `contextvars.Context().run(…)`"
+    ),
     Unfenced("another Copycat", at("another Copycat"), "Writes through another Copycat than the lock's"),
     Unfenced("on_lost", at("on_lost"), "Writes by `on_lost`"),
     Unfenced("jobs", lambda case: case.holder.kind is Kind.JOB, "by the jobs of a queue"),
