@@ -1,5 +1,6 @@
 """Tests of `copycat replay`, which applies the log of one release with the code of the next."""
 
+import asyncio
 import importlib
 import json
 import subprocess
@@ -176,6 +177,23 @@ def test_inspect_records_shows_method_calls_and_their_results(
     assert "; commands: acme.bank 1: close_all(), acme.bank 1: deposit(), acme.bank 1: refuse()\n" in said
     assert main(["inspect", "../data", "--records", "1:2", "--resources", f"{MODULE}:Bank", "--json"]) == 0
     assert all(json.loads(line)["calls"] == [] for line in capsys.readouterr().out.splitlines())
+
+
+@pytest.mark.slow
+def test_inspect_records_shows_calls_on_both_sides_of_skipped_indices(
+    first: Path, use: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def restart_and_deposit() -> None:
+        bank_class = use(first)
+        async with copycat.open("../data", resources=[bank_class]) as cc:
+            await (await cc.get("bank", bank_class)).deposit("bob", 7)
+
+    asyncio.run(restart_and_deposit())
+
+    assert main(["inspect", "../data", "--records", "--resources", f"{MODULE}:Bank"]) == 0
+    before, _, after = capsys.readouterr().out.partition(": SKIP, ")
+    assert ": bank.deposit('ann', 500) returns 505\n" in before
+    assert ": bank.deposit('bob', 7) returns 7\n" in after
 
 
 COMPARE = ["replay", "../data", "--resources", f"{MODULE}:Bank", "--old"]
