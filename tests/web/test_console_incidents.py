@@ -22,8 +22,11 @@ from tools.site.browser import MISSING, Browser
 from copycat import blocking
 from copycat.periodic import JobRecord
 from copycat.testing.processes import free_ports
+from copycat.util.address import Address
+from copycat.web.serving import HttpServer
 from tests.support.command_line import finish, first_line, start
 from tests.support.process_cluster import ProcessCluster
+from tests.web.support import console_of
 
 pytestmark = [
     pytest.mark.long,
@@ -234,6 +237,26 @@ def test_release_is_refused_once_the_holder_has_taken_another_lock(servers: Serv
         page.click("#content button", "Release")
         page.confirm("")
         page.wait_for("#outcome", "The session of billing is ended")
+
+
+def test_release_accepts_a_token_that_javascript_would_round(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A cluster that was restored from a backup below level 35 has tokens of this size.
+    monkeypatch.setattr("copycat.raft.machine.host.TOKENS_PER_INDEX", (1 << 56) + 1)
+    with blocking.open(tmp_path / "data", name="packer", session_timeout=120) as client:
+        token = client.create("parcels", blocking.DistributedLocks[int]).lock(7)
+        assert token > 1 << 53
+        server = HttpServer(console_of(client, actions=True), Address("127.0.0.1", 0))
+        server.start()
+        try:
+            page.open(f"http://{server.address}/?open=parcels")
+            page.wait_for("#content", str(token))
+            page.click("#content button", "Release")
+            page.confirm("")
+            page.wait_for("#outcome", "The session of packer is ended")
+        finally:
+            asyncio.run(server.stop())
 
 
 def test_release_of_one_key_names_the_other_keys_that_the_session_loses(servers: Servers, page: Page) -> None:

@@ -41,12 +41,13 @@ class EndSession(Struct, frozen=True, kw_only=True):
 
     Attributes:
         holds: The path of each grant that the operator agreed to take from the session. It must hold no more.
-        grant: For a release, the path and the fencing token that the session must still hold.
+        grant: For a release, the path and the fencing token that the session must still hold. The page sends a token
+            above 2**53 as text, because JavaScript would round it.
     """
 
     of: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     holds: list[str] | None = None
-    grant: tuple[str, int] | None = None
+    grant: tuple[str, int | Annotated[str, Meta(pattern=r"^[0-9]{1,20}$")]] | None = None
 
     async def perform(self, backend: ConsoleBackend) -> None:
         if self.holds is not None or self.grant is not None:
@@ -67,7 +68,8 @@ class EndSession(Struct, frozen=True, kw_only=True):
         holds = (await read_session(reading, self.of))["holds"]
         # This check comes after the scan of the catalog, so that little time passes until the session is ended.
         if self.grant is not None:
-            await self._require_holder(reading, *self.grant)
+            path, token = self.grant
+            await self._require_holder(reading, path, int(token))
         if self.holds is not None and (new := Counter(holds) - Counter(self.holds)):
             paths = ", ".join(f"more of {path!r}" if path in self.holds else repr(path) for path in new)
             raise ConfigurationError(f"the session now also holds {paths}; it was not ended")

@@ -102,8 +102,11 @@ const FETCH_TIMEOUT_SECONDS = 8;
 // A request that failed, with a message for the user. Any other error is a bug in this script.
 class RequestError extends Error {}
 
-// JavaScript rounds integers above 2^53, such as a large counter. They are only displayed, so keep them as text.
-const keepLargeInteger = (_, value, parsed) => (!Number.isSafeInteger(value) && /^-?\d+$/.test(parsed?.source) ? formatNumber(BigInt(parsed.source)) : value);
+// JavaScript rounds integers above 2^53, such as a large counter. Keep them as text, and a token as plain digits, which a release sends back.
+function keepLargeInteger(name, value, parsed) {
+  if (Number.isSafeInteger(value) || !/^-?\d+$/.test(parsed?.source)) return value;
+  return name === "token" ? parsed.source : formatNumber(BigInt(parsed.source));
+}
 
 async function request(url, seconds, options = {}) {
   let response, text;
