@@ -345,7 +345,7 @@ MEMBERS = "a=h:1,b=h:2"
         ("data/", {"id": "a", "members": "a=h:1,a=h:2"}, "two members have the id 'a': every id must be listed once"),
         ("data/", {"id": "a", "members": "a=h:1,b=h:1"}, "two members have the address 'h:1'"),
         ("data/", {"id": "a", "members": ""}, "the member list is empty"),
-        ("data/", {"id": "a b", "members": "a b=h:1"}, "member id 'a b' is not usable: give 1 to 64 letters, digits"),
+        ("data/", {"id": "a!b", "members": "a!b=h:1"}, "member id 'a!b' is not usable: give 1 to 64 letters, digits"),
         ("data/", {"resources": [dict]}, "resources must be Resource or StateMachine classes, not <class 'dict'>"),
     ],
 )

@@ -23,6 +23,7 @@ from tests.support.manual import INTERNAL, PAGES, page_name
 
 ELSEWHERE: Final = {
     "README.md": "tools/release/build.py installs it; the others are of this repository",
+    "docs/first-hour.md": "tests/fragments/test_first_hour.py",
     "docs/how-to/back-up-and-restore.md": "tests/process/pages/test_backup_page.py",
     "docs/how-to/secure-a-cluster.md": "tests/process/pages/test_secure_page.py",
     "docs/how-to/run-postgresql-with-patroni.md": "tests/etcd/patroni_page.py",

@@ -28,7 +28,7 @@ CALLS_WITHOUT_ROW = {
     """,
     "These are single calls, which end with their answer or their timeout": """
         *.try_lock *.update Copycat.transaction FunctionCache.memoize Pending Pending.join hand_over import_state
-        update_entry
+        update_entry MapView.add MapView.contains_key MapView.insert
     """,
     "These make no call, or only single calls": """
         *.as_dict *.as_set MapMirror.items Team.items Copycat.status HeldItem.wait HeldLock.wait HeldPermits.wait
