@@ -143,6 +143,8 @@ async def test_add_keeps_a_lifetime_and_update_ends_none_in_silence(level):
         (lambda view: view.update("key", asyncio.sleep), TypeError, "plain function"),
         (lambda view: view.update("key", lambda _: [view.put("key", 1), 2][1]), UsageError, "would be lost"),
         (lambda view: view.put_if_absent("key", 1), AttributeError, r"write await view\.insert"),
+        (lambda view: "key" in view, TypeError, r"write await view\.contains_key"),
+        (lambda view: view["key"], TypeError, r"write await view\.get"),
         (lambda view: view.keys(), AttributeError, "before or after the transaction"),
     ],
 )

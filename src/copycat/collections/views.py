@@ -189,6 +189,10 @@ class MapView(ResourceView, Generic[K, V]):
 
 
 MAP_VIEW_USAGE_HINTS: Final = {
+    "in": "await view.contains_key(key)",
+    "[]": "await view.get(key)",
+    "[]=": "view.put(key, value)",
+    "del": "view.remove(key)",
     "put_if_absent": "await view.insert(key, value)",
     "discard": "await view.contains_key(key), and then view.remove(key)",
     "replace": "await view.get(key), and then view.put(key, value)",
