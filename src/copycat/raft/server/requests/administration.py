@@ -22,9 +22,9 @@ from copycat.raft.machine.access import (
     RefusalRecord,
     StrangersError,
     admin_refusal_record,
-    denial_message,
 )
 from copycat.raft.machine.executor import AdminCommandApplied
+from copycat.raft.machine.user_rights import denial_message
 from copycat.raft.protocol.rights import (
     AdminCommand,
     Caller,
