@@ -11,8 +11,8 @@ from copycat import atomic, collections, coordination
 from copycat.backups import describe_backup_problem
 from copycat.etcd.store import EtcdStore
 from copycat.meter import Meter
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor, Machines
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.state_machine import StateMachine

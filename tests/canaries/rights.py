@@ -28,7 +28,7 @@ RIGHTS = (
     ),
     Canary(
         name="A listener that may not read any more is not told that it misses something",
-        module="copycat.raft.machine.host",
+        module="copycat.raft.machine.interface",
         before="if receiver.level < Level.PERMISSION_GAP_EVENTS or receiver.id in context.access.evicted_sessions:",
         after="if receiver.level:",
         danger="a copy of the state stays as it was, and looks right",

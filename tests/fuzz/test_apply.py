@@ -13,8 +13,8 @@ from msgspec.msgpack import Ext
 from copycat.builtin_resources import BUILTIN_RESOURCES
 from copycat.io.serializer import Serializer
 from copycat.raft.machine.access import SET_SESSION_OWNER
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import Results
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import OperationFailure

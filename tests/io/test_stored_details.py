@@ -16,7 +16,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import DecodeError, SerializationError
 from copycat.group import DistributedGroup
 from copycat.io.serializer import DETAILS_LEVEL, Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.levels import Level
 from copycat.testing import Replicas, connect
 from tests.io.value_campaign import RESOURCES, send_through_resource

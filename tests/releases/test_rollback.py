@@ -29,7 +29,7 @@ set.
 
 def operations_of(release: Release, machines: Iterable[type] = ()) -> Operations:
     """Return what the catalog and the built-in types of a release register. `machines` replace types of their name."""
-    manager, context = release.module("resource.manager"), release.module("raft.machine.context").ReplicaContext
+    manager, context = release.module("resource.manager"), release.module("raft.machine.host").ReplicaContext
     codec = release.module("io.serializer").Serializer()
     built_in = release.module("resource.loading").state_machine_classes(
         release.module("builtin_resources").BUILTIN_RESOURCES

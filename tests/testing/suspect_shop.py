@@ -6,7 +6,7 @@ from time import time as clock
 from uuid import UUID, uuid4
 
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.resource import StateMachine, command, query
 from copycat.resource.manager import ResourceManager
 

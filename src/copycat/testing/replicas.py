@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from copycat.errors import check
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor, Machines, Outcome, SessionRegistered, SessionTerminated
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession
 from copycat.raft.protocol.entries import REGISTER, BlockKind, ItemKind, SessionEndReason, pack_item
 from copycat.raft.protocol.wire import decode_operations, encode_msgpack, encode_results

@@ -7,7 +7,7 @@ import pytest
 
 from copycat.errors import SnapshotError
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.machine.snapshot import capture
 from copycat.raft.protocol.state_machine import StateMachine

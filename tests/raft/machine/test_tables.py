@@ -8,8 +8,7 @@ import pytest
 
 from copycat.errors import SnapshotError
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
-from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.sessions import NO_SESSION, ServerSession
 from copycat.raft.machine.snapshot import SnapshotRecordKind, capture, restore
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, Level

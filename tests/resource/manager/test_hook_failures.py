@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import capture
 from copycat.raft.server.machines import resolve_machine_factory
 from copycat.resource import Commit, Executor, Resource, Session, StateMachine

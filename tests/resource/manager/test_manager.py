@@ -17,8 +17,8 @@ from copycat.errors import (
 from copycat.handle import Copycat
 from copycat.io.msgpack import READABLE_DEPTH_MAX
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.failures import HaltingEntryError
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import decode_results, encode_operations, encode_results

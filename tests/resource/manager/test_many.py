@@ -10,9 +10,8 @@ from copycat.collections import DistributedMap
 from copycat.collections.map_machine import ADDED, GET, LISTEN, PUT, REMOVE, MapMachine
 from copycat.errors import InvariantError
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import Results
-from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.host import MachineHost, ReplicaContext
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.protocol.entries import ItemKind, pack_item
 from copycat.raft.protocol.operations import OperationFailure

@@ -7,7 +7,7 @@ import pytest
 
 from copycat.errors import ConfigurationError
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.state_machine import Commit, Executor, StateMachine

@@ -13,8 +13,8 @@ from copycat.collections import DistributedMap
 from copycat.errors import NotYetSupportedError
 from copycat.io.serializer import Serializer
 from copycat.io.storage.metadata import Levels, read_metadata_copies
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.entries import BlockKind, ItemKind, iterate_items, unpack_types
 from copycat.raft.protocol.levels import SERVING_LEVEL_MIN, non_default_levels
 from copycat.raft.server.identity import Identity

@@ -16,15 +16,13 @@ from decimal import Decimal
 from hashlib import blake2b
 from inspect import signature
 from types import CodeType, FunctionType, GenericAlias
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from copycat.errors import DecodeError, SerializationError, TooLargeError
+from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
 from copycat.raft.protocol.operations import Method, Operation, Query, ValueCodec, operation_methods
 from copycat.util.typedefs import TypeHint
-
-if TYPE_CHECKING:
-    from copycat.raft.machine.host import MachineHost
 
 ANNOUNCED_BYTES_MAX: Final = 40_000
 """The room for capabilities in a hello. It has at most 64 KiB, and also holds defaults and the members' starts."""
@@ -66,7 +64,7 @@ def fit_into_hello(*choices: Collection[Capability]) -> list[Capability]:
     return sorted(next(fitting, choices[-1]))
 
 
-def find_announcement(host: "MachineHost", *, has_method_defaults: bool = False) -> Announcement:
+def find_announcement(host: MachineHost, *, has_method_defaults: bool = False) -> Announcement:
     """Return the commands that a state machine has registered, for its current version and all later versions.
 
     Args:
@@ -113,7 +111,7 @@ def default_digest(type_name: str, operation_id: int, position: int, encoded: by
     return int.from_bytes(blake2b(subject + encoded, digest_size=8).digest())
 
 
-def without_new_defaults(host: "MachineHost", operation_id: int, data: bytes, defaults: Collection[int]) -> bytes:
+def without_new_defaults(host: MachineHost, operation_id: int, data: bytes, defaults: Collection[int]) -> bytes:
     """Return a call's arguments without the trailing ones that some member lacks, if they all have their defaults."""
     name = host.machine.type_name
     counts = host._context.argument_counts.get(name, {}).get(operation_id)

@@ -5,19 +5,17 @@ reused, because a caller may have another version of the class. It publishes a r
 neither its commit nor the time, the sessions or the timers, which can change while the resource does not.
 """
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from copycat.raft.machine.hosted import HostedMachine
 from copycat.raft.protocol.operations import Method, UnboundHandler, cached_query_key
 from copycat.raft.protocol.state_machine import Commit, StateMachine
-
-if TYPE_CHECKING:
-    from copycat.raft.machine.host import MachineHost
 
 _HARMLESS_NAMES: Final = frozenset({"is_applying", "is_trial", "level", "records_commands"})
 """The attributes of the context that the host reads for its own purposes. Reading them does not prevent caching."""
 
 
-def publish_if_cached(host: "MachineHost", method: Method, run: UnboundHandler) -> UnboundHandler:
+def publish_if_cached(host: HostedMachine, method: Method, run: UnboundHandler) -> UnboundHandler:
     """Return the handler `run`. Wrap it for a cached query, to pass each reusable result to the change tracker."""
     if not method.operation._is_cached:
         return run

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import fields
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from copycat.errors import (
     UNKNOWN_OPERATION_ERROR_NAME,
@@ -15,18 +15,17 @@ from copycat.errors import (
     TooLargeError,
 )
 from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
+from copycat.raft.machine.hosted import HostedMachine
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.operations import ACCEPTED, DEFAULTED, CallArguments, Method, OperationFailure, ValueCodec
+from copycat.raft.protocol.state_machine import is_builtin_type
 from copycat.util.class_edits import ROLLBACK_ADVICE
-
-if TYPE_CHECKING:
-    from copycat.raft.machine.host import MachineHost
 
 V = TypeVar("V")
 
 
 def read_at_level(
-    host: "MachineHost", method: Method, read: Callable[[bytes], CallArguments], data: bytes
+    host: HostedMachine, method: Method, read: Callable[[bytes], CallArguments], data: bytes
 ) -> CallArguments:
     """Decode the arguments of a call as the cluster's feature level requires.
 
@@ -41,7 +40,7 @@ def read_at_level(
 
 
 def argument_count_failure(
-    host: "MachineHost", method: Method, count: int, counts: Collection[int]
+    host: HostedMachine, method: Method, count: int, counts: Collection[int]
 ) -> OperationFailure:
     """Return the failure for a call with `count` arguments, a number that some member's method does not accept.
 
@@ -68,7 +67,7 @@ def argument_count_failure(
     return OperationFailure(UNKNOWN_OPERATION_ERROR_NAME, message, Outcome.NOT_APPLIED)
 
 
-def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
+def read_accepted(host: HostedMachine, name: str, read: Callable[[], V]) -> V:
     """Return the arguments that `read` builds without validators, or halt the member if that is impossible."""
     try:
         return read()
@@ -80,13 +79,13 @@ def read_accepted(host: "MachineHost", name: str, read: Callable[[], V]) -> V:
         ) from error
 
 
-def read_accepted_call(host: "MachineHost", method: Method, data: bytes, verdict: bytes) -> CallArguments:
+def read_accepted_call(host: HostedMachine, method: Method, data: bytes, verdict: bytes) -> CallArguments:
     """Like `read_accepted`, for the logged call of a method."""
     return read_accepted(host, method.log_name, lambda: method.read_exactly(host._codec, data, verdict))
 
 
 def split_defaulted_call(
-    host: "MachineHost", method: Method, data: bytes, verdict: bytes
+    host: HostedMachine, method: Method, data: bytes, verdict: bytes
 ) -> tuple[bytes, bytes, CallArguments]:
     """Split a call whose verdict starts with `DEFAULTED`.
 
@@ -106,7 +105,7 @@ def split_defaulted_call(
 
 
 def encode_refused_result(
-    host: "MachineHost", method: Method | None, result: Any, refusal: SerializationError | TooLargeError
+    host: HostedMachine, method: Method | None, result: Any, refusal: SerializationError | TooLargeError
 ) -> bytes:
     """Encode a result with plain values in place of numpy's scalars and dict views, or say why that is impossible.
 
@@ -117,7 +116,7 @@ def encode_refused_result(
     context = host._context
     codec = host._codec
     has_level = context.level >= Level.PLAIN_RESULTS or context.is_trial
-    if host.user_state is None or (context.is_applying and not has_level):
+    if is_builtin_type(host.machine.type_name) or (context.is_applying and not has_level):
         raise refusal
     effect = "The command was applied" if context.is_applying else "The query has changed nothing"
     hint: Any = Any if method is None else method._hints["return"]
@@ -150,7 +149,7 @@ def encode_refused_result(
     return with_zones(host, method, result, data) if codec._may_have_lost_zone() else data
 
 
-def with_zones(host: "MachineHost", method: Method, result: Any, data: bytes) -> bytes:
+def with_zones(host: HostedMachine, method: Method, result: Any, data: bytes) -> bytes:
     """Return `data`, unless it lacks the name of a ZoneInfo in the result. Another varying zone is refused."""
     codec = host._codec
     hint = method._hints["return"]
@@ -166,7 +165,7 @@ def with_zones(host: "MachineHost", method: Method, result: Any, data: bytes) ->
         raise SerializationError(f"{where}: the result cannot be encoded: {error}. {effect}") from None
 
 
-def with_record_classes(host: "MachineHost", method: Method, result: Any, data: bytes) -> bytes:
+def with_record_classes(host: HostedMachine, method: Method, result: Any, data: bytes) -> bytes:
     """Return `data`, unless the caller can decode the result only with the classes of its records."""
     codec = host._codec
     hint = method._hints["return"]
@@ -179,11 +178,11 @@ def with_record_classes(host: "MachineHost", method: Method, result: Any, data: 
     return data
 
 
-def _names_result_classes(host: "MachineHost") -> bool:
+def _names_result_classes(host: HostedMachine) -> bool:
     return host._context.level >= Level.RESULT_CLASSES or host._context.is_trial
 
 
-def halting_entry_error(host: "MachineHost", error: BaseException, method: str | int) -> HaltingEntryError:
+def halting_entry_error(host: HostedMachine, error: BaseException, method: str | int) -> HaltingEntryError:
     """Return the error that halts a member. It names the entry, its caller, and the exception of `method`."""
     name = host.operation_name(method) if isinstance(method, int) else method
     session = host._context.caller

@@ -6,12 +6,10 @@ fail under a leader of release 0.18, or on a member with other code. The record 
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from copycat.raft.machine.failures import describe_failure
-
-if TYPE_CHECKING:
-    from copycat.raft.machine.host import MachineHost
+from copycat.raft.machine.hosted import HostedMachine
 
 # One class may fail in thousands of resources, and an exception may quote a large value.
 _NAMED_FAILURES_MAX: Final = 3
@@ -29,7 +27,7 @@ class FailedUpgrades:
     def __init__(self) -> None:
         self._failures: dict[int, _Failure] = {}  # by resource id
 
-    def add(self, host: "MachineHost", error: BaseException) -> None:
+    def add(self, host: HostedMachine, error: BaseException) -> None:
         """Record that the upgrade of a resource to its present version has raised `error`."""
         level = host._context.levels[host.machine.type_name]
         earlier = self._failures.get(host.target)
@@ -41,7 +39,7 @@ class FailedUpgrades:
         text = f"{call} raised {failure.kind}: {failure.message[:_MESSAGE_CHARS_MAX]}"
         self._failures[host.target] = _Failure(level, text)
 
-    def describe(self, hosts: Mapping[int, "MachineHost"]) -> str:
+    def describe(self, hosts: Mapping[int, HostedMachine]) -> str:
         """Describe the failures of the resources that still exist and have had no further upgrade, or return ""."""
         texts = [
             failure.text

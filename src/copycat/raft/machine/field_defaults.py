@@ -8,9 +8,9 @@ Source: protocol §7.2.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Any, Final
 
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.context import MachineContext
 from copycat.raft.protocol.entries import SCHEMA_PREFIX, Capability, recorded_schemas
 from copycat.util.class_edits import DroppedValues
 
@@ -18,7 +18,7 @@ _DIGESTS_MAX: Final = 7000  # the name of a capability has at most 65,535 bytes
 
 
 def defaults_to_record(
-    context: ReplicaContext,
+    context: MachineContext[Any],
     proposed: Iterable[Capability],
     own_schemas: Mapping[Capability, str],
     find_digests: Callable[[Capability], list[str]],
@@ -33,13 +33,13 @@ def defaults_to_record(
     return found
 
 
-def facts_of_dropped_data(context: ReplicaContext, key: Capability, dropped: DroppedValues) -> set[str]:
+def facts_of_dropped_data(context: MachineContext[Any], key: Capability, dropped: DroppedValues) -> set[str]:
     """Return a fact for each dropped field that had another value than its default. See `Finding.evidence`."""
     defaults = {*_recorded_digests(context, key)} if dropped else set()
     return {fact for fact, digests in dropped.items() if not digests <= defaults}
 
 
-def _recorded_digests(context: ReplicaContext, key: Capability) -> list[str]:
+def _recorded_digests(context: MachineContext[Any], key: Capability) -> list[str]:
     prefix = _prefix_of(key)
     names = (name for name, _ in context.recorded_capabilities if name.startswith(prefix))
     return next(names, "").removeprefix(prefix).removesuffix("()").split()

@@ -13,7 +13,7 @@ from zlib import crc32
 
 import msgspec
 
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.leader_notes import UNBRANCHED, noted_digests
 from copycat.raft.protocol.entries import Capability
 from copycat.raft.protocol.operations import Command, operation_methods

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from copycat.builtin_resources import BUILTIN_RESOURCES, machine_factory
 from copycat.errors import check
 from copycat.io.serializer import Serializer
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.levels import (
     BUILTIN_TYPE_PREFIX,
     CORE_LEVEL_NAME,

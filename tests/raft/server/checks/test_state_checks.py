@@ -13,8 +13,8 @@ import pytest
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.serializer import Serializer
 from copycat.raft.machine import snapshot
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.single import SingleMachine
 from copycat.raft.machine.snapshot import Section
 from copycat.raft.machine.tables import Steps

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from copycat.errors import ProtocolError
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.entries import (
     CLIENT_LEVEL,

@@ -9,7 +9,7 @@ from copycat.collections import DistributedMap
 from copycat.errors import ProtocolError
 from copycat.io.transport.transport import Connection
 from copycat.raft.client.options import ClientState
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.sessions import ServerSession, Sessions
 from copycat.raft.protocol.entries import ItemKind, iterate_items
 from copycat.raft.protocol.levels import Level

@@ -20,7 +20,7 @@ from functools import partial
 from typing import Final
 
 from copycat.raft.core.raft import Raft
-from copycat.raft.machine.context import ReplicaContext
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.server.storage.disk import DiskWorker
 from copycat.raft.server.storage.forks import is_large
 from copycat.util.long_steps import LongStep

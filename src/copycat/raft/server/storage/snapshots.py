@@ -37,8 +37,8 @@ from copycat.raft.core.events import (
     SnapshotUnreadable,
 )
 from copycat.raft.core.raft import Raft
-from copycat.raft.machine.context import ReplicaContext
 from copycat.raft.machine.executor import LogExecutor
+from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.snapshot import (
     SuppliedRecords,
     capture_in_steps,
