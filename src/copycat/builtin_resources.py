@@ -16,6 +16,7 @@ from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.members import Member
 from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.state_machine import StateMachine
+from copycat.raft.server.control import ServerControl
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.machines import MakeMachines
 from copycat.raft.server.server import RaftServer
@@ -58,7 +59,7 @@ def make_server(
     """
     server = RaftServer(member, members, machines=machine_factory(resources), **options)
     server.health.add_state_check("no_backup", partial(_check_backups, server.health))
-    server._read_metrics = Meter(server).read
+    ServerControl(server).set_metrics_reader(Meter(server).read)
     return server
 
 

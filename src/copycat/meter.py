@@ -23,6 +23,7 @@ from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.levels import BUILTIN_TYPE_PREFIX
 from copycat.raft.protocol.rights import MEMBER_PREFIX, Caller
 from copycat.raft.protocol.wire import Reason, decode_results, encode_operations
+from copycat.raft.server.control import ServerControl
 from copycat.raft.server.server import RaftServer
 from copycat.raft.server.status import KINDS, RESOLVED_INCIDENT_SUFFIX, Measurements, Status
 from copycat.util.release import RELEASE
@@ -91,6 +92,7 @@ class Meter:
 
     def __init__(self, server: RaftServer) -> None:
         self.server = server
+        self._control = ServerControl(server)
         self._resource_counts: dict[str, int] = {}
         self._queue_paths_and_ids: list[tuple[str, int]] = []  # (path, resource id), sorted
         self._job_paths_and_ids: list[tuple[str, int, int]] = []  # (path, id of the election, id of the value), sorted
@@ -107,8 +109,8 @@ class Meter:
         """
         server = self.server
         status = self.server.status()
-        executor = server._executor
-        measured = server._read_measurements()
+        executor = self._control.executor
+        measured = self._control.read_measurements()
         build = (RELEASE, status.id, status.cluster_id)
         self._refresh_resource_counts(executor)
         return [
@@ -149,7 +151,7 @@ class Meter:
     def _job_metrics(self, executor: LogExecutor | None, named: int) -> Iterator[Metric]:
         overdue = {"": 0.0}
         failing = {"": False}
-        now = self.server._clock.wall_ms() / 1000
+        now = self._control.clock.wall_ms() / 1000
         caller = Caller(MEMBER_PREFIX + self.server.member.id)
         for path, election, record in self._job_paths_and_ids:
             queries = encode_operations([[record, 0, atomic_value.GET], [election, 0, GET_HOLDER_TOKEN]])

@@ -8,6 +8,7 @@ from copycat.io.storage.snapshot_file import open_snapshot
 from copycat.raft.client.backup import fetch_backup
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.protocol.wire import decode_chunks
+from copycat.raft.server.control import ServerControl
 from copycat.testing.simulator.cluster import SimulatedCluster
 from copycat.testing.simulator.disk import FaultyDisk
 from copycat.testing.simulator.loop import Host
@@ -59,7 +60,7 @@ def _check_backup(cluster: SimulatedCluster, disk: FaultyDisk, acknowledged: int
     check(file.header.index >= acknowledged, "27: a backup lacks acknowledged entries", file.header.index, acknowledged)
     server = cluster.nodes[cluster.leader()].server
     if server is not None and server.driver is not None and server.driver.raft.is_leader:
-        executor = server._make_executor()  # a leader knows every feature level that is in force
+        executor = ServerControl(server).make_executor()  # a leader knows every feature level that is in force
         restore(executor, decode_chunks(file.chunks()))
         cluster.invariants.compare_state("a backup", executor)
         cluster.invariants.marks.reach("a backup was restored")

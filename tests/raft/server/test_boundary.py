@@ -1,4 +1,4 @@
-"""Tests that code outside the server asks `RaftServer`. The import contracts cannot see the use of an attribute."""
+"""Tests that code outside the server asks `RaftServer` or `ServerControl`. Import contracts cannot see attributes."""
 
 import ast
 import re
@@ -12,6 +12,7 @@ import copycat
 
 PACKAGE = Path(copycat.__file__).parent
 ALLOWED = (PACKAGE / "raft" / "server", PACKAGE / "testing")
+PRIVATE_ATTRIBUTE = re.compile(r"server(?:\(.*\))?\._[a-z]\w*")
 
 
 def lines_that_reach_inside(source: str) -> list[int]:
@@ -34,6 +35,21 @@ def test_only_simulations_use_the_driver_of_a_server():
 @pytest.mark.parametrize("line", ["held.server.driver.wake()", "print(self._server._requests)"])
 def test_search_finds_a_use_of_the_driver(line):
     assert lines_that_reach_inside(f"# a driver\n{line}") == [2]
+
+
+def test_only_the_server_package_uses_private_attributes_of_a_server():
+    # The server in cli/etcd.py is that of etcd's port.
+    allowed = (PACKAGE / "raft" / "server", PACKAGE / "cli" / "etcd.py")
+    files = [each for each in PACKAGE.parent.glob("copycat*/**/*.py") if not any(map(each.is_relative_to, allowed))]
+
+    found = {each: uses for each in files if (uses := PRIVATE_ATTRIBUTE.findall(each.read_text("utf-8")))}
+
+    assert found == {}
+
+
+@pytest.mark.parametrize("line", ["held.server._executor", "self._make_server((), lambda _error: None)._options"])
+def test_search_finds_a_use_of_a_private_attribute(line):
+    assert PRIVATE_ATTRIBUTE.search(line)
 
 
 def test_importing_status_does_not_load_the_request_handler_or_the_driver():

@@ -9,6 +9,7 @@ from itertools import count, product
 import pytest
 
 from copycat.errors import CopycatError
+from copycat.raft.server.control import ServerControl
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
@@ -107,7 +108,9 @@ async def stop(cluster, name, way):
         node.is_stopping = True
         # The signal ends the process as soon as the results are saved.
         await node.host.start(
-            node.server._close_with_program() if way == "close" else node.server._shutdown.save_all_results()
+            ServerControl(node.server).close_with_program()
+            if way == "close"
+            else node.server._shutdown.save_all_results()
         )
     cluster.crash(name)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from copycat.collections import DistributedMap
+from copycat.raft.server.control import ServerControl
 from copycat.resource import StateMachine, command, query
 from copycat.testing.simulator.cluster import simulate
 from copycat.testing.simulator.releases import Release
@@ -131,7 +132,7 @@ def test_sole_member_with_a_full_disk_closes():
         calls = asyncio.gather(*(values.put(key, bytes(500_000)) for key in range(10)), return_exceptions=True)
         await cluster.until(lambda: driver(cluster, "a").snapshots.disk_space.is_full, 5, "a failed write")
         node = cluster.nodes["a"]
-        await asyncio.wait_for(node.host.start(node.server._close_with_program()), 60)
+        await asyncio.wait_for(node.host.start(ServerControl(node.server).close_with_program()), 60)
         await calls
 
     simulate(scenario, 1, resources=[OLD])
