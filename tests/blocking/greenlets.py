@@ -23,7 +23,7 @@ monkey.patch_all(thread=patched != "sockets", queue=patched != "sockets")
 from copycat import blocking  # noqa: E402  # after the patches
 from copycat.errors import ClosedError  # noqa: E402  # after gevent has patched
 from copycat.raft.client.direct_mode import DirectMode  # noqa: E402  # after gevent has patched
-from copycat.shared.holder import KEEPER_RELEASE_LINE_PREFIX  # noqa: E402  # after gevent has patched
+from copycat.shared.takeover import KEEPER_RELEASE_LINE_PREFIX  # noqa: E402  # after gevent has patched
 
 real_thread = monkey.get_original("_thread", "get_ident")
 MAIN = real_thread()

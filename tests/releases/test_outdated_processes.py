@@ -19,7 +19,7 @@ from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.metadata import peek_metadata
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, SERVING_LEVEL_MIN, TYPE_VERSIONS_BY_LEVEL
 from copycat.shared.files import read_notes
-from copycat.shared.holder import find_keeper_release
+from copycat.shared.takeover import find_keeper_release
 from copycat.testing.processes import free_ports
 from tests.releases.support import MixedCluster
 from tests.support import forked

@@ -13,7 +13,7 @@ from tools.release.released import HERE, Release
 
 from copycat.io.storage.disk import OsDisk
 from copycat.shared.files import read_notes
-from copycat.shared.holder import find_keeper_release
+from copycat.shared.takeover import find_keeper_release
 from copycat.util.release import RELEASE
 from tests.support.waiting import block_until
 

@@ -16,7 +16,7 @@ from copycat.cli.main import main
 from copycat.errors import CopycatError, ForeignDirectoryError, NoLeaderError
 from copycat.io.storage.disk import OsDisk
 from copycat.raft.protocol.members import parse_members
-from copycat.shared.holder import ServingPriority, TakeoverPolicy, why_address_is_needed
+from copycat.shared.takeover import ServingPriority, TakeoverPolicy, why_address_is_needed
 from copycat.testing.processes import free_ports
 from tests.shared.support import Ledger, Old
 from tests.support.command_line import finish, first_line, start

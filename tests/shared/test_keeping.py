@@ -24,8 +24,9 @@ from copycat.raft.inquiry import CLIENT_HELLO
 from copycat.raft.machine.snapshot import restore
 from copycat.raft.server.storage import directory as beginning
 from copycat.shared.files import read_notes
-from copycat.shared.holder import SHARED_SERVER_ADDRESS, ServingPriority, TakeoverPolicy
 from copycat.shared.keeping import DELAY_NEXT_KEEPER_LINE, KEEPER_SCRIPT
+from copycat.shared.running_replica import SHARED_SERVER_ADDRESS
+from copycat.shared.takeover import ServingPriority, TakeoverPolicy
 from copycat.testing.simulator.loop import Host
 from tests.shared.support import Ledger, hold, put, read_number, seconds_taken
 

@@ -15,7 +15,7 @@ import copycat
 from copycat.collections import DistributedMap
 from copycat.errors import NoLeaderError, QueryTimeoutError, UnknownResourceTypeError
 from copycat.io.storage.snapshot_file import SnapshotFile
-from copycat.shared.holder import CLASS_DIGESTS_MAX, ServingPriority, TakeoverPolicy, lacks_class
+from copycat.shared.takeover import CLASS_DIGESTS_MAX, ServingPriority, TakeoverPolicy, lacks_class
 from copycat.testing.processes import free_ports
 from copycat.util.gate import close_descriptor
 from tests.support.machines import Counter

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 import copycat
 from copycat.raft.client import engine
-from copycat.shared.holder import RunningReplica
+from copycat.shared.running_replica import RunningReplica
 from tests.callbacks.inventory import ASYNCIO
 from tests.stops.apis import AsyncCell, BlockingCell, GeventCell
 from tests.stops.cases import GEVENT, Stop

@@ -11,7 +11,7 @@ from copycat.errors import DirectoryInUseError, InvariantError
 from copycat.io.storage.disk import File
 from copycat.io.storage.locks import LOCK_FILE, directory_gone_error
 from copycat.shared.files import append_line, read_notes
-from copycat.shared.holder import SUCCESSOR_CLAIM_FILE
+from copycat.shared.takeover import SUCCESSOR_CLAIM_FILE
 from copycat.testing.simulator.disk import FaultyDisk
 
 DIRECTORY = "data"

@@ -21,7 +21,7 @@ from copycat.collections import DistributedMap
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.locks import LOCK_FILE
 from copycat.shared.files import read_notes
-from copycat.shared.holder import find_keeper_release
+from copycat.shared.takeover import find_keeper_release
 from copycat.testing.processes import LocalCluster
 from copycat.util.system.commands import cpu_seconds
 

@@ -24,7 +24,8 @@ from copycat.opening import open
 from copycat.raft.protocol.levels import CORE_LEVEL_NAME, SERVING_LEVEL_MIN, Level
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Member
 from copycat.shared.files import SHARED_MARKER_LINE_PREFIX, SOCKET_FILE, make_socket_transport, read_notes
-from copycat.shared.holder import SHARED_SERVER_ADDRESS, why_address_is_needed
+from copycat.shared.running_replica import SHARED_SERVER_ADDRESS
+from copycat.shared.takeover import why_address_is_needed
 from copycat.util.address import Address
 from copycat.util.clock import CENTURY_SECONDS
 from copycat.util.system.commands import join_command

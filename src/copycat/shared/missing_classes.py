@@ -8,7 +8,8 @@ import logging
 from contextlib import suppress
 
 from copycat.shared.files import LastWillFile, LastWillRegistry, find_prefixed_line
-from copycat.shared.holder import SERVER_RELEASE_LINE_PREFIX, ReplicaHost, find_class_digests, lacks_class
+from copycat.shared.holder import ReplicaHost
+from copycat.shared.takeover import SERVER_RELEASE_LINE_PREFIX, find_class_digests, lacks_class
 
 _log = logging.getLogger(__name__)
 
