@@ -21,7 +21,7 @@ RESOURCES = (
     ),
     Canary(
         name="Operations are done together although a check refuses",
-        module="copycat.resource.manager",
+        module="copycat.resource.atomic_groups",
         before="if rejection := refused or failure:",
         after="if rejection := None:",
         danger="writes are applied whose lock is another's, and transactions whose reads are old",

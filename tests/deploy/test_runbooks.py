@@ -44,7 +44,15 @@ def test_each_runbook_has_a_do_not_warning_before_its_steps() -> None:
 # -- the causes of exit status 71 --------------------------------------------------------------------------------------
 
 PACKAGE = ROOT / "src" / "copycat"
-SERVER = ("raft/server", "raft/core", "raft/machine", "raft/protocol", "io/storage", "resource/manager.py")
+SERVER = (
+    "raft/server",
+    "raft/core",
+    "raft/machine",
+    "raft/protocol",
+    "io/storage",
+    "resource/manager.py",
+    "resource/catalog.py",
+)
 
 HALTING = {"ForeignDirectoryError", "RecordVersionError", "DivergenceError", "MissingTypeError", "MissingCommandError"}
 """Errors that exist to end a server. An InvariantError is a bug, unless it blames a newer release."""

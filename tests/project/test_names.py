@@ -24,9 +24,9 @@ from copycat.raft.protocol.members import ChangeOutcome, ChangeRequest, Configur
 from copycat.raft.protocol.operations import RESULT_TOO_LARGE
 from copycat.raft.protocol.status import AccessOutcome, AccessRequest, StaleAnswer, StatusDetailsRequest
 from copycat.raft.protocol.wire import LeaderNotice
+from copycat.resource.catalog import Catalog
 from copycat.resource.checks.edited_code import _Digests
 from copycat.resource.loading import state_machine_classes
-from copycat.resource.manager import Catalog
 from copycat.util.class_edits import InitialValue
 from copycat.web import actions
 from tests.support.stored_names import MACHINES, PICKLE_LOADERS

@@ -6,7 +6,7 @@ from copycat.errors import CopycatError, NotYetSupportedError
 from copycat.raft.machine.failures import MissingCommandError
 from copycat.raft.protocol.entries import ItemKind, is_argument_count_capability, pack_types
 from copycat.resource import StateMachine, command
-from copycat.resource.manager import MissingTypeError
+from copycat.resource.catalog import MissingTypeError
 from tests.resource.mixed_replicas import MixedReplicas, Second
 
 

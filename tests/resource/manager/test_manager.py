@@ -23,7 +23,8 @@ from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.operations import ConsistencyLevel, OperationFailure
 from copycat.raft.protocol.wire import decode_results, encode_operations, encode_results
 from copycat.resource import Executor, StateMachine
-from copycat.resource.manager import MissingTypeError, ResourceManager
+from copycat.resource.catalog import MissingTypeError
+from copycat.resource.manager import ResourceManager
 from copycat.resource.operations import (
     CATALOG,
     CREATE,

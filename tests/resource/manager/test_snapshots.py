@@ -22,7 +22,7 @@ from copycat.raft.machine.tables import run_to_completion
 from copycat.raft.protocol.entries import ItemKind, pack_types
 from copycat.raft.protocol.wire import decode_chunks, decode_results, encode_chunks, encode_operations
 from copycat.resource import Executor, StateMachine
-from copycat.resource.manager import MissingTypeError
+from copycat.resource.catalog import MissingTypeError
 from copycat.resource.operations import CATALOG, CREATE
 from copycat.testing.harness import check_snapshots
 from copycat.testing.state_dump import dump_replica, replica_differences
