@@ -117,7 +117,7 @@ COLLECTIONS: tuple[Canary, ...] = (
     ),
     Canary(
         name="All entries of a session are removed at its end",
-        module="copycat.resource.entries",
+        module="copycat.resource.entries_machine",
         before="or self._executor.version < INCREMENTAL_CLEANUP_VERSION",
         after="or True",
         danger="a process with very many entries dies, and all others wait for seconds",

@@ -23,7 +23,7 @@ from copycat.raft.protocol.entries import ItemKind
 from copycat.raft.protocol.levels import SERVING_LEVEL_MIN, TYPE_VERSIONS_BY_LEVEL
 from copycat.raft.protocol.wire import encode_msgpack
 from copycat.resource import PersistenceMode
-from copycat.resource.entries import NO_EXPIRY_TTL_MS_MIN
+from copycat.resource.entries_machine import NO_EXPIRY_TTL_MS_MIN
 from copycat.testing import Replicas, connect
 from tests.portable.support import SHIPPED, cluster, export, file_of
 

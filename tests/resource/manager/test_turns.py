@@ -33,8 +33,9 @@ from copycat.raft.machine import timers
 from copycat.raft.machine.snapshot import capture, restore
 from copycat.raft.machine.timers import TIMERS_PER_BLOCK_MAX, IncrementalDeallocator
 from copycat.raft.protocol.levels import Level
-from copycat.resource import entries
-from copycat.resource.entries import MORE_TO_RESTORE, REMOVALS_PER_MS, RESTORE_BATCH_SIZE, RESTORE_WINDOW_MS
+from copycat.resource import entries, entries_machine
+from copycat.resource.entries import RESTORE_BATCH_SIZE, RESTORE_WINDOW_MS
+from copycat.resource.entries_machine import MORE_TO_RESTORE, REMOVALS_PER_MS
 from tests.resource.manager.effort import effort
 from tests.support.replicas import Replicas, connect, local_client
 from tests.support.waiting import turns
@@ -375,7 +376,8 @@ async def test_incremental_removal_and_restoration_is_invisible_to_clients(
 ) -> None:
     at_once = await what_users_see(kind, seed)
     for name, few in {"REMOVE_AT_ONCE_MAX": 2, "REMOVALS_PER_MS": 1, "RESTORE_BATCH_SIZE": 2}.items():
-        monkeypatch.setattr(entries, name, few)
+        monkeypatch.setattr(entries_machine, name, few)
+    monkeypatch.setattr(entries, "RESTORE_BATCH_SIZE", 2)
     monkeypatch.setattr(timers, "TIMERS_PER_BLOCK_MAX", 1)
 
     assert await what_users_see(kind, seed) == at_once
