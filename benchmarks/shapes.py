@@ -307,7 +307,7 @@ def main() -> None:
         return
     ignore_slowness()
     # Each cell would otherwise need 101 more calls to warm up.
-    for module in (context, operations):
+    for module in (context, getattr(copycat.raft.protocol, "methods", operations)):  # 0.18 has no `methods`
         vars(module)["sampled_calls"] = partial(repeat, False)
     with asyncio.Runner(loop_factory=SlowClockLoop) as runner:
         runner.run(run_cells(options.run, options.only, count_cases))

@@ -14,8 +14,8 @@ from copycat.meter import Meter
 from copycat.raft.machine.executor import LogExecutor, Machines
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.protocol.members import Member
-from copycat.raft.protocol.operations import ValueCodec
 from copycat.raft.protocol.state_machine import StateMachine
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.raft.server.control import ServerControl
 from copycat.raft.server.health import HealthChecks
 from copycat.raft.server.machines import MakeMachines

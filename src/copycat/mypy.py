@@ -43,7 +43,7 @@ from mypy.types import (
     get_proper_type,
 )
 
-from copycat.raft.protocol.operations import HOOK_NAMES
+from copycat.raft.protocol.methods import HOOK_NAMES
 
 HANDLE_RETURNING_METHODS = frozenset({"copycat.handle.Copycat.create", "copycat.handle.Copycat.get"})
 BLOCKING_HANDLE_RETURNING_METHODS = frozenset(

@@ -25,11 +25,7 @@ from copycat.raft.protocol.entries import (
     is_command_capability,
 )
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import (
-    OperationFailure,
-    ValueCodec,
-    WireOperation,
-)
+from copycat.raft.protocol.operations import OperationFailure, WireOperation
 from copycat.raft.protocol.rights import NO_RIGHT, Right
 from copycat.raft.protocol.state_machine import (
     Commit,
@@ -37,6 +33,7 @@ from copycat.raft.protocol.state_machine import (
     StateMachine,
     explain_other_first_version,
 )
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.raft.protocol.wire import decode_operations
 from copycat.raft.server.storage.start_check import accepts_edits
 from copycat.resource.atomic_groups import AtomicRunner

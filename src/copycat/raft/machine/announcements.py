@@ -21,7 +21,9 @@ from typing import Any, Final, NamedTuple
 from copycat.errors import DecodeError, SerializationError, TooLargeError
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
-from copycat.raft.protocol.operations import Method, Operation, Query, ValueCodec, operation_methods
+from copycat.raft.protocol.methods import Method, operation_methods
+from copycat.raft.protocol.operations import Operation, Query
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.util.typedefs import TypeHint
 
 ANNOUNCED_BYTES_MAX: Final = 40_000

@@ -8,7 +8,8 @@ neither its commit nor the time, the sessions or the timers, which can change wh
 from typing import Any, Final
 
 from copycat.raft.machine.hosted import HostedMachine
-from copycat.raft.protocol.operations import Method, UnboundHandler, cached_query_key
+from copycat.raft.protocol.methods import Method
+from copycat.raft.protocol.operations import UnboundHandler, cached_query_key
 from copycat.raft.protocol.state_machine import Commit, StateMachine
 
 _HARMLESS_NAMES: Final = frozenset({"is_applying", "is_trial", "level", "records_commands"})

@@ -17,8 +17,10 @@ from copycat.errors import (
 from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
 from copycat.raft.machine.hosted import HostedMachine
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import ACCEPTED, DEFAULTED, CallArguments, Method, OperationFailure, ValueCodec
+from copycat.raft.protocol.methods import Method
+from copycat.raft.protocol.operations import ACCEPTED, DEFAULTED, CallArguments, OperationFailure
 from copycat.raft.protocol.state_machine import is_builtin_type
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.util.class_edits import ROLLBACK_ADVICE
 
 V = TypeVar("V")

@@ -13,15 +13,13 @@ from copycat.raft.machine.tables import (
     state_part_attribute_names,
 )
 from copycat.raft.protocol.levels import Level
-from copycat.raft.protocol.operations import (
-    OperationFailure,
-    ValueCodec,
-    operation_methods,
-)
+from copycat.raft.protocol.methods import operation_methods
+from copycat.raft.protocol.operations import OperationFailure
 from copycat.raft.protocol.state_machine import (
     StateMachine,
     is_builtin_type,
 )
+from copycat.raft.protocol.value_codec import ValueCodec
 
 
 class HostedMachine:

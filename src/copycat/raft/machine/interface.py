@@ -49,15 +49,14 @@ from copycat.raft.protocol.entries import (
 )
 from copycat.raft.protocol.expiries import DUE_TIME_MAX, ExpiryQueue
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.methods import Method
 from copycat.raft.protocol.operations import (
     SHARED_EVENT_BYTES_MIN,
-    Method,
     Operation,
     OperationHandler,
     OversizedValue,
     Query,
     SharedEvent,
-    ValueCodec,
 )
 from copycat.raft.protocol.rights import Right
 from copycat.raft.protocol.state_machine import (
@@ -71,6 +70,7 @@ from copycat.raft.protocol.state_machine import (
     StateMachine,
     is_builtin_type,
 )
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.util.typedefs import TypeHint
 
 K = TypeVar("K")

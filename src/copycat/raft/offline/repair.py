@@ -41,7 +41,7 @@ from copycat.raft.offline.replay import describe_replayable_indices, latest_conf
 from copycat.raft.protocol.entries import MemberStart
 from copycat.raft.protocol.members import STANDALONE_MEMBER, Configuration, Hello, Member
 from copycat.raft.protocol.messages import SnapshotId
-from copycat.raft.protocol.operations import ValueCodec
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.raft.protocol.wire import encode_chunks
 from copycat.raft.server.identity import Identity
 from copycat.raft.server.incoming import find_rollback_evidence

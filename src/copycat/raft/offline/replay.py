@@ -19,7 +19,7 @@ from copycat.io.storage.snapshot_file import SnapshotFile
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.protocol.entries import BlockKind
 from copycat.raft.protocol.members import Configuration, decode_configuration
-from copycat.raft.protocol.operations import ValueCodec
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.raft.server.machines import MakeMachines, new_executor
 from copycat.raft.server.storage.directory import restore_from_file
 

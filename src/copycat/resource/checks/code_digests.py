@@ -37,7 +37,7 @@ from copycat.io.exact.shapes import KnownClasses, classes_in
 from copycat.io.records import is_pydantic_class
 from copycat.raft.machine.tables import PLAIN_TYPES
 from copycat.raft.protocol.exact import annotations_and_modules
-from copycat.raft.protocol.operations import Method, operation_methods
+from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.checks.determinism import definitions_in
 from copycat.util.renames import declared_renames

@@ -13,7 +13,8 @@ from copycat.errors import SnapshotError
 from copycat.io.records import is_record
 from copycat.raft.machine.tables import PLAIN_TYPES, state_annotations, state_part_attribute_names
 from copycat.raft.machine.user_state import NEW_PART_ADVICE, UserState, _parameter_hints
-from copycat.raft.protocol.operations import Command, Method, operation_methods
+from copycat.raft.protocol.methods import Method, operation_methods
+from copycat.raft.protocol.operations import Command
 from copycat.raft.protocol.state_machine import StateMachine, StatePart
 from copycat.resource.event_stream import EventStream
 from copycat.util.class_edits import Declarations, InitialValue

@@ -52,7 +52,8 @@ from copycat.raft.machine.class_values import (
 from copycat.raft.machine.tables import state_annotations
 from copycat.raft.protocol.defaults import is_constant
 from copycat.raft.protocol.exact import annotations_and_modules
-from copycat.raft.protocol.operations import Method, Query, operation_methods
+from copycat.raft.protocol.methods import Method, operation_methods
+from copycat.raft.protocol.operations import Query
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
 from copycat.util.loss_rules import may_hold_data
 from copycat.util.users_code import is_users_module

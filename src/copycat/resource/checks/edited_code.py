@@ -16,7 +16,8 @@ import msgspec
 from copycat.raft.machine.host import ReplicaContext
 from copycat.raft.machine.leader_notes import UNBRANCHED, noted_digests
 from copycat.raft.protocol.entries import Capability
-from copycat.raft.protocol.operations import Command, operation_methods
+from copycat.raft.protocol.methods import operation_methods
+from copycat.raft.protocol.operations import Command
 from copycat.util.class_edits import CODE_SUFFIX, Declarations
 from copycat.util.interruptions import is_interruption
 from copycat.util.renames import declared_renames

@@ -25,8 +25,9 @@ from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
 from copycat.raft.protocol.defaults import annotated_defaults, can_change
 from copycat.raft.protocol.exact import annotations_and_modules
-from copycat.raft.protocol.operations import Method, ValueCodec, operation_methods
+from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.resource.checks.determinism import (
     IGNORE_COMMENT,
     find_certain_mistakes,

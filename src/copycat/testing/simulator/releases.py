@@ -26,7 +26,7 @@ from copycat.raft.protocol.levels import (
     cap_levels,
     is_type_newer_than,
 )
-from copycat.raft.protocol.operations import ValueCodec
+from copycat.raft.protocol.value_codec import ValueCodec
 from copycat.raft.server.machines import MakeMachines
 from copycat.resource.loading import state_machine_classes
 from copycat.resource.manager import ResourceManager

@@ -28,12 +28,12 @@ from copycat.raft.machine.failures import is_process_specific_error
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.exact import ExactCodec
 from copycat.raft.protocol.levels import Level
+from copycat.raft.protocol.methods import Method
 from copycat.raft.protocol.operations import (
     ACCEPTED,
     ATOMIC_GROUP,
     BUILT,
     DEFAULTED,
-    Method,
     Operation,
     WireOperation,
     is_verdict,
