@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from copycat.errors import DecodeError, SerializationError, TooLargeError
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.protocol.entries import Capability, argument_count_capability, command_capability
+from copycat.raft.protocol.exact import ArgumentCodec
 from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.operations import Operation, Query
 from copycat.raft.protocol.value_codec import ValueCodec
@@ -120,7 +121,7 @@ def without_new_defaults(host: MachineHost, operation_id: int, data: bytes, defa
     if not counts or (count := host._codec._tuple_length(data)) in counts or 0 <= count <= max(counts):
         return data
     kept = max(counts)
-    exact = host._codec._exact(())
+    exact: ArgumentCodec = host._codec._exact(())
     try:
         new = exact.split_arguments(data)[kept:]
     except DecodeError:

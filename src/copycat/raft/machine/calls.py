@@ -16,6 +16,7 @@ from copycat.errors import (
 )
 from copycat.raft.machine.failures import HaltingEntryError, MissingCommandError, describe_failure
 from copycat.raft.machine.hosted import HostedMachine
+from copycat.raft.protocol.exact import ResultCodec
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.methods import Method
 from copycat.raft.protocol.operations import ACCEPTED, DEFAULTED, CallArguments, OperationFailure
@@ -122,7 +123,7 @@ def encode_refused_result(
         raise refusal
     effect = "The command was applied" if context.is_applying else "The query has changed nothing"
     hint: Any = Any if method is None else method._hints["return"]
-    exact = codec._exact((hint,), () if method is None else method._result_modules)
+    exact: ResultCodec = codec._exact((hint,), () if method is None else method._result_modules)
     # The failure of a command is replicated. Its text therefore needs a level, and has the names in the log.
     is_level_30 = context.is_applying and not context.has_level(Level.STATE_REPAIRS)
     where = "" if method is None or is_level_30 else f"{host.machine.type_name}.{method.log_name}: "
@@ -155,7 +156,7 @@ def with_zones(host: HostedMachine, method: Method, result: Any, data: bytes) ->
     """Return `data`, unless it lacks the name of a ZoneInfo in the result. Another varying zone is refused."""
     codec = host._codec
     hint = method._hints["return"]
-    exact = codec._exact((hint,), method._result_modules)
+    exact: ResultCodec = codec._exact((hint,), method._result_modules)
     if host._context.level < Level.RELEASE_1_0:
         exact.warn_of_zones(result, f"the result of {method}")
         return data

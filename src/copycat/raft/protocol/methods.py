@@ -28,7 +28,12 @@ from copycat.errors import (
     DecodeError,
     SerializationError,
 )
-from copycat.raft.protocol.exact import ExactCodec, annotations_and_modules, sampled_calls
+from copycat.raft.protocol.exact import (
+    ArgumentCodec,
+    ResultCodec,
+    annotations_and_modules,
+    sampled_calls,
+)
 from copycat.raft.protocol.operations import (
     ACCEPTED,
     BUILT,
@@ -307,11 +312,11 @@ class Method:
         """The names that error messages use for each parameter, and then for the result."""
         return *(f"the parameter {name!r} of {self}" for name in self.parameters), f"the result of {self}"
 
-    def _exact(self, codec: ValueCodec) -> ExactCodec:
+    def _exact(self, codec: ValueCodec) -> ArgumentCodec:
         """Return the exact encoding of the arguments."""
         return codec._exact(self.kinds, self._argument_modules)
 
-    def _exact_of_unnamed_result(self, codec: ValueCodec) -> ExactCodec:
+    def _exact_of_unnamed_result(self, codec: ValueCodec) -> ResultCodec:
         """Return an exact encoding that knows each class that the state machine names, contains or imports."""
         # After `import models`, only an annotation such as `dict[int, models.Order]` leads to the Enum of an order.
         hints, modules = annotations_and_modules(self._owner)
@@ -319,7 +324,7 @@ class Method:
         kind = self._hints["return"]
         return codec._exact((kind, *hints, *nested), modules)
 
-    def _exact_of_owner(self, codec: ValueCodec) -> ExactCodec:
+    def _exact_of_owner(self, codec: ValueCodec) -> ArgumentCodec:
         return codec._exact(*annotations_and_modules(self._owner))
 
     def count(self, codec: ValueCodec, data: bytes) -> int:
@@ -425,7 +430,7 @@ class Method:
                 raise
             return codec._exact((kind,), self._result_modules).encode_value(result, kind, error)
         if self._result_modules and codec._is_exact():
-            exact = codec._exact((kind,), self._result_modules)
+            exact: ResultCodec = codec._exact((kind,), self._result_modules)
             if whole := exact.encode_lost_classes(result, kind, data, self._exact_of_owner(codec), self._places[-1:]):
                 return whole
         if tags_unions and (whole := codec._exact((kind,)).encode_ambiguous_result(result, kind, data)):
@@ -438,7 +443,7 @@ class Method:
     def _encode_unnamed_result(self, codec: ValueCodec, result: Any, refusal: SerializationError) -> bytes:
         """Encode a result that `encode_result` has refused, with the classes of the state machine's modules."""
         kind = self._hints["return"]
-        exact = codec._exact((kind,), self._result_modules)
+        exact: ResultCodec = codec._exact((kind,), self._result_modules)
         ordinary = exact.to_ordinary_result(result, kind)
         data = self._exact_of_unnamed_result(codec).encode_unnamed_classes(ordinary, kind, refusal)
         if next(self._sampled_results) and len(data) < _SAMPLE_BYTES_MAX:

@@ -24,7 +24,7 @@ from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
 from copycat.raft.protocol.defaults import annotated_defaults, can_change
-from copycat.raft.protocol.exact import annotations_and_modules
+from copycat.raft.protocol.exact import StateCodec, annotations_and_modules
 from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.state_machine import Derived, StateMachine, StatePart
 from copycat.raft.protocol.value_codec import ValueCodec
@@ -188,7 +188,7 @@ def _in_attributes(machine: StateMachine, codec: ValueCodec) -> Iterator[str]:
     cls: Any = type(machine)
     if cls._overrides_hook("snapshot") or cls._pickles:
         return
-    exact = codec._exact(*annotations_and_modules(cls))
+    exact: StateCodec = codec._exact(*annotations_and_modules(cls))
     loggers = {name for name, each in vars(machine).items() if is_logger(each)}
     hints = {name: each for name, each in state_annotations(cls).items() if name not in loggers}
     plain = {name: each for name, each in hints.items() if not (isinstance(each, type) and issubclass(each, StatePart))}

@@ -26,7 +26,7 @@ from copycat.raft.machine.announcements import without_new_defaults
 from copycat.raft.machine.executor import LogExecutor
 from copycat.raft.machine.failures import is_process_specific_error
 from copycat.raft.machine.host import MachineHost
-from copycat.raft.protocol.exact import ExactCodec
+from copycat.raft.protocol.exact import VerdictCodec
 from copycat.raft.protocol.levels import Level
 from copycat.raft.protocol.methods import Method
 from copycat.raft.protocol.operations import (
@@ -150,7 +150,7 @@ def _defaulted_verdict(host: MachineHost, arguments: Any, data: bytes, logged: b
 
 def _as_built(
     host: MachineHost,
-    versions: list[tuple[Method, ExactCodec]],
+    versions: list[tuple[Method, VerdictCodec]],
     arguments: Any,
     data: bytes,
     read: Callable[[bytes], object],
