@@ -193,7 +193,10 @@ def _add_blocking_operations(context: MethodContext) -> Type:
 
 
 def _signature_on_blocking_handle(name: str, context: MethodSigContext) -> FunctionLike:
-    """Return the signature of the operation that replaces a method of the handle, such as `close`, if there is one."""
+    """If the user's class has an operation named like a method of the handle, return that operation's signature.
+
+    An example is an operation named `close`.
+    """
     added = context.type.extra_attrs if isinstance(context.type, Instance) else None
     operation = get_proper_type(added.attrs.get(name)) if added else None
     if not isinstance(operation, CallableType):

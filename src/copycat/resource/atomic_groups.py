@@ -113,7 +113,7 @@ class AtomicRunner:
         return self._apply_steps(steps)
 
     def _note_outcome(self, steps: list[AtomicStep], *, is_aborted: bool) -> None:
-        """Record whether a transaction's built-in commands ran. Users' code may decide otherwise on other members."""
+        """Record whether a transaction was aborted, because a user's code may abort it on only some members."""
         users_hosts = self._context.user_defined_hosts
         if not users_hosts or not self._context.has_level(Level.STATE_REPAIRS):
             return
@@ -164,7 +164,7 @@ class AtomicRunner:
         return steps
 
     def _is_lacked_by_a_member(self, host: MachineHost, operation_id: int) -> bool:
-        """Return whether the log omits a user's command from those that all members have.
+        """Return whether a user's command is missing from the log's list of the commands that all members have.
 
         A member that lacks the command stops at this step, and notes no outcome. The other members must do the same.
         """

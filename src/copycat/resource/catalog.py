@@ -226,7 +226,10 @@ class Catalog(StateMachine, name="copycat.catalog", version=1):
         return self._hosts[CATALOG].unknown_operation_failure("query", SUPPORTS_NON_DURABLE)
 
     def _set_durable(self, commit: Commit, *arguments: Any) -> OperationFailure | None:
-        """Record whether a map or cache is durable. This takes the right to delete it, because it may lose data."""
+        """Record whether a map or cache is durable.
+
+        The caller needs the right to delete the resource, because a resource that is not durable may lose data.
+        """
         if not self._context.has_level(Level.NON_DURABLE_RESOURCES):
             return self._hosts[CATALOG].unknown_operation_failure("command", SET_DURABLE)
         target, durable = arguments

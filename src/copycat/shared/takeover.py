@@ -216,6 +216,7 @@ def why_address_is_needed(disk: Disk, directory: str) -> str | None:
 
 
 def short_digest(name: str) -> str:
+    """Return the eight hexadecimal digits that stand for a class name or a schema in the lock file."""
     # Imported here, because it loads OpenSSL, and most programs have no custom classes.
     from hashlib import blake2b
 

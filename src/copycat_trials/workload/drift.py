@@ -131,7 +131,10 @@ BANK_RELEASES = {"old": Bank, "new": EditedBank}
 
 
 class DriftWorkload(ResourceWorkload):
-    """A workload in which each client calls `Drifting`, watches it, and works on the jobs of its transactions."""
+    """A workload that makes members' states differ through `Drifting`.
+
+    Each client calls and watches that resource, and processes the jobs that its transactions have queued.
+    """
 
     path = "drift"
 
