@@ -13,10 +13,13 @@ from tests.support.repository import ROOT
 
 PACKAGE = Path(copycat.__file__).parent
 PAGE = ROOT / "ARCHITECTURE.md"
+SEPARATE_PAGES = {"Encoders and comparers": "encoders.md", "A local read": "local-reads.md"}
 
 
 def section(heading: str) -> str:
-    """The text below a heading of the page."""
+    """The text below a heading of the page, or the page in internals/ that has this title."""
+    if heading in SEPARATE_PAGES:
+        return (ROOT / "internals" / SEPARATE_PAGES[heading]).read_text(encoding="utf-8")
     return PAGE.read_text(encoding="utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
 
 
@@ -46,6 +49,7 @@ def files_named(heading: str) -> set[str]:
         "A repair",
         "Encoders and comparers",
         "A blocking get",
+        "A local read",
         "A lost lock",
         "Failover of a shared directory",
         "A rolled-back member",
@@ -72,6 +76,12 @@ def test_server_module_table_matches_server_package() -> None:
     modules = {each.relative_to(server).with_suffix("").as_posix() for each in files}
 
     assert first_cells("A server, module by module") == modules
+
+
+def test_machine_module_table_matches_machine_package() -> None:
+    modules = {each.stem for each in (PACKAGE / "raft" / "machine").glob("*.py")} - {"__init__"}
+
+    assert first_cells("The layers of `raft/machine`") == modules
 
 
 def io_contract() -> dict[str, Any]:

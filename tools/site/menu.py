@@ -67,6 +67,7 @@ MENU: Final[Entries] = [
                 "For contributors": [
                     {"Contributing": "internals/contributing.md"},
                     {"Architecture": "architecture.md"},
+                    *_pages("internals", "encoders", "class-checks", "local-reads", "platform-layer"),
                     *_pages("internals", "work-per-iteration", "private-interfaces"),
                     "reference/protocol.md",
                     *_pages("internals", "reliability", "promises", "paper", "answers", "benchmarks", "measurements"),
