@@ -436,6 +436,47 @@ def test_tasks_of_a_body_keep_their_queue_although_all_tasks_inherit_another(sho
     assert {each.headers["task"] for each in shop.take("bodies")} == {chord_shop.POLL, "body"}
 
 
+@pytest.mark.parametrize("source", ["default queue", "route"])
+@pytest.mark.parametrize("canvas", [lambda first, _: first, chain, group], ids=["task", "chain", "group"])
+def test_worker_of_another_application_sends_the_body_where_its_sender_would(shop, source, canvas):
+    name = "body" if source == "default queue" else "unknown"
+    shop.app.conf.update({"task_default_queue": "bodies"} if name == "body" else {"task_routes": {name: "bodies"}})
+    chord([shop.echo.s(1).set(queue="a")])(canvas(shop.app.signature(name), shop.app.signature(name)))
+    shop.app.conf.update(task_default_queue="celery", task_routes={})
+    del shop.app.tasks["body"]
+
+    shop.run_queue("a")
+
+    assert ({each.headers["task"] for each in shop.take("bodies")}, shop.take()) == ({chord_shop.POLL, name}, [])
+
+
+def test_worker_that_has_the_task_of_the_body_chooses_its_queue(shop):
+    chord([shop.echo.s(1).set(queue="a")])(shop.body.s())
+    shop.app.conf.task_default_queue = "bodies"
+
+    shop.run_queue("a")
+
+    assert [each.headers["task"] for each in shop.take("bodies")] == ["body"]
+
+
+def test_worker_that_lacks_an_error_callback_leaves_the_failure_to_the_poll(shop):
+    calls = []
+
+    @shop.app.task(name="callback", shared=False, lazy=False)
+    def callback(request, error, traceback):
+        calls.append(error)
+
+    result = chord([shop.fail.s().set(queue="a")])(shop.body.s().on_error(callback.s()))
+    del shop.app.tasks["callback"]
+    shop.run_queue("a")
+    (poll,) = shop.take()
+
+    shop.app.tasks["callback"] = callback
+    shop.run(poll)
+
+    assert (result.state, list(map(type, calls))) == ("FAILURE", [ChordError])
+
+
 def test_poll_is_no_child_of_the_task_that_starts_its_chord(shop):
     def begin(task):
         chord([shop.echo.s(1)])(shop.body.s())

@@ -5,6 +5,9 @@ chord's id, and its body is an empty group. Celery's own code therefore repeats 
 can neither lose nor send the real body, which travels in a keyword argument.
 
 The poll takes the route and the serializer of the body's first task, because that task must have a worker.
+
+The worker of a header's task may belong to another application, which lacks the tasks of the body. It then sends them
+to the queues that the chord's sender has found, and leaves unknown error callbacks to the worker of the poll.
 """
 
 from collections.abc import Iterator
@@ -15,6 +18,7 @@ from typing import Any, Final
 from celery import Celery, Task
 from celery.backends.base import Backend
 from celery.canvas import Signature, maybe_signature
+from celery.utils.functional import maybe_list
 from kombu.exceptions import EncodeError
 
 POLL_TASK: Final = "celery.chord_unlock"
@@ -68,6 +72,32 @@ def send_poll(backend: Backend, group_id: str, chord_id: str, task_ids: list[str
         send(**{SERIALIZER_ARGUMENT: route["serializer"]})
     except EncodeError:  # a serializer may accept a task's arguments, but not its signature, as YAML does
         send()
+
+
+def find_queues(app: Celery, body: Signature) -> dict[str, str]:
+    """Return the queue of each task in `body` that the application has, or for which it has a route."""
+    tasks = _tasks_of(app, body, {})
+    return {each.task: queue for each, options in tasks if "queue" not in options and (queue := _queue_of(app, each))}
+
+
+def route_unknown_tasks(app: Celery, body: Signature, queues: dict[str, str]) -> None:
+    """Give each task of `body` its queue from `queues`, if the application neither has it nor has a route for it."""
+    for each, options in _tasks_of(app, body, {}):
+        if each.task in queues and "queue" not in options and not _queue_of(app, each):
+            each.options["queue"] = queues[each.task]
+
+
+def lacks_error_callback(app: Celery, body: dict[str, Any] | None) -> bool:
+    """Return whether the application lacks an error callback of `body`, which Celery would then call incorrectly."""
+    linked = (each for _, options in _tasks_of(app, body, {}) for each in maybe_list(options.get("link_error") or []))
+    return any(each["task"] not in app.tasks for each in linked)
+
+
+def _queue_of(app: Celery, signature: Signature) -> str | None:
+    """Return the queue of a task, or None if the application would only guess that it is the default queue."""
+    queue = _route_of(app, signature, signature.options)["queue"]
+    name: str = getattr(queue, "name", queue)
+    return name if signature.task in app.tasks or name != app.conf.task_default_queue else None
 
 
 def _tasks_of(app: Celery, step: Any, outer_options: dict[str, Any]) -> Iterator[tuple[Signature, dict[str, Any]]]:

@@ -43,6 +43,9 @@ from copycat.celery.chord_polls import (
     POLL_TASK,
     TASK_IDS_ARGUMENT,
     adapt_poll_sends,
+    find_queues,
+    lacks_error_callback,
+    route_unknown_tasks,
     send_poll,
 )
 from copycat.celery.messages import CHORD_DEDUPLICATION_SECONDS, is_send_repeatable, new_chord_id, repeatable_sends
@@ -57,6 +60,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 MARK_OPTION: Final = "copycat_chord"
+QUEUES_OPTION: Final = "copycat_queues"
+"""The option of a body that holds the queues of its tasks, as far as the chord's sender knows them."""
 WRITER_FIELD: Final = "copycat_writer"
 """The field of a header task's state that holds the id of its chord, or `RUNNING_TASK`."""
 RUNNING_TASK: Final = "task"
@@ -109,6 +114,7 @@ class CountedChords:
         body.options[MARK_OPTION] = [chord_id, len(task_ids)]
         if not body.subtask_type:  # the options of a canvas would override the routes of its tasks
             _pin_route(body, self._app.tasks.get(body.task))
+        body.options[QUEUES_OPTION] = find_queues(self._app, body)
         poll = partial(send_poll, self._backend, group_id, chord_id, task_ids, body)
         began = monotonic()
         poll()  # first, so that an outage raises what `delay()` raises
@@ -138,8 +144,9 @@ class CountedChords:
             if (header := self._read_unfinished_header(chord_id)) is None:  # the task was delivered again after the end
                 self._delete_many([_outcome_key(chord_id, request.id), _count_key(chord_id)])
             elif count >= size:
-                # Only the worker of the poll is known to have the right to use the body's queue.
-                self._finish_if_ready(chord_id, header, body, (*_TEMPORARY_ERRORS, *_PERMISSION_ERRORS))
+                # Only the worker of the poll is known to have the right to use the body's queue, and its callbacks.
+                failure = (ChordError,) if lacks_error_callback(self._app, body) else ()
+                self._finish_if_ready(chord_id, header, body, (*_TEMPORARY_ERRORS, *_PERMISSION_ERRORS, *failure))
         except Exception as error:  # Celery would call the error callbacks of the task, or reconnect its main loop
             _log.warning("cannot count or finish %s now, so its next poll will: %r", chord_id, error)
 
@@ -180,7 +187,7 @@ class CountedChords:
         """Send or fail the body if all tasks of the header have finished, and return whether the chord is over.
 
         Args:
-            postponing: The errors of a send that are raised, so that a poll repeats it. Other errors fail the body.
+            postponing: The errors that are raised, so that a poll finishes the chord. Other errors fail the body.
         """
         if (outcomes := self._collect_outcomes(chord_id, list(_flatten(header)))) is None:
             return False
@@ -226,8 +233,11 @@ class CountedChords:
         postponing: ErrorClasses,
     ) -> None:
         del body.options[MARK_OPTION]  # Celery would pass it on to the tasks of an inner chord
+        route_unknown_tasks(self._app, body, body.options.pop(QUEUES_OPTION, {}))
         try:
             _send_body(chord_id, body, _values_of(header, outcomes), postponing)
+        except postponing:
+            raise
         except ChordError as error:
             _log.exception("%s has failed", chord_id)
             self._fail_body(body, error)
