@@ -24,12 +24,13 @@ from contextvars import ContextVar
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from operator import eq
-from typing import Any, Final
+from types import NoneType, UnionType
+from typing import Any, Final, Union, get_args, get_origin
 from uuid import UUID
 
 import msgspec
 
-from copycat.util.typedefs import Decoder, Encoder
+from copycat.util.typedefs import Decoder, Encoder, TypeHint
 
 TUPLE, SET, FROZENSET, DECIMAL, BIG_INT, UUID_BYTES, DATETIME, DATE, TIME, TIMEDELTA, REGISTERED_TYPE = range(1, 12)
 DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -193,6 +194,16 @@ def are_all_scalars(members: Iterable[object]) -> bool:
     """
     classes = set(map(type, members))
     return classes <= SCALAR_OR_NONE_TYPES and (float not in classes or all(map(eq, members, members)))
+
+
+def scalar_classes_in(hint: TypeHint) -> tuple[TypeHint, ...]:
+    """Return the classes in `hint` if it is a scalar type or a union of scalar types, and otherwise an empty tuple.
+
+    A union of `str` and `bytes` also gives an empty tuple, because msgspec cannot decode it.
+    """
+    classes = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    is_flat = all(any(kind is each for each in SCALAR_OR_NONE_TYPES) for kind in classes)
+    return classes if is_flat and not {str, bytes} <= {*classes} and hint is not NoneType else ()
 
 
 def array_header(count: int) -> bytes:
