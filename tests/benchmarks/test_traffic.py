@@ -117,7 +117,7 @@ def test_page_shows_the_highest_quick_load_of_each_system(tmp_path: Path) -> Non
             (traffic.ETCD_CLUSTER, 1_000, 80.0),
         ]
     ]
-    report = {"benchmark": "traffic", "machine": {"copycat": "1.0"}, "busy_before": 0, "results": results}
+    report = {"benchmark": "traffic", "machine": {"copycat": "1.0"}, "busy_before": 0, "notes": [], "results": results}
     (tmp_path / "traffic.json").write_text(json.dumps(report))
 
     page = fill_summary_tables("<!-- make bench ARGS=page writes the table traffic -->\n<!-- to here -->", tmp_path)
