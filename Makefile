@@ -125,9 +125,9 @@ $(addprefix $(VENV)/., mutation fuzzing judges): $(VENV)/.%: $(STAMP)
 
 # Creates .venv, and runs the commands in INSTALL_STEPS. Their log is printed only after a failure.
 define set-up
-@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-    echo "Copycat needs Python 3.11 or later; '$(PYTHON)' is: $$($(PYTHON) --version 2>&1)." >&2; \
-    echo "Name another with: make PYTHON=python3.11 $(MAKECMDGOALS)" >&2; exit 1; }
+@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null || { \
+    echo "Copycat needs Python 3.15 or later; '$(PYTHON)' is: $$($(PYTHON) --version 2>&1)." >&2; \
+    echo "Name another with: make PYTHON=python3.15 $(MAKECMDGOALS)" >&2; exit 1; }
 @printf ' setting up .venv (first time only) ............ '
 @{ { $(BIN)/python -c 'import pip' || $(PYTHON) -m venv $(VENV); } && $(INSTALL_STEPS); } \
     > .set-up.log 2>&1 || { echo failed; cat .set-up.log >&2; exit 1; }

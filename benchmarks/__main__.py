@@ -261,7 +261,7 @@ def current_commit(root: Path = ROOT) -> str | None:
     try:
         name = run_git(root, "describe", "--always", "--exclude=*")
         is_changed = run_git(root, "status", "--porcelain", "--untracked-files=no", "--", ".", *generated)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     return name + "+" if is_changed else name
 

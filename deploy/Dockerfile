@@ -1,7 +1,7 @@
 # One member of a cluster, configured by COPYCAT_… variables: docs/how-to/deploy.md
 #
 #   docker build --tag copycat --file deploy/Dockerfile .
-FROM python:3.13-slim
+FROM python:3.15-slim
 
 # Mount the source, as filtered by Dockerfile.dockerignore. Files that the build writes there stay out of the image.
 RUN --mount=type=bind,target=/source,rw python -m pip install --no-cache-dir "/source[web,fast]"

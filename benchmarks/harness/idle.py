@@ -17,7 +17,7 @@ def read_cpu_ticks(path: Path = Path("/proc/stat")) -> CpuTicks | None:
     """Read the CPU tick counters from /proc/stat, or return None if the file is not available."""
     try:
         first = path.read_text().splitlines()[0]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return None
     # The fields are user, nice, system, idle, iowait, irq, softirq and steal. Later fields are already included in user
     # and nice.

@@ -57,7 +57,7 @@ def describe_backup_problem(machines: "Machines", now_ms: int) -> str | None:
     try:
         note = msgspec.convert(decode_value(data), BackupStatus)
         last = None if note.last is None else datetime.fromisoformat(note.last).timestamp()
-    except (CopycatError, msgspec.ValidationError, ValueError):  # another program has written to that path
+    except CopycatError, msgspec.ValidationError, ValueError:  # another program has written to that path
         return None
     since = f"the last backup was taken at {note.last}" if note.last else "no backup has been taken yet"
     if note.problem is not None:

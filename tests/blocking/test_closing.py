@@ -81,7 +81,7 @@ WAYS: list[tuple[Any, Callable[..., None], str]] = [
 def work_until_the_end(handle: Any, begin: Callable[..., None], name: str, room: Room) -> None:
     try:
         begin(handle, name, room)
-    except (ClosedError, LostError):
+    except ClosedError, LostError:
         pass
 
 

@@ -112,7 +112,7 @@ async def run_with_asyncio():
                     replies = answers.messages(key=request)
                     await questions.publish(request)
                     report("answered", await asyncio.wait_for(anext(replies), seconds))
-                except (TimeoutError, CopycatError):
+                except TimeoutError, CopycatError:
                     report("failed", request)
                 await asyncio.sleep(0.02)
             while not has_signal("exit"):
@@ -158,7 +158,7 @@ def run_with_threads():
                 try:
                     questions.publish(request)
                     report("answered", next(replies))
-                except (StopIteration, CopycatError):
+                except StopIteration, CopycatError:
                     report("failed", request)
                 timeout.cancel()
                 replies.close()

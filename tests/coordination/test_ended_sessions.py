@@ -37,7 +37,7 @@ class Desk:
                         await asyncio.get_running_loop().create_future()
                     finally:
                         self.working.remove(name)
-            except (LockLostError, SessionExpiredError):
+            except LockLostError, SessionExpiredError:
                 pass
             except ClosedError:
                 return

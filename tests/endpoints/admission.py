@@ -311,7 +311,7 @@ class Server:
             try:
                 link.request(*(("GET", path, None) if body is None else ("POST", path, json.dumps(body))), headers)
                 response = link.getresponse()
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 assert (port, caller.certificate) == ("--etcd-tls", "")
                 return 403, ""
             with response:
@@ -358,7 +358,7 @@ class Server:
 
         try:
             asyncio.run(send())
-        except (AuthenticationError, PermissionDeniedError):
+        except AuthenticationError, PermissionDeniedError:
             return False
         except ConfigurationError:
             return True

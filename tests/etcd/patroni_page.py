@@ -136,7 +136,7 @@ class Hosts:
         self._kill(f"patroni-{host}")
         try:
             os.kill(int((self.directory / host / "orders" / "postmaster.pid").read_text().split()[0]), signal.SIGKILL)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             pass
         self.until("the children of the postmaster to see that", lambda: not self._listens(host))
 
@@ -181,7 +181,7 @@ class Hosts:
             try:
                 with urlopen(f"http://{LOOPBACK}:{self._ports[host, '8008']}/cluster", timeout=2) as answer:
                     nodes = json.load(answer)["members"]
-            except (URLError, OSError):
+            except URLError, OSError:
                 continue
             copying = [each for each in nodes if each["role"] != "leader" and each["state"] in ("running", "streaming")]
             return {each["name"].removeprefix("pg") for each in copying}

@@ -128,7 +128,7 @@ def main(key, url, name):
                     results = run_round(f"{name} {number}")
                 finally:
                     is_in_round = False
-            except (CopycatError, InterruptionError):
+            except CopycatError, InterruptionError:
                 report("failed")
             else:
                 report("ended", results)

@@ -167,7 +167,7 @@ def test_read_string_on_garbage_raises_only_underflow_or_decode_error(data: byte
     buffer = Buffer.wrap(data)
     try:
         text = buffer.read_string()
-    except (BufferUnderflow, DecodeError):
+    except BufferUnderflow, DecodeError:
         assert buffer.position == 0
     else:
         assert struct.unpack_from(">I", data)[0] == len(text.encode())

@@ -102,7 +102,7 @@ async def by_socket(situation: Situation) -> float:
             while True:
                 await reader.readexactly(question)
                 writer.write(bytes(answer))
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
@@ -118,7 +118,7 @@ async def by_socket(situation: Situation) -> float:
                 writer.write(bytes(question))
                 await reader.readexactly(answer)
                 break
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 writer.close()
                 reader, writer = await connect_again(link.address)
         took = time.monotonic() - began

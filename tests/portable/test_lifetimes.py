@@ -99,7 +99,7 @@ class Program:
                 async with queue.take(attempts=1, timeout=0):
                     if action == "fail":
                         raise ValueError(f"reason {key}")
-            except (ValueError, TimeoutError):
+            except ValueError, TimeoutError:
                 pass
 
     @property

@@ -106,7 +106,7 @@ def test_io_contract_orders_every_module_and_allows_one_cycle() -> None:
 
 
 def test_io_contract_ignores_only_imports_for_type_checking() -> None:
-    for line in io_contract()["ignore_imports"]:
+    for line in io_contract()["ignored_imports"]:
         importer, imported = line.split(" -> ")
         tree = ast.parse((PACKAGE.parent / f"{importer.replace('.', '/')}.py").read_text(encoding="utf-8"))
         at_run_time = [each for each in tree.body if not ast.unparse(each).startswith("if TYPE_CHECKING:")]

@@ -53,7 +53,7 @@ def test_package_description_matches_readme_except_for_installation_and_document
 
 def test_package_description_installs_from_the_index(description: str) -> None:
     assert re.findall(r"pip install ([^\s`]+)", description) == ["copycat-raft", '"copycat-raft[all]"']
-    assert "needs Python 3.11 or later" in description
+    assert "needs Python 3.15 or later" in description
     assert "not on PyPI" not in description
 
 

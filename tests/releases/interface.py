@@ -13,6 +13,7 @@ import json
 import os
 import sys
 import tempfile
+from annotationlib import Format
 from collections.abc import Iterable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from enum import Enum, EnumType
@@ -24,12 +25,8 @@ from typing import Any
 
 from tools.site.public_names import MODULES
 
-signature = inspect.signature
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    # An earlier release has annotations that 3.14 cannot evaluate. They are not looked at.
-    signature = partial(inspect.signature, annotation_format=Format.STRING)
+# An earlier release has annotations that cannot be evaluated. They are not looked at.
+signature = partial(inspect.signature, annotation_format=Format.STRING)
 
 DOCUMENTED = MODULES
 

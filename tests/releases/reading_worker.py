@@ -79,7 +79,7 @@ class OwnMap(StateMachine, name="own map"):
         return {key: self.entries[key] for key in keys if key in self.entries}
 
 
-def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None, Any, None]:
+def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None, Any]:
     """Yield calls, receive their results, and append the operations to `history`. None asks for a short sleep."""
 
     def record(**facts: Any) -> None:
@@ -88,7 +88,7 @@ def plan_calls(history: int, paths: list[str], cc: Any) -> Generator[Call | None
     # Of consecutive reads with the same result, only the first and the last can contradict the history.
     last_reads: dict[tuple[str, str | None], dict[str, Any]] = {}
 
-    def read(path: str, key: str | None) -> Generator[Call, Any, None]:
+    def read(path: str, key: str | None) -> Generator[Call, Any]:
         """Read one key, or all keys for None."""
         f, argument = ("get", key) if key else ("get_many", random.sample(KEYS, len(KEYS)))
         began = time.monotonic_ns()

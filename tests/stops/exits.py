@@ -94,7 +94,7 @@ class ExitCell(BlockingCell):
             while True:
                 method, *arguments = self._connection.recv()
                 await self.evaluate(lambda: getattr(self, method)(*arguments))  # noqa: B023  # called at once
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             self.ending = "exit"
 
     def set_started(self):

@@ -54,7 +54,7 @@ def report(event: str, style: str, number: int = 0) -> None:
 
 
 @contextmanager
-def reported_write(style: str, number: int) -> Generator[None, None, None]:
+def reported_write(style: str, number: int) -> Generator[None]:
     try:
         yield
     except LostError:

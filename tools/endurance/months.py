@@ -294,7 +294,7 @@ def count_descriptors(process_id: int) -> int:
     """Return the number of open file descriptors of a process, or 0 if the process has just exited."""
     try:
         return len(os.listdir(f"/proc/{process_id}/fd"))
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return 0
 
 

@@ -79,7 +79,7 @@ class Worker:
     lock_folder: Path
 
     @contextmanager
-    def exclusive(self, job: str, item: object = "", attempt: int = 1) -> Generator[None, None, None]:
+    def exclusive(self, job: str, item: object = "", attempt: int = 1) -> Generator[None]:
         if attempt > 1:
             report("attempt", f"{job} {item}")
         with (self.lock_folder / f"{job}{item}").open("w") as file:

@@ -165,7 +165,7 @@ def sample_mutants(package: Path, seed: int, count: int) -> Iterator[Mutant]:
 def compiles(code: str) -> bool:
     try:
         compile(code, "mutant", "exec")
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     return True
 

@@ -130,7 +130,7 @@ def _extract(commit: str, directory: Path) -> None:
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run([*git, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip("needs the history: git fetch --unshallow")
     archive = subprocess.run([*git, "archive", commit, "src", "docs"], capture_output=True, check=True).stdout
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -164,7 +164,7 @@ class _Finder(MetaPathFinder):
         return spec_from_file_location(
             name,
             file,
-            loader=_Loader(name, str(file), self._release),
+            loader=_Loader(name, str(file), self._release),  # type: ignore[arg-type]  # the stubs still require `load_module`
             submodule_search_locations=[] if is_package else None,
         )
 

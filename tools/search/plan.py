@@ -61,7 +61,7 @@ class Plan:
         try:
             (target, workload), *faults = lines
             return cls(target, workload, tuple(PlannedFault(int(step), *words) for step, *words in faults))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise PlanError(
                 "a plan begins with a target and a workload, such as `core writes`; each other line is a fault, such "
                 f"as `26 crash b VoteRequest`: {text!r}"

@@ -82,7 +82,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _log.info("running in %s with seed %d", directory, plan.seed)
     try:
         report = asyncio.run(soak(directory, plan))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         print(f"interrupted; logs and data are in {directory}")
         return 130
     print(*summary(plan, report), sep="\n")

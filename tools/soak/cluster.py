@@ -222,7 +222,7 @@ def _post(port: int, context: ssl.SSLContext, path: str, request: dict[str, Any]
         connection.request("POST", path, json.dumps(request))
         response = connection.getresponse()
         body = response.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return 0, {}
     finally:
         connection.close()

@@ -365,7 +365,7 @@ async def probe_unauthorized_access(cluster: SoakCluster, member: str, user: str
         refusals.append(RequiredEvent.ETCD_REFUSALS)
     try:
         await _read_as(cluster, member, user)
-    except (AuthenticationError, PermissionDeniedError, UnknownResourceError):
+    except AuthenticationError, PermissionDeniedError, UnknownResourceError:
         refusals.append(RequiredEvent.REFUSALS)
     except TRANSIENT_ERRORS:
         pass

@@ -82,7 +82,7 @@ async def time_failover(servers: RunningCluster, values: DistributedMap[str, int
         try:
             await values.put("after", number)
             break
-        except (RetryableError, IndeterminateError):
+        except RetryableError, IndeterminateError:
             pass  # retry until a write is acknowledged
     took = time.perf_counter() - began
     undo(servers, leader)

@@ -115,7 +115,7 @@ async def status_headers(addresses: Iterable[str]) -> dict[str, Any] | None:
     """Return the header of each address's status response, or None if any address does not respond yet."""
     try:
         return {address: post_empty_request(address, "maintenance/status")["header"] for address in addresses}
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
 
 

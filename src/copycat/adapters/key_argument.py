@@ -126,7 +126,7 @@ def parse_json_key(text: str) -> JsonValue:
     """Parse a key in the notation of an export, and return its canonical form. Raise CopycatError if it is invalid."""
     try:
         parsed = msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeEncodeError):
+    except msgspec.DecodeError, UnicodeEncodeError:
         raise DecodeError(f"the key {text!r} is not JSON: for text, leave --key-json out") from None
     return key_to_json(key_from_json(parsed))
 

@@ -169,7 +169,7 @@ def _as_they_were(read: list[tuple[Any, Any]]) -> list[Any]:
     """Return each item itself, or its copy if the item has changed since it was read."""
     try:
         return [item if item is duplicate or item == duplicate else duplicate for item, duplicate in read]
-    except (TypeError, ValueError):  # for example, a record has an array, whose comparison has no truth value
+    except TypeError, ValueError:  # for example, a record has an array, whose comparison has no truth value
         return [duplicate for _, duplicate in read]
 
 

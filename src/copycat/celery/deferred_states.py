@@ -57,7 +57,7 @@ def _store_all() -> None:
             task_id, store = next(iter(_store_by_task_id.items()))
         try:
             store()
-        except (Exception, SystemExit):  # a cold shutdown raises SystemExit
+        except Exception, SystemExit:  # a cold shutdown raises SystemExit
             _log.exception("cannot store the final state of task %s", task_id)
         with _lock:
             del _store_by_task_id[task_id]

@@ -149,7 +149,7 @@ def _parse_time(text: str) -> datetime:
         if text[-1:].isalpha() and text[-1] != "Z":
             return datetime.now(UTC) - timedelta(seconds=parse_duration(text))
         moment = datetime.fromisoformat(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ArgumentTypeError(f"{text!r} is not a time: write an age (15m, 6h, 1d) or 2026-12-20T06:00") from None
     return moment if moment.tzinfo else moment.replace(tzinfo=UTC)
 

@@ -305,7 +305,7 @@ class BackupSchedule:
         for name in sorted([*others, new], key=lambda name: name <= new):
             try:
                 files[name] = open_snapshot(ReadOnlyDisk(), str(self._directory / name))
-            except (CorruptionError, FileNotFoundError):
+            except CorruptionError, FileNotFoundError:
                 continue  # nothing can be restored from it
             except (CopycatError, OSError) as error:
                 _log.warning("%s is kept, because its cluster is not known: %s", name, error)

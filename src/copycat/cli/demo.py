@@ -494,7 +494,7 @@ def demo(options: Namespace) -> int:
         if options.json:
             print(json.dumps({**report.as_dict(), "directory": str(directory) if keep else None}))
         return 0 if report.has_passed else 1
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         keep = options.data is not None
         raise KeyboardInterrupt from None
     except CopycatError as error:

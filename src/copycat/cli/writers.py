@@ -260,7 +260,7 @@ class CounterJob:
                 self.acknowledged += done
             except IndeterminateError:
                 self.indeterminate_count += 1
-            except (RetryableError, SessionError):
+            except RetryableError, SessionError:
                 pass
             await asyncio.sleep(JOB_DELAY_SECONDS)
 
@@ -297,7 +297,7 @@ class LockJob:
                     self.out_of_order_tokens += held.token <= token
                     await notes.put(LOCK_COUNTER_KEY, [held.token, turns + 1])
                 self.acknowledged += 1
-            except (IndeterminateError, RetryableError, SessionError):
+            except IndeterminateError, RetryableError, SessionError:
                 self.indeterminate_count += 1
             await asyncio.sleep(JOB_DELAY_SECONDS)
 
@@ -358,7 +358,7 @@ class TopicJob:
         while not pace.is_over:
             try:
                 await election.run(lead)
-            except (IndeterminateError, RetryableError, SessionError):
+            except IndeterminateError, RetryableError, SessionError:
                 await asyncio.sleep(JOB_DELAY_SECONDS)
 
     async def read_back(self, reader: CopycatClient) -> ResultRow:

@@ -247,7 +247,7 @@ class EtcdStore(Resource, machine=EtcdMachine):
         upto, _, *changes = page
         return upto, list(map(_to_key_event, rows(changes, 4)))
 
-    async def follow(self, after: int | None = None) -> AsyncGenerator[tuple[int, list[KeyEvent]], None]:
+    async def follow(self, after: int | None = None) -> AsyncGenerator[tuple[int, list[KeyEvent]]]:
         """Yield the changes after the revision `after` indefinitely, in pages like those that `changes` returns.
 
         With None, start at the current revision. The first page is empty and reports the starting revision, and later

@@ -182,7 +182,7 @@ class CallIdentifier:
             encoder.needs_label |= not self._is_bound
             try:
                 variants += encoder.encode(receiver)
-            except (SerializationError, RecursionError):
+            except SerializationError, RecursionError:
                 encoder.doubt = f"it is bound to a {type(receiver).__qualname__}, which has no stable key"
         return CallIdentity(
             key=digest.hexdigest(),

@@ -91,7 +91,7 @@ def has_fixed_offset(moment: datetime | time) -> bool:
         # A zone that needs a date varies, except for UTC itself, which dateutil reads from a file like any other zone.
         if moment.tzinfo is not None and moment.tzinfo.utcoffset(None) is None and moment.tzname() != "UTC":
             return False
-    except (AttributeError, TypeError, NotImplementedError):  # its class does not expect None, or has no names
+    except AttributeError, TypeError, NotImplementedError:  # its class does not expect None, or has no names
         return False
     # Some classes give their standard offset if they are asked without a date.
     seasons = [moment.replace(month=month, day=1) for month in (1, 7)] if isinstance(moment, datetime) else []
@@ -109,7 +109,7 @@ def _attach_zone(moment: Any, key: str) -> Any:
                 return local
         # The rules of the zone have changed, or differ on this host.
         return moment.astimezone(zone) if isinstance(moment, datetime) and moment.tzinfo else moment
-    except (LookupError, ValueError, OSError, OverflowError):
+    except LookupError, ValueError, OSError, OverflowError:
         return moment
 
 

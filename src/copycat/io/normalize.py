@@ -180,7 +180,7 @@ def stored_ttl(timeout: Any) -> float:
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else float(timeout)
     except OverflowError:  # an int beyond the range of float
         seconds = CENTURY_SECONDS if timeout > 0 else 0.0
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         seconds = float("nan")
     if seconds != seconds:
         raise ConfigurationError(f"a timeout is a number of seconds or a timedelta, not {timeout!r}")

@@ -102,7 +102,7 @@ def decode_status(data: object, epoch: int) -> JobStatus | None:
     try:
         status = JobStatus(record=decode_value(data, JobRecord), epoch=epoch)
         status.as_json(0)  # times near the years 1 and 9999 cannot be converted
-    except (DecodeError, OSError, OverflowError, ValueError):
+    except DecodeError, OSError, OverflowError, ValueError:
         return None
     return status
 

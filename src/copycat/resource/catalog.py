@@ -264,7 +264,7 @@ class Catalog(StateMachine, name="copycat.catalog", version=1):
         try:
             targets = {each[0] for each in decode_operations(argument)}
             return {self._hosts[each].path for each in targets if each in self._hosts}
-        except (CopycatError, LookupError, TypeError):
+        except CopycatError, LookupError, TypeError:
             return set()
 
     def hosts_below(self, path: str) -> Iterator[MachineHost]:

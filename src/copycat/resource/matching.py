@@ -197,7 +197,7 @@ class ConditionalWrite:
             write: Future[bool] = handle.command(
                 *self._by_version(value, version), timeout=deadline.step_timeout, guard=self._guard, what=self._what
             )
-        except (ClosedError, PermissionDeniedError):  # a user may have the right to write, but not to read
+        except ClosedError, PermissionDeniedError:  # a user may have the right to write, but not to read
             return False
         yield write
         return write.result()

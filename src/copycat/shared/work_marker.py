@@ -127,7 +127,7 @@ class SessionWorkMarker:
         try:
             file, offset = self._locked_bytes.pop()
             file.unlock(offset)
-        except (IndexError, OSError):  # `suppress` would slow down every release
+        except IndexError, OSError:  # `suppress` would slow down every release
             pass
         if self._is_closed:
             with suppress(IndexError):

@@ -125,7 +125,7 @@ def current_fences() -> tuple[Fence, ...]:
 
 
 @contextmanager
-def fenced_by(fences: tuple[Fence, ...]) -> Generator[None, None, None]:
+def fenced_by(fences: tuple[Fence, ...]) -> Generator[None]:
     """Replace the caller's fences during this block. Unlike a copy of the context, this affects no other variable."""
     earlier = current_fences()
     enclosing_fences.set(fences)

@@ -142,7 +142,7 @@ class LogQueue:
         try:
             self._thread = self._new_thread(self._run_thread, "copycat-logging")
             self._thread.start()
-        except (RuntimeError, MemoryError):  # the record may be the one that explains the shortage
+        except RuntimeError, MemoryError:  # the record may be the one that explains the shortage
             self._drain()
 
     def _run_thread(self) -> None:

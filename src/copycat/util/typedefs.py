@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, get_args, ge
 T = TypeVar("T")
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeForm
+    from typing import TypeForm
 
     TypeHint: TypeAlias = TypeForm[Any]
     """A type expression that is passed as a value, such as `int`, `list[User]` or `str | None` (PEP 747)."""
 else:
-    TypeHint = Any  # Python 3.11 has no TypeForm, and Copycat does not depend on typing_extensions
+    TypeHint = Any  # the tests of threads also run on Python 3.14t, which has no TypeForm
 
 Encoder: TypeAlias = Callable[[Any], bytes]
 """A function that encodes a key or value whose type is known only at run time."""

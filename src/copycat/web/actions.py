@@ -58,7 +58,7 @@ class EndSession(Struct, frozen=True, kw_only=True):
             reading = Reading(backend)
             try:
                 await self._require_unchanged(reading)
-            except (ConfigurationError, UnknownResourceError):
+            except ConfigurationError, UnknownResourceError:
                 _require_current(reading)
                 raise
             _require_current(reading)

@@ -175,7 +175,7 @@ class HttpListener:
         for _ in range(ACCEPTS_PER_ITERATION_MAX):
             try:
                 accepted, _ = listening.accept()
-            except (BlockingIOError, ConnectionError):  # a caller may be gone before it is accepted
+            except BlockingIOError, ConnectionError:  # a caller may be gone before it is accepted
                 return
             except OSError as error:  # the socket stays readable, so the loop would spin
                 asyncio.get_running_loop().remove_reader(listening.fileno())

@@ -107,7 +107,7 @@ def _parse_exact_key(text: str) -> bytes | None:
     """Return the encoded key whose JSON is `text`, or None if there is none. Only text keys have prefixes."""
     try:
         return key_from_json(parse_json_key(text))
-    except (CopycatError, RecursionError):
+    except CopycatError, RecursionError:
         return None
 
 

@@ -151,7 +151,7 @@ class ChaosServers(LocalCluster):
         """Return whether the server's process is not sleeping, or True if its state is unknown."""
         try:
             state = Path(f"/proc/{self.process_id(name)}/stat").read_text()
-        except (KeyError, OSError):
+        except KeyError, OSError:
             return True
         return state.rpartition(")")[2].split()[0] != "S"
 

@@ -110,7 +110,7 @@ class _Worker:
         self.is_busy = False
         try:
             report: Report = self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.close()
             if time.monotonic() - self._began >= self._timeout:
                 problem = f"the run exceeded its time limit of {self._timeout:g} s. Standard error shows where it was"

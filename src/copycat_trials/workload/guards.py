@@ -59,7 +59,7 @@ class GuardsWorkload(ResourceWorkload):
             late = write(token, rng.uniform(0, WRITE_AFTER_RELEASE_SECONDS))
             try:
                 released = lock.unlock(token)
-            except (LockLostError, NotHeldError):  # losing the lock serves as well as releasing it
+            except LockLostError, NotHeldError:  # losing the lock serves as well as releasing it
                 await late
             else:
                 await asyncio.gather(released, late, return_exceptions=True)

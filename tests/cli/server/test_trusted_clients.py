@@ -80,7 +80,7 @@ class Server:
                     connection.sendall(b"GET %b HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n" % path)
                     self.last_session = connection.session
                     response = b"".join(iter(connection.read, b""))
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 return False
         return response.startswith(b"HTTP/1.1 200")
 

@@ -25,7 +25,7 @@ class Journal:
         self._path.touch()
 
     @contextmanager
-    def execute(self, job: str, key: int, *, is_exclusive: bool = True) -> Generator[None, None, None]:
+    def execute(self, job: str, key: int, *, is_exclusive: bool = True) -> Generator[None]:
         """Record an execution. It must overlap none with the same key, or, if `is_exclusive`, none of the same job."""
         with self._path.with_name(f"{job}.lock" if is_exclusive else f"{job}-{key}.lock").open("w") as lock:
             try:

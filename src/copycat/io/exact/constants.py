@@ -46,7 +46,7 @@ def is_compared(name: str, machine: type) -> bool:
             continue
         try:
             source = inspect.getsource(module)
-        except (OSError, TypeError):  # it has no source file
+        except OSError, TypeError:  # it has no source file
             continue
         for node in ast.walk(ast.parse(source)) if name.removesuffix(ITEM_SUFFIX) in source else ():
             if any(_refers_to(each, name) for each in _compared_operands(node)):

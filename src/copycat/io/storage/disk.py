@@ -282,7 +282,7 @@ class OsDisk:
         # os.path.exists returns False after any error, even for a file whose inode the disk cannot read.
         try:
             self._stat(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 

@@ -95,7 +95,7 @@ class SnapshotFile:
         self.size = size
         self._disk = disk
 
-    def chunks(self) -> Generator[bytes, None, None]:
+    def chunks(self) -> Generator[bytes]:
         """Verify and yield the chunks in order. A missing chunk is detected only at the end of the iteration.
 
         Close the generator if the iteration may fail. A traceback that refers to it would keep the file open.

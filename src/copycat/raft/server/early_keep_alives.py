@@ -126,7 +126,7 @@ class EarlyKeepAlives:
         while self._searched_index < last_index:
             try:
                 blocks = driver.log.read(self._searched_index + 1, last_index, SEARCH_BYTES_PER_READ)
-            except (OSError, StorageError):  # the driver reports this when it applies these entries
+            except OSError, StorageError:  # the driver reports this when it applies these entries
                 return False
             for block in blocks:
                 if block.kind == BlockKind.ITEMS:

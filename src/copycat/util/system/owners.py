@@ -90,7 +90,7 @@ def resolve_group_id(group: object) -> int:
     if isinstance(group, str):
         try:
             number = grp.getgrnam(group).gr_gid
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             if not group.isdecimal():
                 raise ConfigurationError(f"this host has no group {group!r}: see `id`", option="group") from None
             number = int(group)  # as in containers, whose groups have no names

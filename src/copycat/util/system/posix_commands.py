@@ -71,7 +71,7 @@ def _interrupt_main_thread(frame: FrameType | None) -> None:
         return
     try:
         loop = sys.modules["asyncio"].get_running_loop()  # a command that has not imported it has no loop
-    except (KeyError, AttributeError, RuntimeError):
+    except KeyError, AttributeError, RuntimeError:
         raise KeyboardInterrupt from None
     loop.call_soon_threadsafe(signal.default_int_handler, signal.SIGINT, None)  # between two steps of tasks
 

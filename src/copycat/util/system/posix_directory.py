@@ -76,7 +76,7 @@ class PinnedDirectory:
             if self._identity_descriptor >= 0:
                 there = os.stat(self._identity_file, dir_fd=self.descriptor, follow_symlinks=False)
                 return os.path.samestat(there, os.fstat(self._identity_descriptor))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         with self._identity_open_lock:
             if self._identity_descriptor < 0:

@@ -128,7 +128,7 @@ def find_unhandled_signals() -> list[int]:
     """Return the stop signals that would kill this process now. Unlike `signal.getsignal`, this sees handlers in C."""
     try:
         return [number for number in STOP_SIGNALS if _read_action(number) == _DEFAULT_ACTION]
-    except (ImportError, AttributeError):  # this Python lacks ctypes, or is embedded and hides its functions
+    except ImportError, AttributeError:  # this Python lacks ctypes, or is embedded and hides its functions
         return []
 
 

@@ -41,7 +41,7 @@ class WindowsPinnedDirectory:
                 return False
             if self._identity is not None:
                 return os.path.samestat(os.stat(self._identity_path), self._identity)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         with contextlib.suppress(FileNotFoundError):  # no member has started here yet
             self._identity = os.stat(self._identity_path)

@@ -87,7 +87,7 @@ class AbsentMembers:
             return data
         try:
             decoded = decode_results(data)
-        except (ProtocolError, TypeError):  # msgspec 0.21 raises TypeError for a key that is a map
+        except ProtocolError, TypeError:  # msgspec 0.21 raises TypeError for a key that is a map
             # A handler has returned something that the client will refuse, too.
             return data
         results = msgspec.msgpack.decode(data, type=list[msgspec.Raw])

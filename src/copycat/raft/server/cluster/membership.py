@@ -158,7 +158,7 @@ class OwnMembership:
             )
             connection.close()
             return decode_hello(connection.peer_hello)
-        except (CopycatError, OSError):
+        except CopycatError, OSError:
             return Hello(role="member")
 
     async def request_promotion(self) -> None:

@@ -146,7 +146,7 @@ class AccessRulesTracker:
         while driver.is_running and self._last_searched_index < driver.log.last_index and loop.time() < deadline:
             try:
                 blocks = driver.log.read(self._last_searched_index + 1, driver.log.last_index, SEARCH_CHUNK_BYTES)
-            except (OSError, StorageError):  # the driver reports this when it applies these entries
+            except OSError, StorageError:  # the driver reports this when it applies these entries
                 return
             for block in blocks:
                 if self._contains_restriction(block):

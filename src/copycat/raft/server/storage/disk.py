@@ -728,5 +728,5 @@ def _log_disk_failure(error: OSError) -> None:
         for stream in (*logging.getLogger().handlers, sys.stdout, sys.stderr):  # handlers may buffer
             try:
                 stream.flush()
-            except (OSError, ValueError, AttributeError):
+            except OSError, ValueError, AttributeError:
                 pass  # full, closed, or None in a process without a console

@@ -137,7 +137,7 @@ class SyncPolicy:
                     if target not in exempt and (target := _find_fenced_target(operation, executor)) not in exempt:
                         return False
                     targets.add(target)
-        except (CopycatError, IndexError, TypeError):  # a malformed batch
+        except CopycatError, IndexError, TypeError:  # a malformed batch
             return False
         if self._sessions_examined_at_index != durable_index:
             # If an old client cannot keep up with the events of a map, its session ends, which releases its locks.
