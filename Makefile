@@ -52,13 +52,13 @@ test-long: $(STAMP)  ## Run CI's other tests: many seeds, real servers, old rele
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal -m '(slow or long) and not nightly' $(ARGS)
 
 # Some of these tests compute for a minute on an idle host, so the usual timeout would end them on a busy one.
-nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, each Python, Wine
+nightly: $(STAMP)  ## Run what CI leaves out: more seeds, older clusters, new libraries, Wine
 	@$(PYTEST) --numprocesses $(WORKERS) --dist worksteal --timeout 600 -m nightly $(ARGS)
 	@$(BIN)/python -m tools.windows --quick
-	@$(BIN)/python -m tools.versions --quick $(VERSIONS_ARGS)
-	@$(BIN)/python -m tools.free_threaded --all $(filter --allow-missing,$(VERSIONS_ARGS))
+	@$(BIN)/python -m tools.versions --quick
+	@$(BIN)/python -m tools.free_threaded --all $(THREADS_ARGS)
 
-versions: $(STAMP)  ## Run the tests on each Python, with the oldest and newest dependencies
+versions: $(STAMP)  ## Run the tests with the oldest and the newest dependencies
 	@$(BIN)/python -m tools.versions $(ARGS)
 
 threads: $(STAMP)  ## Run the tests of threads on free-threaded Python
@@ -139,9 +139,7 @@ $(DEMO): INSTALL_STEPS = $(INSTALL) --prefer-binary -e '.[cli]'
 $(DEMO): pyproject.toml
 	$(set-up)
 
-# pip is upgraded first, because older versions need three times the CPU.
-$(STAMP): INSTALL_STEPS = $(INSTALL) 'pip>=24.2' \
-    && $(INSTALL) -r requirements-dev.lock \
+$(STAMP): INSTALL_STEPS = $(INSTALL) -r requirements-dev.lock \
     && $(INSTALL) --no-deps --no-build-isolation -e .
 $(STAMP): requirements-dev.lock pyproject.toml
 	$(set-up)

@@ -4,6 +4,7 @@ If that Python is not installed, micromamba installs it in .venv from conda-forg
 under faults follow, as in `make nightly`.
 """
 
+import os
 import shutil
 import subprocess
 import sys
@@ -15,26 +16,58 @@ from typing import Final
 
 from tools import versions
 
-VERSION: Final = "3.14t"
-PACKAGE: Final = "python-freethreading=3.14"
+VERSIONS: Final = "3.15", "3.14"
+"""The versions to try, in this order. The older one stands in where no free-threaded 3.15 can be installed."""
+
 INSTALLATION_SECONDS_MAX: Final = 120
 
 PYTEST: Final = "-m", "pytest", "-q", "-p", "no:cacheprovider"
 
 FURTHER_TESTS: Final = ("blocking", "function_cache", "shared", "util")
-"""The folders with the most threads. With --all, their quick tests join those that every Python runs."""
+"""The folders with the most threads. With --all, their quick tests join those of the core."""
 
 
-def find_or_install_python() -> Path | None:
-    """Return the path of the interpreter, or None if it is missing and cannot be installed."""
-    if (python := versions.find_python(VERSION)) is not None or shutil.which("micromamba") is None:
-        return python
-    prefix = versions.ENVIRONMENTS_DIRECTORY.parent / f"python{VERSION}"
-    command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix), "--channel", "conda-forge", PACKAGE]
-    with suppress(subprocess.SubprocessError):
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=INSTALLATION_SECONDS_MAX)
-        return versions.find_python(VERSION)
+def installation_prefix(version: str) -> Path:
+    return versions.ENVIRONMENTS_DIRECTORY.parent / f"python{version}t"
+
+
+def find_python(version: str) -> Path | None:
+    """Return the free-threaded interpreter of a version from PATH, pyenv or .venv, or None if there is none."""
+    name = f"python{version}t"
+    pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv", "versions")
+    for place in (
+        shutil.which(name),
+        *pyenv.glob(f"{version}*/bin/{name}"),
+        installation_prefix(version) / "bin" / name,
+    ):
+        if place is not None and Path(place).is_file():
+            # A pyenv shim may have no interpreter behind it.
+            answer = subprocess.run(
+                [place, "-c", "import ssl, sys; print(sys.version)"], capture_output=True, text=True
+            )
+            if "free-threading" in answer.stdout:
+                return Path(place)
+    return None
+
+
+def install_python(version: str) -> Path | None:
+    """Install the free-threaded interpreter of a version, and return its path, or None if that is impossible."""
+    prefix = installation_prefix(version)
+    command = ["micromamba", "create", "--yes", "--prefix", str(prefix), "--channel", "conda-forge"]
+    command.append(f"python-freethreading={version}")
+    with suppress(FileNotFoundError, subprocess.SubprocessError):
+        subprocess.run(command, check=True, capture_output=True, timeout=INSTALLATION_SECONDS_MAX)
+        return find_python(version)
     shutil.rmtree(prefix, ignore_errors=True)
+    return None
+
+
+def choose_environment(*, has_extras: bool) -> versions.Environment | None:
+    """Return an environment with the first of `VERSIONS` that is installed or can be installed."""
+    for version in VERSIONS:
+        if python := find_python(version) or install_python(version):
+            return versions.Environment(name=f"{version}t", python=python, has_extras=has_extras)
+        print(f"{version}t is not installed, and micromamba could not install it", flush=True)
     return None
 
 
@@ -58,22 +91,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--all", action="store_true", help="add the quick tests, a chaos run and endurance runs")
     parser.add_argument("--allow-missing", action="store_true", help="succeed if that Python cannot be installed")
     options = parser.parse_args(arguments)
-    if (base := find_or_install_python()) is None:
-        outcome = "skipped" if options.allow_missing else "FAILED"
-        print(f"{VERSION}: {outcome}, because it is not installed. Install python{VERSION} or micromamba")
+    if (environment := choose_environment(has_extras=options.all)) is None:
+        outcome = "Skipped" if options.allow_missing else "FAILED"
+        print(f"{outcome}: install python{VERSIONS[0]}t, or micromamba")
         return 0 if options.allow_missing else 1
-    environment = versions.Environment(
-        version=VERSION, python=base, has_oldest_dependencies=False, has_extras=options.all
-    )
+    print(f"Testing on {environment.name}", flush=True)
     try:
         python = versions.create_environment(environment)
     except subprocess.CalledProcessError as error:
-        print(f"{error.stdout}{environment}: FAILED")
+        print(f"{error.stdout}{environment.name}: FAILED")
         return 1
     runs = list_runs(is_complete=options.all)
     failed = [each for each in runs if subprocess.run([python, *each], cwd=versions.ROOT).returncode]
     for each in failed:
-        print(f"{VERSION}: FAILED: python {' '.join(each)}")
+        print(f"{environment.name}: FAILED: python {' '.join(each)}")
     return 1 if failed else 0
 
 

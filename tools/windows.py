@@ -40,7 +40,7 @@ PYTHON_HOME: Final = STATE / "python"
 SITE_PACKAGES: Final = PYTHON_HOME / "Lib" / "site-packages"
 PREFIX: Final = STATE / "prefix"
 
-PYTHON_VERSION: Final = "3.13"
+PYTHON_VERSION: Final = "3.14"  # stands in for 3.15, until a Windows build of that can be installed from conda-forge
 PYTHON: Final = r"C:\python\python.exe"
 
 INSTALL_WINE: Final = ("apt-get", "install", "--yes", "--no-install-recommends", "wine", "wine64")

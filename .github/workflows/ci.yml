@@ -23,20 +23,17 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make check docs
 
   test:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-24.04, macos-latest]
-        python: ["3.11", "3.15"]  # the oldest and the newest supported version
+        os: [ubuntu-24.04, ubuntu-24.04-arm, macos-latest]  # ARM has no local reads, so every read is a query
         include:
-          - os: ubuntu-24.04  # only this image has all other programs that tests need: Chromium, kubectl and Node
+          - os: ubuntu-24.04  # only this image has the other programs that tests need: Chromium and kubectl
             skips: --strict-skips
-          - os: ubuntu-24.04-arm  # ARM has no local reads, so every read is a query
-            python: "3.14"
     runs-on: ${{ matrix.os }}
     continue-on-error: ${{ matrix.os == 'macos-latest' }}  # macOS is for development, and must not block a release
     timeout-minutes: 75  # `continue-on-error` does not cover this timeout, so the steps have shorter ones
@@ -47,7 +44,7 @@ jobs:
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - name: Install the programs that tests need
@@ -58,6 +55,10 @@ jobs:
       - name: Install the programs that tests need
         if: runner.os == 'macOS'
         run: brew install redis
+      - uses: actions/setup-node@2028fbc5c25fe9cf00d9f06a71cc4710d4507903  # v6.0.0
+        if: matrix.skips
+        with:
+          node-version: "26"
       - run: make docs  # for the tests of the site's search
         if: matrix.skips
       - run: make test ARGS=${{ matrix.skips }}
@@ -67,10 +68,6 @@ jobs:
 
   # Experimental: these tests have passed under Wine (`make windows`), but have not yet run on Windows itself.
   windows:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]
     runs-on: windows-latest
     continue-on-error: true
     timeout-minutes: 60
@@ -81,7 +78,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: ${{ matrix.python }}
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: requirements-dev.lock
       # One command per step, because PowerShell reports only the exit status of a step's last command.

@@ -29,7 +29,7 @@ jobs:
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make release ARGS="--tag $GITHUB_REF_NAME"
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f  # v6.0.0
         with:

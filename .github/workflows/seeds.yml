@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - run: python -m pip install -r requirements-dev.lock
@@ -29,7 +29,7 @@ jobs:
         run: |
           set -o pipefail
           command="copycat simulate --seed $(date -u +%Y%m%d)000 --seeds 1000"
-          repeat="To repeat this run, use Python 3.11: git checkout $GITHUB_SHA && $command"
+          repeat="To repeat this run, use Python 3.15: git checkout $GITHUB_SHA && $command"
           echo "$repeat"  # also beforehand, in case the job times out
           if ! $command | tee seeds.log; then
             { echo "$repeat"; grep -E 'run it again|too little happened' seeds.log; } | tee -a "$GITHUB_STEP_SUMMARY"

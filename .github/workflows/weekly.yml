@@ -20,7 +20,7 @@ jobs:
           fetch-depth: 0  # the compatibility tests run earlier releases from the history
       - uses: actions/setup-python@5fda3b95a4ea91299a34e894583c3862153e4b97  # v7.0.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: requirements-dev.lock
       - name: Install the programs that tests need
@@ -32,7 +32,7 @@ jobs:
   judges:
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm  # the tests follow the guide to Patroni, which uses Debian 12's PostgreSQL 15
+      image: python:3.15-bookworm  # the tests follow the guide to Patroni, which uses Debian 12's PostgreSQL 15
       options: --init  # reaps the children of the processes that tests kill
     timeout-minutes: 180  # more than twice the usual time on two cores
     steps:

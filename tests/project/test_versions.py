@@ -1,32 +1,14 @@
-"""Tests of the version matrix of `make versions`, and of which warnings fail a test."""
+"""Tests of what `make versions` and `make threads` run, and of which warnings fail a test."""
 
 import warnings
 from pathlib import Path
 
 import pytest
-from tools import versions
-
-
-@pytest.mark.parametrize(
-    ("there", "tried"),
-    [
-        ("3.11 3.12 3.14", "3.11-oldest+ 3.14-newest+ 3.12-newest"),
-        ("3.11", "3.11-oldest+ 3.11-newest+"),
-        ("3.13", "3.13-newest+"),
-    ],
-)
-def test_extras_are_tested_on_oldest_and_newest_available_python(there: str, tried: str) -> None:
-    found = versions.environments_to_test(
-        dict.fromkeys(there.split(), Path()), versions.supported_versions(), is_quick=True
-    )
-
-    assert [f"{each}{'+' * each.has_extras}" for each in found] == tried.split()
+from tools import free_threaded, versions
 
 
 def test_oldest_trial_pins_every_dependency_to_its_lower_bound() -> None:
-    wanted = versions.requirements(
-        versions.Environment(version="3.11", python=Path(), has_oldest_dependencies=True, has_extras=True)
-    )
+    wanted = versions.requirements(versions.Environment(name="oldest", has_oldest_dependencies=True))
 
     assert [each for each in wanted if "==" not in each] == []
     assert versions.pin_to_lower_bound("h2>=4.1,<5; sys_platform != 'win32'") == "h2==4.1; sys_platform != 'win32'"
@@ -34,9 +16,7 @@ def test_oldest_trial_pins_every_dependency_to_its_lower_bound() -> None:
 
 @pytest.mark.parametrize("has_extras", [False, True])
 def test_no_package_is_pinned_to_two_versions(has_extras: bool) -> None:
-    environment = versions.Environment(
-        version="3.11", python=Path(), has_oldest_dependencies=True, has_extras=has_extras
-    )
+    environment = versions.Environment(name="oldest", has_oldest_dependencies=True, has_extras=has_extras)
 
     names = [each.partition("==")[0] for each in set(versions.requirements(environment))]
 
@@ -50,48 +30,38 @@ def test_every_extra_for_users_is_tested() -> None:
     assert set(everything.partition("[")[2].rstrip("]").split(",")) <= set(versions.EXTRAS)
 
 
-@pytest.fixture
-def runs(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
-    """The further arguments of pytest by version, on a machine that has every Python but the newest."""
-    recorded = {}
-
-    def record(environment, tests, *, is_quick):
-        recorded[environment.version] = tests
-        return True
-
-    monkeypatch.setattr(versions, "supported_versions", lambda: ["3.11", "3.12", "3.13", "3.14"])
-    monkeypatch.setattr(versions, "find_python", lambda version: None if version == "3.14" else Path())
-    monkeypatch.setattr(versions, "run_tests", record)
-    return recorded
-
-
 @pytest.mark.parametrize(
     ("arguments", "status", "tried"),
-    [
-        ("", 1, "3.11 3.12 3.13"),
-        ("--allow-missing", 0, "3.11 3.12 3.13"),
-        ("--outermost", 1, "3.11 3.13"),
-        ("--outermost --allow-missing", 0, "3.11 3.13"),
-        ("--only 3.12", 0, "3.12"),
-        ("--only oldest", 0, "3.11"),
-        ("--only 3.14 --allow-missing", 1, ""),
-        ("--only typo", 1, ""),
-    ],
+    [("", 1, "newest oldest"), ("--only oldest", 1, "oldest"), ("--only newest", 0, "newest")],
 )
-def test_run_fails_if_a_selected_python_is_missing(arguments: str, status: int, tried: str, runs) -> None:
+def test_run_fails_if_a_selected_environment_fails(arguments: str, status: int, tried: str, monkeypatch) -> None:
+    runs = []
+
+    def fail_with_oldest(environment, tests, *, is_quick):
+        runs.append(environment.name)
+        return not environment.has_oldest_dependencies
+
+    monkeypatch.setattr(versions, "run_tests", fail_with_oldest)
+
     assert versions.main(arguments.split()) == status
     assert sorted(runs) == tried.split()
 
 
-def test_quick_run_tests_pickles_on_every_python(runs) -> None:
-    versions.main(["--quick"])
+@pytest.mark.parametrize(
+    ("installed", "installable", "chosen"),
+    [("3.14 3.15", "", "3.15t"), ("3.14", "3.15", "3.15t"), ("", "3.14", "3.14t"), ("", "", None)],
+)
+def test_threads_are_tested_on_newest_available_python(installed, installable, chosen, monkeypatch) -> None:
+    monkeypatch.setattr(free_threaded, "find_python", lambda version: Path() if version in installed else None)
+    monkeypatch.setattr(free_threaded, "install_python", lambda version: Path() if version in installable else None)
 
-    assert ["tests/machines/test_pickle.py" in tests for tests in runs.values()] == [True] * 3
+    environment = free_threaded.choose_environment(has_extras=False)
+
+    assert (environment and environment.name) == chosen
 
 
 def test_paths_listed_in_versions_tool_exist() -> None:
     named = (*versions.QUICK_TESTS, *versions.DEPENDENCY_TESTS, *versions.SLOW_TESTS, *versions.DEV_TOOL_TESTS)
-    named += versions.BYTECODE_TESTS
 
     assert [each for each in versions.pytest_paths(named) if not (versions.ROOT / each).exists()] == []
 
