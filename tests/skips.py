@@ -6,9 +6,7 @@ from typing import Final
 import pytest
 
 EXPECTED_REASONS: Final = (
-    # Other versions of Python run these tests.
-    r"(from|before) Python 3\.\d+$",
-    r"^this Python starts no thread at its end$",
+    # `make threads` runs these tests.
     r"^the GIL prevents this switch of threads$",
     # These tests need privileges, which a runner or its container may withhold.
     r"^only root ",

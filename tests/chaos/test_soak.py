@@ -152,7 +152,6 @@ async def cluster(tmp_path: Path) -> AsyncIterator[SoakCluster]:
 
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has os.waitid only since Python 3.13")
 async def test_crashing_a_member_that_has_already_exited_fails_the_run(cluster: SoakCluster) -> None:
     process_id = cluster.process_id("a")
     os.kill(process_id, signal.SIGKILL)

@@ -395,7 +395,6 @@ async def test_model_is_cached_unless_it_would_lose_a_private_attribute(
     assert len(calls) == computations
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated on demand from Python 3.14")
 async def test_deferred_annotation_may_name_a_class_that_is_not_defined(memoize: Any) -> None:
     @memoize()
     async def function(db: OnlyForTypeCheckers = None) -> Cat | None:  # noqa: F821

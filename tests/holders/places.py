@@ -15,7 +15,7 @@ from tests.callbacks.inventory import APIS, ASYNCIO, BLOCKING
 from tests.holders.holders import Kind, entered
 
 LATE = "late"
-THREADS_INHERIT_CONTEXT = getattr(sys.flags, "thread_inherit_context", False)  # the default without a GIL
+THREADS_INHERIT_CONTEXT = sys.flags.thread_inherit_context  # the default without a GIL
 # There, asyncio itself passes whatever a pool's worker has inherited on to the worker's coroutines.
 POOL_APIS = (BLOCKING,) if THREADS_INHERIT_CONTEXT else APIS
 

@@ -191,7 +191,7 @@ def test_session_liveness_is_trusted_only_if_serving_process_has_same_boot_id(
 async def test_socket_fd_path_is_not_used_after_descriptor_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From Python 3.13 on, the event loop would access the path, and another thread may have reused the descriptor."""
+    """The event loop would access the path, and another thread may have reused the descriptor."""
     refuse(
         monkeypatch,
         os,

@@ -100,7 +100,7 @@ def asserts(name: str, text: str) -> list[str]:
 
 
 def hidden_types(name: str, text: str) -> list[str]:
-    """Python 3.14 looks at annotations when it is asked for them: in a class, `list` may be its method by then."""
+    """Python looks at annotations when it is asked for them: in a class, `list` may be its method by then."""
     found = list[str]()
     for kind in nodes(text):
         if isinstance(kind, ast.ClassDef):

@@ -23,7 +23,7 @@ class Accounts(StatePart):
 
     def __init__(self) -> None:
         self.db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        weakref.finalize(self, self.db.close)  # or Python 3.13 warns
+        weakref.finalize(self, self.db.close)  # or Python warns
         self.db.execute("create table account (name text primary key, cents integer)")
 
     def snapshot(self) -> Iterable[Any]:

@@ -17,7 +17,7 @@ def call_with_preemption(function: Callable[[], object], step: int, rival: Calla
         nonlocal count
         if not frame.f_code.co_filename.startswith(SOURCE):
             return None
-        frame.f_trace = trace  # Python 3.13 reports instructions only if this is set first
+        frame.f_trace = trace  # Python reports instructions only if this is set first
         frame.f_trace_opcodes = True
         if event == "opcode":
             count += 1
@@ -25,7 +25,6 @@ def call_with_preemption(function: Callable[[], object], step: int, rival: Calla
                 rival()
         return trace
 
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`
     earlier = sys.gettrace()
     sys.settrace(trace)
     try:

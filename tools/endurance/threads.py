@@ -269,7 +269,7 @@ def main() -> int:
     logging.basicConfig(level=logging.ERROR)
     faulthandler.enable()  # a crash in C code would otherwise leave no message
     problems = run(options.place, options.seconds, options.seed)
-    print("the GIL is", "enabled" if getattr(sys, "_is_gil_enabled", lambda: True)() else "disabled")
+    print("the GIL is", "enabled" if sys._is_gil_enabled() else "disabled")
     print("\n".join(problems) or "all is well")
     return bool(problems)
 

@@ -25,7 +25,7 @@ SKIPPED_PAUSES: Final = 32
 POLLING_GAP_SECONDS_MAX: Final = 0.002
 """A thread counts as polling, and may be paused, only if its calls of `pause_reader` are at most this far apart."""
 
-_is_gil_enabled: Final = getattr(sys, "_is_gil_enabled", lambda: True)  # an import may enable the GIL at any time
+_is_gil_enabled: Final = sys._is_gil_enabled  # an import may enable the GIL at any time
 
 
 class _ThreadState(threading.local):

@@ -37,11 +37,11 @@ DECODE_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError
 """The exceptions that decoding malformed MessagePack can raise, including those for invalid UTF-8 and deep nesting."""
 
 READABLE_DEPTH_MAX: Final = 256
-"""The maximum nesting depth that every supported Python version can decode, regardless of its current stack depth.
+"""The maximum nesting depth that every member and client can decode, regardless of its current stack depth.
 
-The actual limit depends on the version. Python 3.11 fails at 330 levels of values and 990 levels of plain MessagePack,
-minus the current stack depth. Python 3.13 fails at 497 and about 10,000 levels. Members and clients may run different
-versions, so they all use this fixed limit.
+The actual limit depends on the version, and is lowest on Python 3.11, which a member or a client of 0.18 may run. That
+fails at 330 levels of values and 990 levels of plain MessagePack, minus the current stack depth. All members must
+refuse the same values, so this limit is fixed.
 """
 
 EXACT_VALUE_PREFIX: Final = b"\x92\xadcopycat.exact"

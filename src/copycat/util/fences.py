@@ -27,7 +27,7 @@ H = TypeVar("H")
 ALL_OPERATIONS: Final = range(2**32)
 """The value of `Resource._unfenced_operations` for a handle whose commands are never fenced."""
 
-_THREADS_INHERIT_CONTEXT: Final[bool] = getattr(sys.flags, "thread_inherit_context", False)  # the default without a GIL
+_THREADS_INHERIT_CONTEXT: Final[bool] = bool(sys.flags.thread_inherit_context)  # the default without a GIL
 
 _loops_awaiting_cleanup: WeakSet[AbstractEventLoop] = WeakSet()
 _cleaned_pool_workers: WeakSet[threading.Thread] = WeakSet()

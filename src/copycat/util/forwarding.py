@@ -10,7 +10,6 @@ exactly these parameters. An instruction that this module does not know counts a
 import dis
 import enum
 import inspect
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -25,14 +24,12 @@ _LOADS: Final = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL")
 _STORES: Final = ("STORE_FAST", "STORE_DEREF")
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
 _PACKING: Final = frozenset(
-    {"BUILD_LIST", "BUILD_MAP", "BUILD_CONST_KEY_MAP", "BUILD_TUPLE", "LIST_EXTEND", "LIST_TO_TUPLE", "DICT_MERGE"}
-    | {"CALL_INTRINSIC_1", "PUSH_NULL"}
+    {"BUILD_LIST", "BUILD_MAP", "BUILD_TUPLE", "LIST_EXTEND", "DICT_MERGE", "CALL_INTRINSIC_1", "PUSH_NULL"}
 )
 """The instructions that collect the arguments of a call."""
 
 _DICT_MUTATORS: Final = frozenset({"pop", "popitem", "clear", "update", "setdefault", "__setitem__", "__delitem__"})
 _HELPER_DEPTH_MAX: Final = 4
-_NULL_PRECEDES_FUNCTION: Final = sys.version_info < (3, 13)  # a NULL on the stack marks the function of a call
 
 
 class Forwarding(enum.IntEnum):
@@ -240,7 +237,7 @@ class FunctionBody:
         """Return the name of the instruction that uses the value loaded at `index`, or of a jump that comes first."""
         stack_size = self._instructions[index].stack_size
         for each in self._instructions[index + 1 :]:
-            if each.stack_size <= stack_size and each.name != "constant":  # KW_NAMES is a constant that pushes nothing
+            if each.stack_size <= stack_size:
                 return each.name
         return ""
 
@@ -303,24 +300,22 @@ def _read_instructions(code: CodeType) -> list[_Instruction]:
         name = each.opname
         last = found[-1]
         if name.startswith(_LOADS + _STORES):
-            # Since Python 3.13, one instruction may access two variables.
+            # One instruction may access two variables.
             first, *others = each.argval if isinstance(each.argval, tuple) else (each.argval,)
-            is_called = "NULL" in each.argrepr.split() or (last.name == "PUSH_NULL" and _NULL_PRECEDES_FUNCTION)
+            is_called = "NULL" in each.argrepr.split()  # a NULL on the stack marks the function of a call
             operation = "load" if name.startswith(_LOADS) else "store"
             found.append(_Instruction(operation, first, is_called, stack_size - len(others)))
             found += [_Instruction("load" if "_LOAD" in name else "store", other) for other in others]
-        elif name in ("LOAD_ATTR", "LOAD_METHOD") and last.name == "load":
+        elif name == "LOAD_ATTR" and last.name == "load":
             last.argument += f".{each.argval}"
-            last.is_called |= name == "LOAD_METHOD" or "NULL|self" in each.argrepr
-        elif name in ("LOAD_CONST", "KW_NAMES"):
-            found.append(_Instruction("constant", code.co_consts[each.arg or 0]))
-        elif name in ("LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"):  # since Python 3.14
+            last.is_called |= "NULL|self" in each.argrepr
+        elif name in ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT"):
             found.append(_Instruction("constant", each.argval))
-        elif name in ("EXTENDED_ARG", "NOP", "PRECALL"):
+        elif name in ("EXTENDED_ARG", "NOP"):
             continue
         else:
-            # In Python 3.14, a NULL directly before the call stands for the missing `**kwargs`.
-            if name == "PUSH_NULL" and last.name == "load" and not _NULL_PRECEDES_FUNCTION:
+            # A NULL directly before the call stands for the missing `**kwargs`.
+            if name == "PUSH_NULL" and last.name == "load":
                 last.is_called = dis.opname[code.co_code[each.offset + 2]] != "CALL_FUNCTION_EX"
             found.append(_Instruction(name))
         found[-1].stack_size = stack_size

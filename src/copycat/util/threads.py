@@ -17,7 +17,7 @@ from concurrent.futures import Executor, Future
 from contextlib import ExitStack, suppress
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar, TypeVarTuple
+from typing import Final, ParamSpec, TypeVar, TypeVarTuple
 
 from copycat.util.clock import monotonic, running_loop
 from copycat.util.gate import Gate, get_unpatched_attribute, gevent_hub, is_gevent_patched, new_acquired_lock
@@ -38,9 +38,6 @@ EXEC_WAIT_SECONDS: Final = 10.0
 START_POLL_SECONDS: Final = 0.05
 """How often `ManagedThread.start` checks that the new thread has not died, while waiting for it to begin running."""
 
-CANNOT_START_THREADS_AFTER_MAIN_EXIT: Final = (3, 12, 0) <= sys.version_info < (3, 12, 3)
-"""Whether this Python version refuses to start threads once the main thread has exited."""
-
 _threads_awaited_at_exit: set[int] = set()  # ids of application threads; the system reuses ids, which bounds the set
 _this_thread: Final = get_unpatched_attribute("_thread", "_local")()  # the greenlets of a thread share it
 
@@ -58,7 +55,9 @@ class ManagedThread(threading.Thread):
     """
 
     def __init__(self, work: Callable[[], object], name: str, request_stop: Callable[[], object] | None = None) -> None:
-        super().__init__(target=work, name=name, daemon=True, **_empty_context_option())
+        # Without the GIL, a thread inherits the context by default. But these threads outlive the call that happens to
+        # start them, and must not keep its fences, its deadlines or the application's variables.
+        super().__init__(target=work, name=name, daemon=True, context=Context())
         self.request_stop = request_stop
         self.is_parked = False
         self._exited: Gate | None = None  # set only if the thread was started bypassing gevent
@@ -73,15 +72,7 @@ class ManagedThread(threading.Thread):
         _install_exit_hook()
         if is_gevent_patched():
             return self._start_bypassing_gevent()
-        try:
-            return self._start_or_raise()
-        except RuntimeError as error:
-            if not _cannot_start_threads():
-                raise
-            raise RuntimeError(
-                f"thread {self.name} cannot start, because the main thread has ended and this Python starts no more "
-                "threads then: use Python 3.12.3 or later, or keep the main thread until this work has begun"
-            ) from error
+        return self._start_or_raise()
 
     def _start_or_raise(self) -> None:
         """Start the thread, and raise RuntimeError if it dies for lack of memory before its first instruction.
@@ -120,7 +111,7 @@ class ManagedThread(threading.Thread):
         def run_thread() -> None:
             ident = threading.get_ident()
             vars(self).update(_ident=ident, _native_id=threading.get_native_id())
-            for handle in [*vars(self).values()]:  # from Python 3.13 on; without this, gevent fails after a fork
+            for handle in [*vars(self).values()]:  # without this, gevent fails after a fork
                 if hasattr(handle, "_set_greenlet"):
                     handle._set_greenlet(sys.modules["gevent"].getcurrent())
             running[ident] = self
@@ -216,16 +207,7 @@ def _close_gevent_hub() -> None:
 
 def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread:
     """Return a plain daemon thread that inherits no context variables. It is not started yet."""
-    return threading.Thread(target=work, name=name, daemon=True, **_empty_context_option())
-
-
-def _empty_context_option() -> dict[str, Any]:
-    """Return the arguments of `Thread` that give it an empty context, which is not the default without the GIL.
-
-    Copycat starts threads on demand. They outlive the call that happens to start them, and must not keep its fences,
-    its deadlines or the application's variables.
-    """
-    return {"context": Context()} if sys.version_info >= (3, 14) else {}
+    return threading.Thread(target=work, name=name, daemon=True, context=Context())
 
 
 def start_application_thread(work: Callable[[], object], name: str) -> None:
@@ -383,17 +365,8 @@ class ThreadPerJobExecutor(Executor):
 
     def submit(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         done, work = wrap_job_with_future(partial(job, *args, **kwargs))
-        try:
-            self._thread_class(work, self._name).start()
-        except RuntimeError:
-            if not _cannot_start_threads():
-                raise
-            work()  # it blocks the loop, but the alternative is that the job is never done
+        self._thread_class(work, self._name).start()
         return done
-
-
-def _cannot_start_threads() -> bool:
-    return CANNOT_START_THREADS_AFTER_MAIN_EXIT and not threading.main_thread().is_alive()
 
 
 def wrap_job_with_future(job: Callable[[], T]) -> tuple[Future[T], Callable[[], None]]:

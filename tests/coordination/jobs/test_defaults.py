@@ -216,7 +216,6 @@ def test_only_run_periodic_passes_the_run_to_the_decorator_of_a_function_without
     assert adapt_periodic(function, "job", is_started=True, coalesce=False)(RUN) == ()
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated on demand from Python 3.14")
 def test_annotation_may_name_a_class_that_is_not_imported():
     def job(depth: Unimported = 3):  # noqa: F821
         return depth

@@ -14,7 +14,7 @@ from tests.periodic.support import do_nothing, read_record
 
 
 async def fail_in_task_group(_=None, text="vat"):
-    """Raise an ExceptionGroup. Before Python 3.13, this leaves the current task marked as cancelled."""
+    """Raise an ExceptionGroup."""
 
     async def fail():
         raise ValueError(text)

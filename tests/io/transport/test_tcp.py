@@ -272,7 +272,7 @@ async def test_listen_on_a_port_used_by_another_process_raises_configuration_err
     "error",
     [
         OSError(errno.EADDRNOTAVAIL, "error while attempting to bind on address ('127.0.0.1', 0)"),
-        OSError("could not bind on any address out of [('127.0.0.1', 0)]"),  # since Python 3.13
+        OSError("could not bind on any address out of [('127.0.0.1', 0)]"),
     ],
     ids=["with a number", "without"],
 )
@@ -482,7 +482,7 @@ async def test_tls_peer_that_never_reads_is_dropped() -> None:
 
 
 async def test_server_close_does_not_wait_for_a_client_that_never_starts_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From Python 3.12.1 on, and on uvloop, `wait_closed` waits for such clients."""
+    """`wait_closed` waits for such clients."""
     _, server_context = contexts()
     transport = TcpTransport(server_ssl_context=server_context, handshake_timeout=NEVER)
     server = await transport.listen(Address("127.0.0.1", free_ports(1)[0]), Peer().accept, Peer().handle)

@@ -1,7 +1,6 @@
 """Tests of the virtual-time event loop, its hosts and their clocks."""
 
 import asyncio
-import sys
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
@@ -58,7 +57,6 @@ def test_deadlock_error_names_the_waiting_tasks() -> None:
         run(main)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="tasks have no such option before Python 3.14")
 def test_virtual_loop_supports_eager_task_start() -> None:
     begun: list[str] = []
 
@@ -66,8 +64,7 @@ def test_virtual_loop_supports_eager_task_start() -> None:
         begun.append("it")
 
     async def main(loop: VirtualLoop) -> None:
-        options: dict[str, Any] = {"eager_start": True}
-        task = asyncio.create_task(begin(), **options)
+        task = asyncio.create_task(begin(), eager_start=True)
         assert begun == ["it"]
         await task
 

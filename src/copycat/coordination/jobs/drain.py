@@ -292,7 +292,7 @@ class _AllDone(Future[None]):
 
 def _may_be_caused_by_exit(error: BaseException) -> bool:
     """Return whether the main thread has ended, and `error` comes from a RuntimeError, as a refused thread does."""
-    # In some versions of Python, the main thread counts as alive while the disabled pools are joined.
+    # The main thread counts as alive while the disabled pools are joined.
     if threading.main_thread().is_alive() and not getattr(threading, "_SHUTTING_DOWN", False):
         return False
     return any(isinstance(each, RuntimeError) for each in error_with_causes(error))

@@ -75,7 +75,7 @@ def _collect_globals(code: CodeType, scope: dict[str, Any], used: list[object]) 
             return False
         if step.opname == "LOAD_GLOBAL":
             used.append(scope.get(name, _UNKNOWN))
-        elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        elif step.opname == "LOAD_ATTR":
             owner = used[-1] if used else None
             if isinstance(owner, ModuleType) or (isinstance(owner, type) and name not in _READING_ATTRIBUTES):
                 used[-1] = getattr(owner, name, _UNKNOWN)

@@ -83,7 +83,7 @@ def _members_of(cls: type, machine: type) -> list[tuple[str, Any]]:
 
 
 def _methods_of(cls: type, machine: type) -> list[FunctionType]:
-    # Python 3.14 adds a function that computes the annotations, and so mentions each annotated name.
+    # Python adds a function that computes the annotations, and so mentions each annotated name.
     members = [member for name, member in _members_of(cls, machine) if not name.startswith("__annotate")]
     # Properties, commands, queries and decorators each hide the function that the user has written.
     members += [accessor for member in members if type(member) is property for accessor in (member.fget, member.fset)]

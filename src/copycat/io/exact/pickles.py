@@ -632,7 +632,7 @@ class _Pickler(pickle.Pickler):
         return _load_lock, (type(lock) is not _LOCKS[0],)
 
     def reduce_count(self, counter: object) -> Any:
-        """Pickle an `itertools.count`, which Python 3.14 refuses. Only its `repr` shows its position."""
+        """Pickle an `itertools.count`, which Python refuses. Only its `repr` shows its position."""
         with suppress(ValueError, SyntaxError):  # a Decimal or a Fraction is no literal
             return count, tuple(map(literal_eval, repr(counter).removeprefix("count(")[:-1].split(", ")))
         return NotImplemented

@@ -141,7 +141,7 @@ def _fields_of(operation: Any) -> tuple[range, dict[int, Any]]:
     try:
         # A decorator may pass other arguments than it receives.
         parameters = signature(operation, follow_wrapped=False).parameters.values()
-    except NameError:  # from Python 3.14 on, for an annotation that only type checkers can resolve
+    except NameError:  # for an annotation that only type checkers can resolve
         return range(0), {}
     if any(each.kind is each.VAR_POSITIONAL for each in parameters):
         return range(0), {}

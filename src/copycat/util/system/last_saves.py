@@ -8,8 +8,6 @@ A member does not serve after its last save, so a save runs only when the proces
 """
 
 import logging
-import sys
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -40,7 +38,6 @@ Save = Callable[[], object]
 _saves: Final[dict[Save, None]] = {}
 _lock = new_lock()
 _watch: "tuple[StopSignals, ManagedThread] | None" = None
-_has_finalizer = False
 
 
 def add_last_save(save: Save) -> None:
@@ -53,7 +50,6 @@ def add_last_save(save: Save) -> None:
     with _lock:
         _install_fork_hooks()
         _saves[save] = None
-        _add_multiprocessing_finalizer()
         _watch_signals()
 
 
@@ -160,10 +156,9 @@ def _resume_in_parent() -> None:
 
 
 def _reset_in_child() -> None:
-    global _has_finalizer, _lock, _watch
+    global _lock, _watch
     try:
         _lock = new_lock()
-        _has_finalizer = False
         _saves.clear()
         watch, _watch = _watch, None
         if watch is not None:
@@ -171,36 +166,3 @@ def _reset_in_child() -> None:
             watch[0].close()
     finally:
         unblock_after_fork()
-
-
-def _add_multiprocessing_finalizer() -> None:
-    global _has_finalizer
-    util = sys.modules.get("multiprocessing.util")
-    if util is not None and util.process.parent_process() is not None and not _has_finalizer:
-        _has_finalizer = True
-        # With a negative priority, it runs after the process's own children have ended. They may need its member.
-        util.Finalize(None, _on_multiprocessing_child_ending, exitpriority=-sys.maxsize)
-
-
-def _on_multiprocessing_child_ending() -> None:
-    # A spawned child runs exit handlers. So does a forked child of newer Pythons, in which one of them calls this.
-    is_forked = sys.modules["multiprocessing"].get_start_method(allow_none=True) in ("fork", "forkserver")
-    if not is_forked or not threading.main_thread().is_alive() or not _saves:
-        return
-    if _find_awaited_threads():
-        # Python joins them only after the finalizers, and they may still make calls.
-        threading.Thread(target=_save_after_other_threads, name="copycat-saving", daemon=False).start()
-    else:
-        run_last_saves()
-
-
-def _save_after_other_threads() -> None:
-    while threads := _find_awaited_threads():
-        threads[0].join()
-    run_last_saves()
-
-
-def _find_awaited_threads() -> list[threading.Thread]:
-    """Return the other threads for which the end of this process waits."""
-    own = threading.current_thread(), threading.main_thread()
-    return [each for each in threading.enumerate() if not each.daemon and each not in own and each.is_alive()]

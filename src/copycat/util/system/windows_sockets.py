@@ -145,7 +145,7 @@ def reserve_port(unbound: socket.socket) -> None:
 
 
 def receives_bytes(data_received: Callable[[T, bytes], None]) -> Callable[[T, bytes], None]:
-    """The proactor passes a `bytearray`: always in Python 3.11, and in later versions after reading was paused."""
+    """The proactor passes a `bytearray` after reading was paused."""
     return wraps(data_received)(lambda protocol, data: data_received(protocol, bytes(data)))
 
 
