@@ -12,8 +12,10 @@ import pytest
 
 from copycat import FunctionCache
 from copycat.errors import DecodeError
+from copycat.function_cache import results
 from copycat.function_cache.results import ResultEncoding, StoredResult
 from copycat.io.serializer import Serializer
+from copycat.io.unknown_fields import ValueTree
 from tests.function_cache.support import Cat, returning
 
 attrs = pytest.importorskip("attrs")
@@ -85,6 +87,21 @@ def test_only_an_added_or_renamed_field_makes_a_miss(kind, place):
     for entry in (stored, of_earlier_release):
         hits = {names: is_hit(release(names)[0], entry) for names in ("ab", "ba", "a", "abc", "ac")}
         assert hits == {"ab": True, "ba": True, "a": True, "abc": False, "ac": False}
+
+
+def test_entry_of_other_classes_is_examined_only_at_its_first_hit(monkeypatch):
+    examined = []
+    monkeypatch.setattr(results, "ValueTree", lambda *arguments: examined.append(1) or ValueTree(*arguments))
+    monkeypatch.setattr(results, "COMPLETE_ENTRIES_MAX", 2)
+    short, own, long = map(KINDS["dataclass"], ("a", "ab", "abc"))
+    reader = encoding_for(own)
+    first, second, third = (store(encoding_for(long), long(number)) for number in range(3))
+    lacking = store(encoding_for(short), short(0))
+
+    assert [is_hit(reader, each) for each in (first, lacking, second) * 2] == [True, False, True] * 2
+    assert len(examined) == 4
+    assert [is_hit(reader, each) for each in (third, first)] == [True, True]  # the reader has forgotten the first
+    assert len(examined) == 6
 
 
 def test_field_at_the_end_of_an_array_like_struct_makes_a_miss():
