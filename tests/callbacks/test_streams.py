@@ -169,7 +169,7 @@ async def test_timeout_of_a_step_ends_messages_but_not_a_watch(stream):
     if "watch" in stream.row.name:
         await stream.assert_delivers(2)
     else:
-        assert_stated("topics/callbacks.md", "A timeout or cancellation of one step ends it.")
+        assert_stated("topics/callbacks.md", "A timeout or cancellation of one step ends the iterator.")
         assert await stream.program.next(stream.items) == "the end"
 
 

@@ -61,7 +61,7 @@ LIMITS = [
         name="a blocking team's block is not interrupted",
         applies=lambda case: case.row.kind is Kind.TEAM and case.api != ASYNCIO and case.stop in ENDS_FROM_OUTSIDE,
         endings=(RETURNS,),
-        sentence="The block of a blocking team is not interrupted",
+        sentence="a stop does not interrupt the `with` block of a group's `join`",
     ),
     Limit(
         name="a call in flight waits for its timeout",
