@@ -94,7 +94,7 @@ INTERRUPTED_CALLS = [
         example=("DistributedQueue.take", "session expires"),
     ),
     Limit(
-        sentence="an item that was on its way to it uses up an attempt",
+        sentence="An item that was being delivered to the worker uses up one of",
         problem=Problem.USED_ATTEMPT,
         applies=lambda cell: cell.interruption.loses_session,
         example=("DistributedQueue.take, of an empty queue", "session expires, timeout"),
