@@ -1,13 +1,35 @@
-"""Tells the user's own code from libraries: in a checkout, in site-packages, and after `pip install --target`."""
+"""Tells the user's own code from libraries: in a checkout, in site-packages, and after `pip install --target`.
+
+It also resolves the lazy imports of code that Copycat examines.
+"""
 
 import re
 import sys
+import types
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+from copycat.util.interruptions import is_interruption
 
 _LIBRARIES: Final = sys.stdlib_module_names | {"copycat", "attr", "msgspec", "pydantic"}  # wherever they are installed
+_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # the tests of threads also run on Python 3.14t
+
+
+def with_lazy_imports_resolved(namespace: dict[str, Any]) -> dict[str, Any]:
+    """Resolve the lazy imports among a module's globals in place, as their first use would, and return the globals.
+
+    Otherwise the classes and functions that Copycat finds there would depend on what this process has used so far.
+    """
+    for name, value in namespace.copy().items():  # another thread may add to them
+        if type(value) is _LAZY_IMPORT:
+            try:
+                namespace[name] = value.resolve()
+            except Exception as error:  # the library may be optional, and the program's own use will raise the error
+                if is_interruption(error):
+                    raise
+    return namespace
 
 
 def is_users_module(module: str, machine: type | None = None) -> bool:

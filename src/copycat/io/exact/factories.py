@@ -14,6 +14,7 @@ from functools import partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_origin
 
+from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES
 from copycat.io.exact.shapes import STANDARD_CLASSES
 from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
@@ -60,7 +61,7 @@ def _is_harmless(value: Any, seen: set[int]) -> bool:
         return True
     elif isinstance(value, FunctionType):
         parts = [*(value.__defaults__ or ()), *(each.cell_contents for each in value.__closure__ or ())]
-        if not _collect_globals(value.__code__, vars(builtins) | value.__globals__, parts):
+        if not _collect_globals(value.__code__, vars(builtins) | with_lazy_imports_resolved(value.__globals__), parts):
             return False
     else:
         return getattr(value, "__name__", "") == "copy" and type(getattr(value, "__self__", value)) in _DATA_CLASSES

@@ -32,6 +32,7 @@ from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleTy
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
+from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.io.exact.objects import has_fields, record_class
 from copycat.io.exact.shapes import KnownClasses, classes_in
 from copycat.io.records import is_pydantic_class
@@ -208,6 +209,7 @@ class _Scope:
 
     def bindings_of(self, module: dict[str, Any]) -> "_Bindings":
         if id(module) not in self._bindings:
+            with_lazy_imports_resolved(module)
             self._bindings[id(module)] = _bindings(_source(module.get("__file__") or "", module), self.renames)
         return self._bindings[id(module)]
 
@@ -260,6 +262,7 @@ class _Search:
             while self._pending:
                 self._add_value(self._pending.pop())
             for module in self._modules:
+                _import_lazy_submodules(module, self._names)
                 for name in self._names.intersection(vars(module)):
                     self._add_variable(vars(module), name)
             for cls in (*self._scope.classes, *self.other_classes) if self._names else ():
@@ -330,8 +333,8 @@ class _Search:
         if name not in module or (id(module), name) in self._seen_variables:
             return
         self._seen_variables.add((id(module), name))
+        bindings = self._scope.bindings_of(module)  # first, because it resolves lazy imports
         self._pending.append(module[name])
-        bindings = self._scope.bindings_of(module)
         # For a library's object, as in `app = create_app()`, add only the text of the assignment. Following the names
         # in that text would lead to the whole program.
         home = str(type(module[name]).__module__)
@@ -408,7 +411,16 @@ def _source(file: str, module: dict[str, Any]) -> str:
 
 
 def _variables_of(module: str) -> dict[str, Any]:
-    return getattr(sys.modules.get(module), "__dict__", {})
+    return with_lazy_imports_resolved(getattr(sys.modules.get(module), "__dict__", {}))
+
+
+def _import_lazy_submodules(package: ModuleType, names: set[str]) -> None:
+    """Load the submodules among `names` that a package lacks until their first use, after `lazy import shop.fees`."""
+    pending = getattr(sys, "lazy_modules", ())  # Python 3.14t has none
+    for name in sorted(names.difference(vars(package))):
+        if f"{package.__name__}.{name}" in pending:
+            with suppress(ImportError, AttributeError):
+                getattr(package, name)
 
 
 def _field_names(cls: type) -> Collection[str]:

@@ -37,6 +37,7 @@ from types import (
 )
 from typing import Any, Final, NamedTuple
 
+from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.objects import _assigned_names, _methods_called_from
 from copycat.io.exact.shapes import classes_in
@@ -247,7 +248,7 @@ class _Source:
         self._lines = linecache.getlines(self._file, names)
         self.tree: Any = definitions_in("".join(self._lines)).get(key, ast.Module([], []))
         # Local variables hide globals, and have unknown values. Imports inside the code are looked up, but never run.
-        self._names = {**vars(builtins), **names, **dict.fromkeys(local)}
+        self._names = {**vars(builtins), **with_lazy_imports_resolved(names), **dict.fromkeys(local)}
         for node in ast.walk(self.tree):
             if isinstance(node, ast.Import):
                 self._names |= {each.asname or each.name: sys.modules.get(each.name) for each in node.names}
