@@ -208,6 +208,39 @@ def test_bytecode_of_another_python_is_no_edit(monkeypatch):
     assert not is_edited(before, digest(program(changes, on_disk="")))
 
 
+LOCAL_IMPORTS = """
+from pydantic import BaseModel, field_validator
+from copycat.resource import StateMachine, command
+
+class Box(BaseModel):
+    size: int
+    @field_validator("size")
+    def rounded(cls, size):
+        from math import ceil
+        return ceil(size)
+
+class Shop(StateMachine):
+    @command
+    def add(self, box: Box) -> str:
+        import json
+        return json.dumps(box.size)
+"""
+
+
+@pytest.mark.slow
+def test_import_in_a_function_matches_what_0_18_has_stored_on_each_python():
+    def digests(text):
+        cls = load(text).Shop
+        return [code_digest(cls, [cls.add], ()), implicit_digests(cls, ())["the validation of Box"]]
+
+    on_3_11, on_3_15 = [2535467442, 3116371773], [1317186007, 3079647444]
+    same, edited = digests(LOCAL_IMPORTS), digests(LOCAL_IMPORTS.replace("size)\n", "size + 1)\n"))
+
+    assert same == on_3_11
+    assert not any(map(is_edited, on_3_15, same))
+    assert all(map(is_edited, on_3_11 + on_3_15, edited * 2))
+
+
 def test_digest_ignores_the_values_of_constants():
     changes = {"FEE = 10": "import os; FEE = os.urandom(8)", "def taxed(cents)": "def taxed(cents, fee=FEE)"}
     assert digest(program(changes)) == digest(program(changes))

@@ -14,11 +14,11 @@ from functools import partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, get_origin
 
-from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.io.exact.objects import MAPPINGS, SEQUENCES
 from copycat.io.exact.shapes import STANDARD_CLASSES
 from copycat.io.msgpack import EXTENSION_ENCODERS, SCALAR_OR_NONE_TYPES
 from copycat.io.records import default_factory_of, field_names, is_record
+from copycat.util.users_code import with_lazy_imports_resolved
 
 _DATA_CLASSES: Final = frozenset(
     {*STANDARD_CLASSES.values(), *SCALAR_OR_NONE_TYPES, *EXTENSION_ENCODERS, *MAPPINGS, *SEQUENCES, bytearray, range}

@@ -29,10 +29,9 @@ from importlib.util import resolve_name
 from inspect import getattr_static
 from operator import xor
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 from zlib import crc32
 
-from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.io.exact.objects import has_fields, record_class
 from copycat.io.exact.shapes import KnownClasses, classes_in
 from copycat.io.records import is_pydantic_class
@@ -42,12 +41,13 @@ from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.state_machine import StateMachine
 from copycat.resource.checks.determinism import definitions_in
 from copycat.util.renames import declared_renames
-from copycat.util.users_code import is_in_site_packages, is_users_module
+from copycat.util.users_code import is_in_site_packages, is_users_module, with_lazy_imports_resolved
 
 DISTANT_DEFINITIONS_MAX: Final = 100  # parsing their modules takes about 0.3 s
 IMPLICIT_DEFINITIONS_MAX: Final = 30_000  # summed over the searches of `implicit_digests`; about 0.5 s
 
-_IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list"})
+_IGNORED_FIELDS: Final = frozenset({"annotation", "returns", "type_params", "kind", "decorator_list", "is_lazy"})
+_IMPORT_MARK: Final = "\0"  # follows the fields of an import statement; see `Digest`. No other text has this character
 # A top-level assignment that opens a bracket, as in `PRICES = {`, together with its continuation lines.
 _TABLE: Final = re.compile(r"^(\w+)(?::[^=\n]+)? = [\w.]*[\[{(].*(?:\n+[ \t#\]})].*)*", re.MULTILINE)
 _TABLE_CHARACTERS_MIN: Final = 20_000
@@ -61,6 +61,23 @@ _Renames = frozenset[tuple[str, str]]  # pairs of a present name and a stored na
 
 class TooMuchCodeError(Exception):
     """A search has exceeded DISTANT_DEFINITIONS_MAX."""
+
+
+class Digest(int):
+    """A digest, which also knows the value that 0.18 has stored for the same code on Python 3.15.
+
+    That Python has added the field `is_lazy` to import statements, and 0.18 did not ignore it.
+    """
+
+    with_is_lazy: int
+
+    def __new__(cls, value: int, with_is_lazy: int) -> Self:
+        digest = super().__new__(cls, value)
+        digest.with_is_lazy = with_is_lazy
+        return digest
+
+    def __xor__(self, other: int) -> "Digest":
+        return Digest(int(self) ^ int(other), self.with_is_lazy ^ getattr(other, "with_is_lazy", other))
 
 
 def code_digest(machine: type, functions: list[Any], attributes: Collection[str], *, stays_near: bool = False) -> int:
@@ -140,7 +157,7 @@ def compiler_of(digest: int) -> int:
 def is_edited(old: int, new: int) -> bool:
     """Return whether two digests prove an edit. Digests of bytecode from different Pythons prove nothing."""
     compilers = {compiler_of(old), compiler_of(new)} - {0}
-    return old != new and len(compilers) < 2
+    return old not in (new, getattr(new, "with_is_lazy", new)) and len(compilers) < 2
 
 
 @lru_cache(maxsize=1024)
@@ -272,8 +289,13 @@ class _Search:
                     if not is_state and name not in _field_names(cls):
                         self.add_member(cls, name)
         compiler = _COMPILER if any(each.is_bytecode for each in self._found) else 0
-        # The texts are sorted, because the order of the search differs between processes.
-        return compiler << _CHECKSUM_BITS | crc32(ascii(sorted({each.text for each in self._found})).encode())
+
+        def checksum(import_suffix: str) -> int:
+            # The texts are sorted, because the order of the search differs between processes.
+            texts = sorted({each.text.replace(_IMPORT_MARK, import_suffix) for each in self._found})
+            return compiler << _CHECKSUM_BITS | crc32(ascii(texts).encode())
+
+        return Digest(checksum(""), checksum(",is_lazy=0"))
 
     def _add_value(self, value: Any) -> None:
         """Include a class, module, function or operation in the digest, or the functions inside any other object."""
@@ -559,5 +581,6 @@ def _syntax(node: object, stored: Mapping[str, str]) -> str:
             return f"{type(node).__name__}({_syntax(value, stored)},{stored.get(name, name)})"
         case ast.AST():
             fields = ((key, _syntax(each, stored)) for key, each in ast.iter_fields(node) if key not in _IGNORED_FIELDS)
-            return f"{type(node).__name__}({','.join(f'{name}={text}' for name, text in fields if text)})"
+            mark = _IMPORT_MARK if isinstance(node, ast.Import | ast.ImportFrom) else ""
+            return f"{type(node).__name__}({','.join(f'{name}={text}' for name, text in fields if text)}{mark})"
     return ascii(node)

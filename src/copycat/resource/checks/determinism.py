@@ -37,7 +37,6 @@ from types import (
 )
 from typing import Any, Final, NamedTuple
 
-from copycat.util.users_code import with_lazy_imports_resolved
 from copycat.errors import CopycatError, SnapshotError
 from copycat.io.exact.objects import _assigned_names, _methods_called_from
 from copycat.io.exact.shapes import classes_in
@@ -57,7 +56,7 @@ from copycat.raft.protocol.methods import Method, operation_methods
 from copycat.raft.protocol.operations import Query
 from copycat.raft.protocol.state_machine import INJECTED_ATTRIBUTES, Derived, StateMachine, StatePart
 from copycat.util.loss_rules import may_hold_data
-from copycat.util.users_code import is_users_module
+from copycat.util.users_code import is_users_module, with_lazy_imports_resolved
 
 _log = logging.getLogger("copycat.resource.determinism")
 

@@ -80,7 +80,7 @@ class CodeCheck:
             for key, each in declared.items()
         }
         self._edits: dict[tuple[Capability, str], _Edits | None] = {}  # by type and recorded digests
-        self.schemas = {_code_key(key): msgspec.json.encode(each).decode() for key, each in self._own.items()}
+        self.schemas = {_code_key(key): _encode(each) for key, each in self._own.items()}
 
     def edited_methods(self) -> list[str]:
         """Return the names of the commands and hooks of existing resources that differ from the recorded code."""
@@ -102,7 +102,7 @@ class CodeCheck:
                 continue
             later = msgspec.json.decode(text, type=_Digests)
             if 0 < own.version < later.version or later.version < own.version < 0:
-                found[_code_key(key)] = msgspec.json.encode(_only_unbranched(later, own, names.split(","))).decode()
+                found[_code_key(key)] = _encode(_only_unbranched(later, own, names.split(",")))
         return found
 
     def edited_method_names(self, recorded: Mapping[Capability, str]) -> dict[Capability, dict[int | str, str]]:
@@ -160,6 +160,10 @@ class CodeCheck:
             new = _as_earlier_version(self._declared[key], old, new)
         # The digests of a later version cover code that this class lacks. See `for_own_versions`.
         return _find_edits(self._declared[key].cls, old, new) if old != new and old.version == new.version else None
+
+
+def _encode(digests: _Digests) -> str:
+    return msgspec.json.encode(digests, enc_hook=int).decode()  # each digest is of a subclass of int
 
 
 def _as_earlier_version(declared: Declarations, old: _Digests, new: _Digests) -> _Digests:
