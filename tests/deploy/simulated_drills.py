@@ -85,7 +85,7 @@ async def no_leader(cluster: SimulatedCluster, runbook: Runbook) -> None:
     assert await cluster.run_on("writer", look_alone(cluster, runbook.command("get"))) == 2
     runbook.follow("which `copycat status` names")
     cluster.start("b")
-    runbook.pass_over("If a missing member runs", "majority lost", "serves nothing")
+    runbook.pass_over("If the process of a missing member is running", "majority lost", "serves nothing")
 
 
 @drill
@@ -93,7 +93,7 @@ async def no_spare(cluster: SimulatedCluster, runbook: Runbook) -> None:
     cluster.crash("b")
     problem = await begun(cluster, "no_spare")
     assert "not reached b" in problem.text
-    runbook.follow("Start the missing one")
+    runbook.follow("Start the missing member")
     cluster.start("b")
 
 
@@ -104,7 +104,7 @@ async def not_replaced(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await asyncio.sleep(1)
     cluster.membership.request_unchecked_change("remove", "c")  # type: ignore[arg-type]  # as it is called
     assert "c was removed" in (await begun(cluster, "not_replaced")).text
-    runbook.follow("Start one in its place")
+    runbook.follow("Start a new member in place of the removed one")
     cluster.join("d")
     await client.exists("anything")
 
@@ -157,7 +157,7 @@ async def wrong_clock(cluster: SimulatedCluster, runbook: Runbook) -> None:
     runs.clear()
     await asyncio.sleep(5)
     assert not runs
-    runbook.follow('stop its workers, call `await cc.delete("billing/last-run")`')
+    runbook.follow('the call is `await cc.delete("billing/last-run")`')
     job.cancel()
     await asyncio.wait([job])
     await worker.delete("billing/last-run")
@@ -178,7 +178,7 @@ async def slow_disk(cluster: SimulatedCluster, runbook: Runbook) -> None:
     assert cluster.now - began < 1  # the others' disks are a majority
     runbook.follow("iostat")
     cluster.nodes["a"].disk_job_seconds_range = usual
-    runbook.pass_over("If it is failing")
+    runbook.pass_over("If the disk is failing")
     await write(cluster, 150, pause=0.1)
 
 
@@ -194,7 +194,7 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await type_in(cluster, ["member", "transfer", "a"])
     await asyncio.sleep(15)
     assert cluster.leader() == "a"
-    await type_in(cluster, runbook.command("member transfer", step="If the full member still leads"))
+    await type_in(cluster, runbook.command("member transfer", step="If the member with the full disk"))
     await write(cluster, 3)
     await type_in(cluster, ["member", "transfer", "a"])
     cluster.nodes["a"].disk.free_bytes = 100
@@ -202,7 +202,7 @@ async def low_space(cluster: SimulatedCluster, runbook: Runbook) -> None:
     await cluster.until(
         lambda: "finds no room on the disk" in problems(cluster, "low_space")[0].text, 30, "a full disk"
     )
-    runbook.follow("Free 128 MiB or more on the disk that is named")
+    runbook.follow("Free 128 MiB or more on the disk that the message names")
     for name in "ac":
         cluster.nodes[name].disk.free_bytes = 128 * MIB
     runbook.follow("Restart each member or program that has failed")

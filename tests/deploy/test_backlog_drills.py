@@ -198,7 +198,7 @@ async def test_low_memory_lets_a_backlog_drain(tmp_path: Path) -> None:
         runbook.follow("with a larger `--memory-limit`, in MiB, one after another")
         await restart_each(scene, "--memory-limit", "300")
         assert "'orders/mail'" in await type_all(scene, runbook.follow("see what has grown"))
-        runbook.follow("Remove what its owners no longer need")  # they need everything
+        runbook.follow("Remove data that its owners no longer need")  # they need everything
     assert runbook.steps == []
 
 
@@ -208,7 +208,7 @@ async def test_over_quota_lets_a_backlog_drain_and_keeps_both_limits(tmp_path: P
         await scene.type(["quota", "set", "--path", "orders", "--entries", "60", "--bytes", "64000000"])
         async with backlog(scene, "over_quota"):
             before = await type_all(scene, runbook.follow("who uses how much"))
-            runbook.follow("Ask that team to remove what it does not need")  # it needs everything
+            runbook.follow("to remove what it does not need")  # it needs everything
             await scene.type(runbook.command("quota set"))
             assert (await scene.type(["quota"])).count(" of ") == before.count(" of ") >= 2
     assert runbook.steps == []
@@ -219,7 +219,7 @@ async def test_low_space_of_a_majority_lets_a_backlog_drain_after_the_first_step
     async with started(SmallDisks(tmp_path, a=60, b=1000, c=58)) as scene:
         await scene.type(["member", "transfer", "a"])
         async with backlog(scene, "low_space") as client:
-            await type_all(scene, runbook.follow("1. If the full member still leads"))
+            await type_all(scene, runbook.follow("1. If the member with the full disk"))
             await (await client.get("orders/mail", DistributedQueue)).join()
             runbook.follow("Free 128 MiB or more")
             for name in "ac":

@@ -73,7 +73,7 @@ class Site(Supervisor):
 
     def follow_restore(self, file, members, still_running=()):
         runbook = Runbook("Restore")
-        runbook.follow("Stop the old members, and disable their services. Keep lost hosts off")
+        runbook.follow("Stop the old members, and disable their services. Keep lost hosts switched off")
         self.disable(*still_running)
         runbook.follow("Make a directory for each member from the same backup, and start all")
         for name in re.findall(r"(\w)=", members):
@@ -84,7 +84,7 @@ class Site(Supervisor):
             )
             self.type(restore.replace("monday.backup", str(file)))
             self.enable(name, "-m", *server.split())
-        runbook.follow("addresses out of the programs and the scheduled backups, and restart both")
+        runbook.follow("addresses out of the programs and the scheduled backups, and restart")
         self.disable("writer", "backups")
         self.start_writer("restarted-writer", f"copycat://{members}")
         self.start_backups(members)
@@ -113,7 +113,7 @@ def test_majority_lost_and_the_lost_hosts_return(site):
     site.power_off("old-b", "old-c")
 
     runbook = Runbook("Majority lost")
-    runbook.follow("Stop all members, and copy the remaining directories. Keep the lost hosts off")
+    runbook.follow("Stop all members, and copy the remaining directories. Make sure that the lost hosts stay")
     site.disable("old-a")
     shutil.copytree(site.folder / "data/a", site.folder / "copy")
     repair = shlex.join(["copycat", *runbook.command("repair")]).replace(" data/b", "")
@@ -122,7 +122,7 @@ def test_majority_lost_and_the_lost_hosts_return(site):
     shutil.copy(site.backups()[-1], site.folder / "monday.backup")
     said["monday.backup"] = site.type(shlex.join(["copycat", *runbook.command("restore")]))
     (cluster,) = {re.search(r"of cluster (\w+)", text)[1] for text in said.values()}
-    runbook.follow("Restore the file of the lost cluster that has the highest index")
+    runbook.follow("choose the file with the highest index, and restore it")
     assert runbook.steps == []
     last_old_backup = site.backups()[-1]
     site.follow_restore(max(said, key=lambda file: int(re.search(r"index (\d+)", said[file])[1])), new)

@@ -54,7 +54,7 @@ def test_members_serve_a_runbook_for_every_problem() -> None:
         for name in KINDS:
             told = await watcher.ask(f"/runbooks/{name}")
             assert (told.status, told.text.partition("\n")[0]) == (200, f"## {name}")
-        assert "**Do not** remove it" in (await watcher.ask("/runbooks/a-member-does-not-answer")).text
+        assert "**Do not** remove the member" in (await watcher.ask("/runbooks/a-member-does-not-answer")).text
         text = (await watcher.ask("/runbooks/no_leader")).text
         assert "see majority lost (/runbooks/majority-lost)" in text, "where plain text has no links"
         missing = await watcher.ask("/runbooks/nothing")

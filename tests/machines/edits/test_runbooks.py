@@ -156,7 +156,7 @@ def test_earlier_code_and_a_correction_undo_an_edited_command():
         runbook.follow("Deploy the earlier code")
         await deploy(cluster, first.Till)
         assert await handle.sum() == 21
-        runbook.follow("Correct the data with a command")
+        runbook.follow("Correct the data by calling a command")
         await handle.pay(-10)
         assert await handle.sum() == 11
         await cluster.level()
