@@ -61,6 +61,13 @@ def test_put_begins_an_empty_folder_and_two_dashes_protect_its_key(capsys: pytes
 
 
 @pytest.mark.slow
+def test_two_dashes_end_an_option_whose_value_is_optional(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["put", "--members", "empty", "users", "ann", "41"]) == 0
+    assert main(["inspect", "--records", "--", "empty"]) == 0
+    assert "1: INITIALIZE" in capsys.readouterr().out
+
+
+@pytest.mark.slow
 def test_error_for_a_compressed_backup_names_the_expected_form(
     backup: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
