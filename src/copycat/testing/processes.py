@@ -170,8 +170,15 @@ class LocalCluster:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return this process's environment without the `COPYCAT_` variables, which child processes must not inherit."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(ENV_VARIABLE_PREFIX)}
+    """Return this process's environment without the `COPYCAT_` variables, which child processes must not inherit.
+
+    COPYCAT_INSECURE stays, because a server cannot start without it in a sandbox that hides the users of its callers.
+    """
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(ENV_VARIABLE_PREFIX) or name == "COPYCAT_INSECURE"
+    }
 
 
 def free_ports(count: int) -> list[int]:

@@ -13,9 +13,12 @@ from contextlib import closing
 import pytest
 
 import copycat
+from copycat.cli.command import replace_python_names_with_flags
+from copycat.cli.server import SETTINGS
 from copycat.errors import AuthenticationError, ConfigurationError, HandshakeError
-from copycat.io.transport.local_users import LocalUserCheck
+from copycat.io.transport.local_users import ADVICE, LocalUserCheck
 from copycat.io.transport.tcp import TcpTransport
+from copycat.testing.processes import clean_environment
 from copycat.util.address import Address
 from copycat.util.system import sockets
 from copycat.web.serving import EtcdServer
@@ -199,3 +202,14 @@ async def test_etcd_in_a_users_own_server_refuses_other_users_whatever_headers_t
             finally:
                 server.should_exit = True
                 await serving
+
+
+def test_advice_keeps_its_python_form_in_the_log_of_a_server():
+    assert replace_python_names_with_flags(ADVICE, SETTINGS) == ADVICE
+
+
+def test_advice_reaches_the_servers_that_a_command_such_as_demo_starts(monkeypatch):
+    monkeypatch.setenv("COPYCAT_INSECURE", "yes")
+    monkeypatch.setenv("COPYCAT_DATA", "data")
+    assert "COPYCAT_INSECURE=yes" in ADVICE
+    assert [name for name in clean_environment() if name.startswith("COPYCAT_")] == ["COPYCAT_INSECURE"]

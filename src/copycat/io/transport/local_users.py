@@ -21,7 +21,10 @@ from copycat.util.system import sockets
 _log = logging.getLogger(__name__)
 
 ROOT_USER: Final = 0
-ADVICE: Final = "use TLS, or give the server --insecure (in Python insecure=True) to admit all users"
+ADVICE: Final = (
+    "use TLS at this port, or admit all users with the server's --insecure or COPYCAT_INSECURE=yes (in Python, "
+    "insecure=True)"
+)
 
 USER_CHECK_SCOPE_KEY: Final = "copycat.user_check"
 """The ASGI scope key of a function that returns `LocalUserCheck.why_refused` for the request's connection.
