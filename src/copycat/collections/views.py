@@ -223,7 +223,7 @@ class SetView(ResourceView, Generic[M]):
         value: M,
         *,
         ttl: Duration | None = None,
-        mode: PersistenceMode = _PERSISTENT,
+        mode: PersistenceMode = PersistenceMode.PERSISTENT,
         keep_ttl: bool | None = None,
     ) -> WriteResult[bool]:
         """Add an element, as `DistributedSet.add` does. Awaiting the result reads whether the element is new."""
