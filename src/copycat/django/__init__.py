@@ -14,4 +14,4 @@ from copycat.plugins import check_framework
 
 __all__ = ["Cache", "LockedCommand", "SessionStore"]
 
-check_framework(django, "4.2")
+check_framework(django, "5.2")

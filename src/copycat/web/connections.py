@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-TESTED_UVICORN_VERSIONS: Final = "uvicorn>=0.30,<0.59"
+TESTED_UVICORN_VERSIONS: Final = "uvicorn>=0.30,<0.60"
 
 TIMEOUT_CHECK_SECONDS: Final = 1.0
 """How often the time limits of all connections are checked. A timer for each request would slow every request."""
