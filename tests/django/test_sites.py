@@ -62,9 +62,8 @@ def read(cookie):
     """Return the session's data, after checking that all ways to find it agree."""
     data = SessionStore(cookie).load()
     assert SessionStore().exists(cookie) == bool(data)
-    if hasattr(SessionStore, "aexists"):  # from Django 5.1 on
-        assert asyncio.run(SessionStore(cookie).aload()) == data
-        assert asyncio.run(SessionStore().aexists(cookie)) == bool(data)
+    assert asyncio.run(SessionStore(cookie).aload()) == data
+    assert asyncio.run(SessionStore().aexists(cookie)) == bool(data)
     return data
 
 
