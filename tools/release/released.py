@@ -30,6 +30,7 @@ from typing import Any, Final
 import pytest
 
 from copycat.testing.processes import clean_environment
+from tools.release import old_control
 from tools.release.commits import PREVIOUS_COMMIT
 
 ROOT: Final = Path(__file__).parents[2]
@@ -62,6 +63,7 @@ TRIALS is loaded in the same way, because it defines the resources that simulate
 
 FORMER: Final = {
     "builtin_resources": ("shipped", "replica"),
+    "raft.protocol.value_codec": ("raft.protocol.operations",),
     "raft.server.checks.state_checks": ("raft.server.state_checks", "raft.server.state_hashes"),
 }
 """The former names of modules that the tests import, newest first."""
@@ -121,6 +123,8 @@ def released(commit: str) -> Release:
     release = Release(directory / "src", f"{PACKAGE}_{commit}", is_ported=commit == PREVIOUS_COMMIT)
     for name in SHARED if release.is_ported else ():
         sys.modules[f"{release.package}.{name}"] = HERE.module(name)
+    if release.is_ported and not release.has("raft/server/control"):
+        sys.modules[f"{release.package}.raft.server.control"] = old_control
     sys.meta_path.insert(0, _Finder(release))
     return release
 
