@@ -53,11 +53,11 @@ KNOBS: Final = {
     # State checks and quota counts.
     "hashed-bytes": Knob("HASH_CHUNK_BYTES", ("raft.server.checks.state_hasher",), 1000),
     "hashed-sections": Knob("SECTIONS_MAX", ("raft.server.checks.state_hasher",)),
-    "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.requests.usage",)),
+    "counted-bytes": Knob("COUNT_BYTES_PER_PASS", ("raft.server.requests.usage", "raft.server.data_size")),
     "count-valid-bytes": Knob("BYTES_PER_VALIDITY_MS", ("raft.server.requests.usage",)),
     "count-valid-resources": Knob("RESOURCES_PER_VALIDITY_MS", ("raft.server.requests.usage",)),
     # Expiry.
-    "timers-per-block": Knob("TIMERS_PER_BLOCK_MAX", ("raft.machine.timers",)),
+    "timers-per-block": Knob("TIMERS_PER_BLOCK_MAX", ("raft.machine.timers", "raft.offline.restore")),
     "timers-per-resource": Knob("FAIR_SHARE_TIMERS", ("raft.machine.timers",)),
     "cancelled-timers": Knob("STALE_HEAP_ENTRIES_ALLOWED", ("raft.machine.timers",)),
     "log-time-ms": Knob("TICK_INTERVAL_MS_MIN", ("raft.server.leader_tasks",), 100),
