@@ -262,7 +262,7 @@ def test_random_cache_calls_give_same_results_and_effects_as_redis(place, redis_
         ours = cache.ttl(key, version)
         if not is_same_lifetime(theirs and min(theirs, CENTURY_SECONDS), ours):
             reason = {"aincr": "aincr", "adecr": "aincr"}.get(call.name)
-            if call.name in ("incr_version", "decr_version") and has_extensions:
+            if call.name.endswith("_version") and has_extensions:
                 reason = "incr_version"
             tally.note(reason, f"{where}, lifetime after", call, theirs, ours)
             return False

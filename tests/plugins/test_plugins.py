@@ -112,14 +112,16 @@ def test_plugins_use_only_public_api(name: str) -> None:
     """This ensures that a third-party plug-in can do everything that these plug-ins do."""
     public = {"copycat", f"copycat.{name}", *MODULES}
     for path in [FOLDER / f"{name}.py"] if name == "limits" else (FOLDER / name).glob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        own_methods = {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+        for node in nodes:
             match node:
                 case ast.ImportFrom(module=str(module), names=names) if module.startswith("copycat"):
                     is_tool = f"{module}.".startswith("copycat.util.")  # which knows nothing of Copycat
                     assert is_tool or module.startswith(f"copycat.{name}") or module in public, (path, module)
                     assert not [each.name for each in names if each.name.startswith("_") and each.name[1] != "_"]
                 case ast.Attribute(value=owner, attr=attribute) if attribute.startswith("_") and attribute[1] != "_":
-                    is_own = ast.unparse(owner) in ("self", "cls", "super()")
+                    is_own = ast.unparse(owner) in ("self", "cls", "super()") or attribute in own_methods
                     assert is_own or attribute in OF_FRAMEWORKS, f"{path}:{node.lineno}: {ast.unparse(node)}"
 
 

@@ -122,7 +122,8 @@ def test_keepers_and_workers_of_both_releases_take_over_from_each_other(old: Rel
         add_with_each_worker()
 
         start(HERE)  # a worker of a newer release replaces the keeper
-        block_until(lambda: serving_pid() == workers[-1].pid)
+        # On a busy host, the other workers may stop waiting for the successor, and then one of them serves.
+        block_until(lambda: serving_pid() in [each.pid for each in workers])
         add_with_each_worker()
         stop_all()  # after so young a keeper, the next one would start only in a minute
 

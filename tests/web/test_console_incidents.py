@@ -243,7 +243,7 @@ def test_release_accepts_a_token_that_javascript_would_round(
     page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A cluster that was restored from a backup below level 35 has tokens of this size.
-    monkeypatch.setattr("copycat.raft.machine.host.TOKENS_PER_INDEX", (1 << 56) + 1)
+    monkeypatch.setattr("copycat.raft.machine.interface.TOKENS_PER_INDEX", (1 << 56) + 1)
     with blocking.open(tmp_path / "data", name="packer", session_timeout=120) as client:
         token = client.create("parcels", blocking.DistributedLocks[int]).lock(7)
         assert token > 1 << 53
@@ -402,7 +402,10 @@ def test_page_of_a_dead_member_shows_the_age_of_every_panel_and_the_runbook(serv
     page.click("#state a")
     page.wait_for("#runbook", "kill -CONT")
     page.browser.run("return showRunbook('member-replaced')")
-    assert not re.search(r"copycat .*\b[abc]\b", page.text("#runbook")), "a command names a member that may be healthy"
+    script = "return [...document.querySelectorAll('#runbook code, #runbook pre')].map((each) => each.textContent)"
+    commands = "\n".join(page.browser.run(script))
+    assert "copycat " in commands
+    assert not re.search(r"copycat .*\b[abc]\b", commands), "a command names a member that may be healthy"
 
 
 @pytest.mark.nightly

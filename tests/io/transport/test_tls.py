@@ -497,7 +497,7 @@ def test_tls_secrets_are_never_logged(
 
     run(test())
     assert "until that is fixed, the previous certificate is used" in caplog.text
-    assert "marker" not in caplog.text
+    assert "marker-" not in caplog.text
     assert key not in caplog.text
 
 

@@ -72,7 +72,8 @@ async def test_calls_block_while_keeper_is_paused_and_last_close_frees_directory
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 async def test_keeper_started_by_root_runs_as_directory_owner_with_given_settings(tmp_path: Path) -> None:
-    files = [Path(asyncio.__file__).resolve(), Path(copycat.__file__).resolve()]
+    files = [Path(asyncio.__file__), Path(copycat.__file__)]
+    files += [each.resolve() for each in files]  # a private folder may have a link to a public one, or the reverse
     may_read = all(each.stat().st_mode & 0o005 for file in files for each in (file, *file.parents))
     data = Path(tempfile.mkdtemp(dir="/tmp"))  # where others may go
     os.chown(data, 65534, 65534)
