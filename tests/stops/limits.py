@@ -71,7 +71,7 @@ LIMITS = [
             and case.stop is Stop.HANDLE
         ),
         breaches=(Breach.OUTLIVES,),
-        sentence="a call in flight, such as a listing's or `on_election`, waits for its answer or its timeout",
+        sentence="a call in flight, which still waits for its answer or its timeout",
     ),
     Limit(
         name="a watch of events notices a deletion late",
