@@ -94,7 +94,7 @@ INTERRUPTED_CALLS = [
         example=("DistributedQueue.take", "session expires"),
     ),
     Limit(
-        sentence="An item that was being delivered to the worker uses up one of",
+        sentence="on its way to the worker when the session was lost, the item uses up",
         problem=Problem.USED_ATTEMPT,
         applies=lambda cell: cell.interruption.loses_session,
         example=("DistributedQueue.take, of an empty queue", "session expires, timeout"),
