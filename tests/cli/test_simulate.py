@@ -297,6 +297,7 @@ def test_simulate_runs_a_script_file_and_reports_its_trace(tmp_path: Path, capsy
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "script.txt"
     file.write_text(TEXT)
@@ -309,6 +310,7 @@ def test_seed_flag_overrides_the_seed_of_a_script(tmp_path: Path, capsys: pytest
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_write_flag_saves_the_faults_of_a_seed_as_a_script(tmp_path: Path) -> None:
     file = tmp_path / "script.txt"
 
@@ -344,6 +346,7 @@ def test_shrink_flag_minimizes_a_failing_seed_and_writes_the_script(
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_shrink_flag_does_nothing_for_a_passing_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seed", "1", "--seconds", "2", "--shrink"]) == 0
     assert " of 200: " not in capsys.readouterr().out

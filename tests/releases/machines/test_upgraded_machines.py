@@ -105,7 +105,7 @@ class ShopCluster(MixedCluster):
         return environment | {"PYTHONPATH": path, "PYTHONHASHSEED": str(ord(name))}
 
 
-@pytest.mark.parametrize("level_max", [33, 19, *(pytest.param(each, marks=pytest.mark.nightly) for each in (27, 1))])
+@pytest.mark.parametrize("level_max", [33, *(pytest.param(each, marks=pytest.mark.nightly) for each in (27, 19, 1))])
 async def test_followers_agree_with_leader_of_0_18_at_a_lower_level_and_each_timer_fires_once(level_max, old, tmp_path):
     (tmp_path / "shop.py").write_text(SHOP)
     bought = 0

@@ -24,7 +24,7 @@ KEYS = range(5)
 
 @pytest.mark.slow
 @pytest.mark.simulation
-@pytest.mark.parametrize("size", [100_000, pytest.param(1_000_000, marks=(pytest.mark.slow, pytest.mark.long))])
+@pytest.mark.parametrize("size", [100_000, pytest.param(1_000_000, marks=pytest.mark.nightly)])
 def test_slow_listener_keeps_its_lock_and_gets_a_single_gap_notification(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
