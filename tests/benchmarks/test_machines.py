@@ -29,8 +29,8 @@ EXPECTED_RESULTS = {
 @pytest.mark.process
 @pytest.mark.slow
 @pytest.mark.long
-@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize("system", EXPECTED_RESULTS)
+@pytest.mark.nightly
 async def test_each_shop_reports_its_results_and_leaves_no_files(system: str, tmp_path: Path) -> None:
     for peer in machines.PEERS:
         if peer.name == system and (why := peer.skip_reason()) is not None:

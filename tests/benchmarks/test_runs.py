@@ -84,7 +84,6 @@ def tiny(directory: Path, **more: Any) -> Options:
     return Options(directory=directory, rounds=1, seconds=0.05, tiny=True, **more)
 
 
-@pytest.mark.nightly_after(2)
 @pytest.mark.parametrize(
     "benchmark",
     [
@@ -109,6 +108,7 @@ def tiny(directory: Path, **more: Any) -> Options:
     ],
     ids=lambda benchmark: benchmark.name,
 )
+@pytest.mark.nightly
 async def test_benchmark_produces_a_result_for_every_case(
     benchmark: Benchmark, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

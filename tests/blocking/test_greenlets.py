@@ -190,6 +190,7 @@ def test_gunicorn_gevent_worker_finishes_its_jobs_before_it_exits(cause: str, tm
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_celery_gevent_pool_runs_tasks_while_other_tasks_block(tmp_path: Path) -> None:
     with running(tmp_path, TASKS, "celery", "--app", "meeting", "worker", "--pool", "gevent", "--concurrency", "20"):
         sent = subprocess.run([sys.executable, "meeting.py"], cwd=tmp_path, capture_output=True, text=True, check=False)

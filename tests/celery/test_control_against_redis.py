@@ -138,7 +138,6 @@ def run(scenario, url, folder, options):
         pytest.importorskip("kombu.pools").reset()
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize(
     ("scenario", "options"),
     [
@@ -147,6 +146,7 @@ def run(scenario, url, folder, options):
         (Operator.collect_batch, "--pool solo"),
     ],
 )
+@pytest.mark.nightly
 def test_worker_behaves_as_with_redis(redis_server, url, place, tmp_path, monkeypatch, scenario, options):
     for name in ("CELERY_BROKER_URL", "BROKER_URL"):
         monkeypatch.delenv(name, raising=False)

@@ -164,6 +164,7 @@ def test_simulate_prints_progress_to_stderr(
 
 @pytest.mark.long
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_parallel_run_reproduces_the_trace_of_a_seed(report: Report) -> None:
     done = copycat("simulate", "--seed", "1", "--seeds", "2", "--seconds", "2", "--jobs", "2", "--json")
 

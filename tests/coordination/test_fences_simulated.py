@@ -22,6 +22,7 @@ def check_seeds(seeds: range) -> Counter[str]:
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_stale_writes_are_refused():
     checked = check_seeds(range(3))
     assert checked[f"{FencesWorkload.path}: no update is lost"]

@@ -95,8 +95,8 @@ async def test_short_request_sequence_gives_the_same_responses_as_real_etcd(etcd
     await compare(etcd, 1, 300)
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(2, 6))
+@pytest.mark.nightly
 async def test_long_request_sequence_gives_the_same_responses_as_real_etcd(etcd: Etcd, seed: int) -> None:
     await compare(etcd, seed, 3000)

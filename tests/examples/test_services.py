@@ -103,9 +103,9 @@ async def under(load: Load) -> AsyncIterator[None]:
     await load.check()
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(3, quick=1))
+@pytest.mark.nightly
 def test_example_services_survive_rolling_upgrade_in_simulation(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         client = await cluster.client()

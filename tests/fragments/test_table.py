@@ -102,8 +102,8 @@ def test_fragment_keeps_its_invariant_under_fault_at_many_steps(key, fault):
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(6)
 @pytest.mark.parametrize(("key", "text", "fault"), WRONG)
+@pytest.mark.nightly_after(2)
 def test_wrong_fragment_breaks_the_invariant(key, text, fault):
     with pytest.raises(AssertionError):
         inject_at_steps(key, text, fault, 1 if fault == NO_FAULT else STEPS_MAX)

@@ -40,7 +40,7 @@ def import_data(site):
     return site.run(f"{documented(EXPORTS, 'copycat import users')} {RESOURCES}")
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 def test_backup_and_restore(site):
     fill(site)
     if site.way == "one process":
@@ -73,7 +73,7 @@ def test_export_and_import(site):
     assert not site.is_map_durable()
 
 
-@pytest.mark.nightly_after(3)
+@pytest.mark.nightly_after(1)
 def test_upgrade_and_going_back(site):
     old = released(PREVIOUS_COMMIT)
     fill(site, old)
@@ -86,7 +86,7 @@ def test_upgrade_and_going_back(site):
     site.check()
 
 
-@pytest.mark.nightly_after(2)
+@pytest.mark.nightly_after(1)
 def test_going_back_with_an_export(site):
     old = released(PREVIOUS_COMMIT)
     fill(site)

@@ -66,8 +66,8 @@ def server(tmp_path):
     server.kill()
 
 
-@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("live_copy", [False, True])
+@pytest.mark.nightly
 def test_cache_fills_again_and_carries_nothing_over(server, caplog, live_copy):
     cache = Cache(server.url, {"OPTIONS": {"OPEN": OPEN, "LIVE_COPY": live_copy, "RAISE_ERRORS": False}})
     block_until(lambda: cache.set("old", 1) or cache.get("old") == 1)

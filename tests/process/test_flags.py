@@ -75,6 +75,7 @@ async def write(flags: Flags, chooser: Random, is_over: asyncio.Event) -> None:
         await asyncio.gather(*(flags.put(name, number) for name in chooser.sample(NAMES, 5)))
 
 
+@pytest.mark.nightly
 async def test_mirror_matches_its_reported_version_across_failover_and_session_loss(tmp_path: Path) -> None:
     chooser = Random(1)
     changes: dict[str, list[tuple[int, int]]] = defaultdict(list)

@@ -79,6 +79,7 @@ def test_site_search_ranks_the_expected_page_in_the_top_three() -> None:
 @needs_site
 @pytest.mark.long
 @pytest.mark.skipif(bool(MISSING), reason=f"needs {' and '.join(MISSING)}")
+@pytest.mark.nightly
 def test_search_works_in_a_site_opened_from_a_file_url() -> None:
     with Browser() as browser:
         browser.open((SITE / "tutorial.html").as_uri())

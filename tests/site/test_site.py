@@ -84,6 +84,7 @@ def test_shortened_page_keeps_the_anchors_of_0_17(page: str, tmp_path: Path) -> 
 @needs_site
 @needs_browser
 @pytest.mark.long
+@pytest.mark.nightly
 def test_settings_need_no_sideways_scrolling_on_a_desktop() -> None:
     count_wide_tables = """return [...document.querySelectorAll("article table")].filter(each =>
         each.scrollWidth > document.querySelector("article").clientWidth).length"""
@@ -97,6 +98,7 @@ def test_settings_need_no_sideways_scrolling_on_a_desktop() -> None:
 @needs_site
 @needs_browser
 @pytest.mark.long
+@pytest.mark.nightly
 def test_old_urls_redirect_and_images_fit_in_a_browser() -> None:
     """`python -m tools.site.look` checks all pages."""
     with Browser() as browser:

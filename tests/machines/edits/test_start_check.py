@@ -293,6 +293,7 @@ def test_history_of_allowed_edits_keeps_the_data(seed):
 
 @pytest.mark.long
 @pytest.mark.posix
+@pytest.mark.nightly
 def test_sample_of_the_grid_has_no_silent_case(tmp_path):
     sample = "^(field renamed|member inserted|attribute default|body edited)/bare/dataclass"
     for action, pattern in ("write", "/bare/dataclass"), ("judge", sample):

@@ -266,6 +266,7 @@ odd_operations = st.builds(
 @pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(st.lists(odd_operations, min_size=2, max_size=6))
+@pytest.mark.nightly
 def test_operation_behaves_the_same_alone_and_in_a_batch(operations: list[list[Any]]) -> None:
     alone, together = Log(Odd), Log(Odd)
     rows = [[alone.target if target is None else target, *row] for target, *row in operations]

@@ -86,6 +86,7 @@ def test_script_generated_from_a_seed_reproduces_its_trace(seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.nightly
 def test_removing_a_fault_from_a_script_changes_the_run() -> None:
     script = parse(f"{FORMAT}\nseconds 4\n1 kill members=a,b,c until 2\n3 kill members=b until 3.5")
 

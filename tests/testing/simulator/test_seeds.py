@@ -44,8 +44,8 @@ def test_previously_isolated_leader_may_step_down_just_after_healing() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.nightly_after(1)
 @pytest.mark.parametrize("seed", [42, 28, 43, 56, 60, 67])
+@pytest.mark.nightly
 def test_seed_with_repairs_passes_and_its_script_repeats_it(seed: int) -> None:
     report = run_seed(seed, seconds=8)
 
