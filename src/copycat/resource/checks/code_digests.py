@@ -64,9 +64,10 @@ class TooMuchCodeError(Exception):
 
 
 class Digest(int):
-    """A digest, which also knows the value that 0.18 has stored for the same code on Python 3.15.
+    """A digest of code, together with the digest that release 0.18 computes for the same code on Python 3.15.
 
-    That Python has added the field `is_lazy` to import statements, and 0.18 did not ignore it.
+    The two differ if the code contains an import: Python 3.15 has added the field `is_lazy` to the syntax tree of an
+    import statement, and 0.18 includes that field. Stored data may have either digest.
     """
 
     with_is_lazy: int
