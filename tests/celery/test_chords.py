@@ -336,6 +336,20 @@ def test_state_that_a_task_has_stored_is_its_outcome_unless_it_is_replaced(shop,
     assert shop.read_notes() == [["body", ["replaced" if ending == "replace" else "stored"]]]
 
 
+@pytest.mark.parametrize("ending", [Ignore(), Reject(requeue=False)], ids=["ignore", "reject"])
+@pytest.mark.parametrize("later_state", ["PROGRESS", "STARTED", "RETRY", "FAILURE"])
+def test_success_that_a_task_has_stored_is_its_outcome_despite_a_later_state(shop, later_state, ending):
+    def report(task):
+        task.update_state(state="SUCCESS", meta="stored")
+        task.update_state(state=later_state, meta=KeyError() if later_state in ("RETRY", "FAILURE") else "later")
+        raise ending
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["stored"]]]
+
+
 def test_value_that_cannot_be_stored_fails_the_chord_although_its_task_has_stored_success(shop):
     def report(task):
         task.update_state(state="SUCCESS", meta="progress")

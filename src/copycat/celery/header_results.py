@@ -30,8 +30,9 @@ def wrap_replace(backend_class: type) -> None:
     def replace(self: Task, sig: Signature) -> Any:
         request = self.request
         is_in_header = request.chord and isinstance(self.backend, backend_class)
-        if is_in_header:
-            request.copycat_is_ready = False  # the replacement has the outcome, whatever state the task has stored
+        if is_in_header:  # the replacement has the outcome, whatever state the task has stored
+            request.copycat_is_ready = False
+            request.copycat_has_reported = False
         # Celery handles a plain group, and refuses a signature with the option `chord`.
         is_left_to_celery = not is_in_header or sig.subtask_type == "group" or "chord" in sig.options
         if is_left_to_celery or _can_take_id(sig, request.id):
