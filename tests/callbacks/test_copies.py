@@ -18,7 +18,7 @@ from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.util.copies import is_immutable
+from copycat.util.copies import COPIER_RECEIVERS_MIN, is_immutable
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
@@ -59,6 +59,59 @@ async def test_each_subscriber_of_a_topic_gets_its_own_message(key: str | None) 
         spoil(await anext(loop))
     await asyncio.sleep(1)
     assert spoil.seen == [["tea"]] * 10
+
+
+def spoil_everything(value: Any) -> None:
+    for part in list(value.values() if type(value) is dict else value):
+        if isinstance(part, dict | list | set | tuple | bytearray):
+            spoil_everything(part)
+    if type(value) is not tuple:
+        value.clear()
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        {"id": 7, "at": datetime.date(2026, 1, 1), "tags": ["a", "b"], "seen": {1, 2}, (1, "a"): {"rows": [[1], {}]}},
+        [{"items": ["tea"]}, "text", (1, 2)],
+        {"a", "b"},
+        {"pair": (["in a tuple"], 1)},
+        [bytearray(b"mutable")],
+    ],
+    ids=["dict", "list", "set", "tuple", "bytearray"],
+)
+@virtual
+async def test_each_of_many_subscribers_gets_its_own_nested_containers(message: Any) -> None:
+    topic, are_whole = await create(DistributedTopic[Any]), []
+
+    def spoil(received: Any) -> None:
+        are_whole.append(received == message)
+        spoil_everything(received)
+
+    async def spoil_later(received: Any) -> None:
+        spoil(received)
+
+    loop = topic.messages()
+    callbacks = [*[spoil] * COPIER_RECEIVERS_MIN, spoil_later, spoil]
+    for callback in callbacks:
+        await topic.on_message(callback)
+    await topic.publish(message)
+    await asyncio.sleep(1)
+    spoil(await anext(loop))
+    assert are_whole == [True] * (len(callbacks) + 1)
+
+
+@virtual
+async def test_broadcast_of_containers_is_decoded_once_and_survives_a_failing_subscriber(caplog: Any) -> None:
+    topic, decoded, received = await create(DistributedTopic[dict]), [], []
+    decode = topic._decode
+    topic._decode = lambda data: decoded.append(data) or decode(data)
+    for callback in [lambda basket: basket["missing"], *[received.append] * COPIER_RECEIVERS_MIN]:
+        await topic.on_message(callback)
+    await topic.publish(BASKET)
+    await asyncio.sleep(1)
+    assert (len(decoded), received) == (1, [BASKET] * COPIER_RECEIVERS_MIN)
+    assert "KeyError('missing')" in caplog.text
 
 
 @virtual

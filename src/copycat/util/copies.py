@@ -1,10 +1,11 @@
 """Gives each receiver of an event its own object, so that one receiver's edit does not reach another.
 
 A copy is made by decoding the event again, which is faster than `deepcopy` and works for every type that can be sent.
-It is made only when its receiver is called, so the backlogs of many slow receivers share the encoded event.
+It is made only when its receiver is called, so the backlogs of many slow receivers share the encoded event. Receivers
+that are called at once need no backlog, so many of them get copies of built-in containers, which are faster still.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from dataclasses import fields
 from enum import Enum
 from functools import lru_cache, partial
@@ -12,6 +13,9 @@ from types import FunctionType
 from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
+
+COPIER_RECEIVERS_MIN: Final = 8
+"""The number of receivers from which a copier is worth building. Building one costs about five decodings."""
 
 _SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float, type(None)})
 _IMMUTABLE_TYPE_NAMES: Final = frozenset(  # by name, so that no program has to import these modules
@@ -46,9 +50,33 @@ class Copies(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter((self.take(),))
 
-    def arguments_for(self, callback: object) -> Iterable[object]:
-        """Return the arguments with which to call a listener's callback."""
-        return (self,) if type(callback) is FunctionType and hasattr(callback, "_takes_copies") else self
+    def create_source(self, receiver_count: int) -> Callable[[], T]:
+        """Return a function like `take` for one delivery. It may hold a decoded object, so no backlog may keep it."""
+        if receiver_count < COPIER_RECEIVERS_MIN:
+            return self.take
+        return _build_copier(self.take()) or self.take
+
+
+def _build_copier(value: Any) -> Callable[[], Any] | None:
+    """Return a function that copies nested dicts, lists and sets, or None if `value` has another mutable part."""
+    cls = type(value)
+    if cls is not list and (cls not in (dict, set) or not all(map(is_immutable, value))):
+        return None
+    nested = []
+    for key, part in value.items() if cls is dict else enumerate(value):
+        if not is_immutable(part):
+            if (copy_part := _build_copier(part)) is None:
+                return None
+            nested.append((key, copy_part))
+    copy_shallowly: Callable[[], Any] = value.copy
+
+    def copy() -> Any:
+        result = copy_shallowly()
+        for key, copy_part in nested:
+            result[key] = copy_part()
+        return result
+
+    return copy if nested else copy_shallowly
 
 
 def takes_copies(callback: Callable[[Any], object]) -> Callable[[Any], object]:
@@ -57,11 +85,16 @@ def takes_copies(callback: Callable[[Any], object]) -> Callable[[Any], object]:
     return callback
 
 
+def is_taking_copies(callback: object) -> bool:
+    """Return whether `takes_copies` has marked the callback."""
+    return type(callback) is FunctionType and hasattr(callback, "_takes_copies")
+
+
 def for_each(receivers: Sized, value: T, decode: Callable[..., T], *arguments: object) -> Any:
     """Return `value` if the receivers can share it, or else `Copies` that repeat `decode(*arguments)`."""
     if len(receivers) <= 1 or is_immutable(value):
         return value
-    return Copies(value, lambda: decode(*arguments))
+    return Copies(value, partial(decode, *arguments))
 
 
 class Encoded(Generic[T]):
