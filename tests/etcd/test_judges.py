@@ -30,6 +30,10 @@ from tests.support.repository import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
 
+needs_etcdctl = pytest.mark.skipif(
+    not shutil.which("etcdctl"), reason="etcdctl is not installed: apt install etcd-client"
+)
+
 TOOZ_PAGE = ROOT / "docs" / "resources" / "etcd.md"
 TOOZ_TESTS = ("test_coordination.py", "test_partitioner.py", "drivers/test_etcd3gw.py")
 LOST_SECONDS = 20  # the page's `ttl`
@@ -134,6 +138,7 @@ def test_etcd3gw_receives_watch_events(clients: tuple[Any, Any]) -> None:
     assert watching.result()["kv"]["value"] == b"1"
 
 
+@needs_etcdctl  # without it, the suites wait for ever for the writes that it should make
 @pytest.mark.parametrize(("package", "needs", "leave_out", "lacking"), PYTHON_SUITES)
 def test_python_etcd_client_test_suites_pass_as_they_do_on_real_etcd(
     cluster: EtcdCluster, tmp_path: Path, package: str, needs: list[str], leave_out: str, lacking: dict[str, str]
@@ -185,14 +190,12 @@ async def test_node_etcd_client_test_suite_passes_as_on_real_etcd_except_for_aut
     assert {each for each in alone if "roles and auth" not in each and "(#114)" not in each} == set()
 
 
+@needs_etcdctl
 def test_common_etcdctl_commands_work_against_copycat(cluster: EtcdCluster) -> None:
-    program = shutil.which("etcdctl")
-    if program is None:
-        pytest.skip("etcdctl is not installed: apt install etcd-client")
     a, b, _ = cluster.ports.values()
 
     def etcdctl(*arguments: str, port: int = a) -> str:
-        command = [program, f"--endpoints=127.0.0.1:{port}", *arguments]
+        command = ["etcdctl", f"--endpoints=127.0.0.1:{port}", *arguments]
         done = subprocess.run(
             command, env={**os.environ, "ETCDCTL_API": "3"}, capture_output=True, text=True, timeout=60, check=False
         )
@@ -209,11 +212,9 @@ def test_common_etcdctl_commands_work_against_copycat(cluster: EtcdCluster) -> N
     assert "copycat grant" in etcdctl("user", "add", "ann:any")
 
 
+@needs_etcdctl
 def test_etcdctl_mirrors_keys_between_etcd_and_copycat_in_both_directions(cluster: EtcdCluster, tmp_path: Path) -> None:
     """During writes to both stores, `there/` is mirrored from etcd to Copycat, and `here/` from Copycat to etcd."""
-    program = shutil.which("etcdctl")
-    if program is None:
-        pytest.skip("etcdctl is not installed: apt install etcd-client")
     etcd = Etcd(tmp_path)
     ports = {"here/": cluster.ports["a"], "there/": etcd.port}
     mirrors: list[subprocess.Popen[bytes]] = []
@@ -235,7 +236,7 @@ def test_etcdctl_mirrors_keys_between_etcd_and_copycat_in_both_directions(cluste
         for prefix in ports:
             write(prefix, range(100))
         for prefix, other in (("here/", "there/"), ("there/", "here/")):
-            command = [program, f"--endpoints=127.0.0.1:{ports[prefix]}", "make-mirror", "--prefix", prefix]
+            command = ["etcdctl", f"--endpoints=127.0.0.1:{ports[prefix]}", "make-mirror", "--prefix", prefix]
             environment = {**os.environ, "ETCDCTL_API": "3"}
             mirrors.append(subprocess.Popen([*command, f"127.0.0.1:{ports[other]}"], env=environment))
         with ThreadPoolExecutor() as pool:
