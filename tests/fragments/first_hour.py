@@ -20,6 +20,7 @@ ROWS = [
     row("first-hour#a-queue/1", "a repeated put adds no item", "examples_run_in_order_twice_and_are_restored"),
     row("first-hour#a-queue/2", "each order is shipped, and twice only after a kill", WORKER),
     row("first-hour#a-queue/3", "each item counts once", "item_counts_once_wherever_its_worker_is_killed"),
+    row("first-hour#periodic-jobs/1", "both jobs run", "both_periodic_jobs_continue_after_their_worker_is_killed"),
     row("first-hour#back-up/1", "the backup restores the data", "examples_run_in_order_twice_and_are_restored"),
     row("lock/1", "one process at a time is inside", ONE_AT_A_TIME),
     row("election/1", "one process at a time leads", ONE_AT_A_TIME),

@@ -126,6 +126,19 @@ def test_item_counts_once_wherever_its_worker_is_killed(line, home, start):
         assert cc.get("sold", Numbers).get("order 7") == 1
 
 
+def test_both_periodic_jobs_continue_after_their_worker_is_killed(start):
+    jobs = re.sub(r"every=\d+", "every=1", text_of("first-hour#periodic-jobs/1"))
+    killed = start("-c", inside_block(jobs))
+    for line in ("cleaning", "refreshing"):
+        killed.wait_for(line)
+    successor = start("-c", inside_block(jobs))
+
+    killed.kill()
+
+    for line in ("cleaning", "refreshing"):
+        successor.wait_for(line)
+
+
 def test_updated_entry_of_the_blocking_example_still_expires(home, start):
     assert "apples 3\npears 6\n" in finish(start("-c", text_of("map/1")))
 
