@@ -350,6 +350,27 @@ def test_success_that_a_task_has_stored_is_its_outcome_despite_a_later_state(sho
     assert shop.read_notes() == [["body", ["stored"]]]
 
 
+@pytest.mark.parametrize("states", [["SUCCESS"], ["SUCCESS", "PROGRESS"]], ids=["one state", "two states"])
+@pytest.mark.parametrize("successor", ["retry", "replacement"])
+def test_successor_has_the_outcome_although_its_task_stores_success_after_sending_it(shop, successor, states):
+    def report(task):
+        if task.request.retries:
+            return "successor"
+        try:
+            if successor == "replacement":
+                task.replace(shop.echo.s("successor"))
+            task.retry(countdown=0, throw=False)
+            raise Ignore
+        finally:
+            for state in states:
+                task.update_state(state=state, meta="stored")
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["successor"]]]
+
+
 def test_value_that_cannot_be_stored_fails_the_chord_although_its_task_has_stored_success(shop):
     def report(task):
         task.update_state(state="SUCCESS", meta="progress")

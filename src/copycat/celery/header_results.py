@@ -15,6 +15,7 @@ from typing import Any, Final
 from celery import Celery, Task
 from celery.app.task import Context
 from celery.canvas import Signature, chain, maybe_signature, maybe_unroll_group
+from celery.exceptions import Ignore
 from celery.utils.functional import maybe_list
 
 _WRAPPER_FLAG: Final = "copycat_keeps_task_id"
@@ -28,11 +29,17 @@ def wrap_replace(backend_class: type) -> None:
 
     @wraps(original)
     def replace(self: Task, sig: Signature) -> Any:
+        try:
+            return replace_with_same_id(self, sig)
+        except Ignore:  # the replacement has been sent
+            self.request.copycat_has_successor = True
+            raise
+
+    def replace_with_same_id(self: Task, sig: Signature) -> Any:
         request = self.request
         is_in_header = request.chord and isinstance(self.backend, backend_class)
-        if is_in_header:  # the replacement has the outcome, whatever state the task has stored
-            request.copycat_is_ready = False
-            request.copycat_has_reported = False
+        if is_in_header:
+            request.copycat_is_ready = False  # the replacement has the outcome, whatever state the task has stored
         # Celery handles a plain group, and refuses a signature with the option `chord`.
         is_left_to_celery = not is_in_header or sig.subtask_type == "group" or "chord" in sig.options
         if is_left_to_celery or _can_take_id(sig, request.id):
