@@ -6,6 +6,7 @@ import enum
 import queue
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -18,11 +19,12 @@ from copycat import blocking
 from copycat.atomic import DistributedAtomicValue
 from copycat.collections import DistributedMap
 from copycat.coordination import DistributedQueue, DistributedTopic
-from copycat.util.copies import COPIER_RECEIVERS_MIN, is_immutable
+from copycat.util.copies import DECODINGS_BEFORE_COPIER, is_immutable
 from tests.support.replicas import Replicas, connect
 from tests.support.virtual_time import virtual
 
 BASKET = {"items": ["tea"]}
+MANY = DECODINGS_BEFORE_COPIER + 4
 
 
 class Spoiler:
@@ -72,9 +74,9 @@ def spoil_everything(value: Any) -> None:
 @pytest.mark.parametrize(
     "message",
     [
-        {"id": 7, "at": datetime.date(2026, 1, 1), "tags": ["a", "b"], "seen": {1, 2}, (1, "a"): {"rows": [[1], {}]}},
-        [{"items": ["tea"]}, "text", (1, 2)],
-        {"a", "b"},
+        {"id": 7, "tags": ["a", "b"], 1: {"rows": [[1.5, None], {}]}},
+        [{"items": ["tea"]}, "text", b"bytes"],
+        {"seen": {1, 2}, (1, "a"): [datetime.date(2026, 1, 1)]},
         {"pair": (["in a tuple"], 1)},
         [bytearray(b"mutable")],
     ],
@@ -92,7 +94,7 @@ async def test_each_of_many_subscribers_gets_its_own_nested_containers(message: 
         spoil(received)
 
     loop = topic.messages()
-    callbacks = [*[spoil] * COPIER_RECEIVERS_MIN, spoil_later, spoil]
+    callbacks = [*[spoil] * MANY, spoil_later, spoil]
     for callback in callbacks:
         await topic.on_message(callback)
     await topic.publish(message)
@@ -102,16 +104,37 @@ async def test_each_of_many_subscribers_gets_its_own_nested_containers(message: 
 
 
 @virtual
-async def test_broadcast_of_containers_is_decoded_once_and_survives_a_failing_subscriber(caplog: Any) -> None:
+async def test_broadcast_of_containers_is_decoded_only_a_few_times_and_survives_a_failing_subscriber(
+    caplog: Any,
+) -> None:
     topic, decoded, received = await create(DistributedTopic[dict]), [], []
     decode = topic._decode
     topic._decode = lambda data: decoded.append(data) or decode(data)
-    for callback in [lambda basket: basket["missing"], *[received.append] * COPIER_RECEIVERS_MIN]:
+    for callback in [lambda basket: basket["missing"], *[received.append] * MANY]:
         await topic.on_message(callback)
     await topic.publish(BASKET)
     await asyncio.sleep(1)
-    assert (len(decoded), received) == (1, [BASKET] * COPIER_RECEIVERS_MIN)
+    assert (len(decoded), received) == (DECODINGS_BEFORE_COPIER + 1, [BASKET] * MANY)
     assert "KeyError('missing')" in caplog.text
+
+
+@dataclass(frozen=True)
+class Line:
+    text: str
+
+    @cached_property
+    def words(self) -> list[str]:
+        return self.text.split()
+
+
+@virtual
+async def test_many_subscribers_share_no_cached_property_of_the_records_in_a_list() -> None:
+    topic, words = await create(DistributedTopic[list[Line]]), []
+    for _ in range(MANY):
+        await topic.on_message(lambda lines: words.append(lines[0].words.pop()))
+    await topic.publish([Line("green tea")])
+    await asyncio.sleep(1)
+    assert words == ["tea"] * MANY
 
 
 @virtual

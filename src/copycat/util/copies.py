@@ -2,10 +2,10 @@
 
 A copy is made by decoding the event again, which is faster than `deepcopy` and works for every type that can be sent.
 It is made only when its receiver is called, so the backlogs of many slow receivers share the encoded event. Receivers
-that are called at once need no backlog, so many of them get copies of built-in containers, which are faster still.
+that are called at once need no backlog, so many of them get copies of plain dicts and lists, which is faster still.
 """
 
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from dataclasses import fields
 from enum import Enum
 from functools import lru_cache, partial
@@ -14,8 +14,8 @@ from typing import Any, Final, Generic, TypeVar
 
 T = TypeVar("T")
 
-COPIER_RECEIVERS_MIN: Final = 8
-"""The number of receivers from which a copier is worth building. Building one costs about five decodings."""
+DECODINGS_BEFORE_COPIER: Final = 16
+"""How many receivers get a decoded object before the others get copies. Building a copier costs a few decodings."""
 
 _SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float, type(None)})
 _IMMUTABLE_TYPE_NAMES: Final = frozenset(  # by name, so that no program has to import these modules
@@ -50,21 +50,23 @@ class Copies(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter((self.take(),))
 
-    def create_source(self, receiver_count: int) -> Callable[[], T]:
-        """Return a function like `take` for one delivery. It may hold a decoded object, so no backlog may keep it."""
-        if receiver_count < COPIER_RECEIVERS_MIN:
-            return self.take
+    def create_copier(self) -> Callable[[], T]:
+        """Return a function like `take`, but faster if possible. It holds a decoded object, so keep it only briefly."""
         return _build_copier(self.take()) or self.take
 
 
 def _build_copier(value: Any) -> Callable[[], Any] | None:
-    """Return a function that copies nested dicts, lists and sets, or None if `value` has another mutable part."""
-    cls = type(value)
-    if cls is not list and (cls not in (dict, set) or not all(map(is_immutable, value))):
+    """Return a function that copies nested dicts and lists of scalars, or None if `value` is anything else."""
+    parts: Iterable[tuple[Any, Any]]
+    if type(value) is list:
+        parts = enumerate(value)
+    elif type(value) is dict and _SCALAR_TYPES.issuperset(map(type, value)):
+        parts = value.items()
+    else:
         return None
     nested = []
-    for key, part in value.items() if cls is dict else enumerate(value):
-        if not is_immutable(part):
+    for key, part in parts:
+        if type(part) not in _SCALAR_TYPES:
             if (copy_part := _build_copier(part)) is None:
                 return None
             nested.append((key, copy_part))
