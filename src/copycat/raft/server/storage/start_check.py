@@ -127,7 +127,8 @@ def describe_edited_calls(names: Collection[str], *, has_peers: bool, has_unsafe
         steps = "Start the member that last answered calls with the earlier code, so that it passes on its state"
     else:
         steps = (
-            "The earlier code was killed. Start it once more, close it, and then start this code. "
+            "The earlier code was killed, or its last snapshot failed. Start it once more, close it, and then start "
+            "this code. "
             "Under uvicorn, the lifespan must close each Copycat that has resources=: use a Supervisor there, and "
             "close the copycat of a Location"
         )
