@@ -5,16 +5,23 @@ import re
 import shutil
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 
 import copycat
+from copycat.builtin_resources import machine_factory
+from copycat.io.serializer import Serializer
 from copycat.io.storage.disk import OsDisk
 from copycat.io.storage.inspection import inspect_directory, read_valid_blocks
+from copycat.io.storage.storage import Storage
 from copycat.raft.machine.failures import EditedClassError
+from copycat.raft.offline import restore
+from copycat.raft.protocol.members import STANDALONE_MEMBER
 from copycat.resource.checks.code_digests import code_digest, implicit_digests, is_edited
 from copycat.testing import simulate
 from copycat.testing.simulator.releases import Release
+from copycat.util.clock import SystemClock
 from tests.machines.edits.headings import EDITED
 from tests.machines.edits.loading import load
 from tests.machines.edits.support import problems
@@ -284,6 +291,40 @@ async def test_edited_replay_is_refused_until_the_earlier_code_has_closed(killed
 
     assert await show(killed, program(), shared=shared) == 210
     assert await show(killed, program(HARMFUL), shared=shared) == 210
+
+
+EDITED_TIMER = {"self.total -= 1": "self.total -= 2"}
+
+
+@pytest.fixture
+async def restored(tmp_path, no_early_snapshots):
+    """Return a directory that is restored from a backup whose timer has become overdue since."""
+    async with copycat.open(tmp_path / "lost", resources=[old := program({"schedule(50": "schedule(600_000"})]) as cc:
+        await (await cc.create("shop", old)).write("note")
+        await cc.backup(tmp_path / "backup")
+    an_hour_later = SystemClock().wall_ms() + 3_600_000
+    machines = machine_factory([program(EDITED_TIMER)])
+    state = restore.read_backup(OsDisk(), str(tmp_path / "backup"), machines, Serializer(), an_hour_later)
+    storage = Storage(tmp_path / "restored")
+    restore.write_restored_directory(storage, state, STANDALONE_MEMBER, [STANDALONE_MEMBER], Random(0))
+    return tmp_path / "restored"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shared", [False, True])
+async def test_restore_runs_an_overdue_timer_with_its_edited_code(restored, shared):
+    assert await show(restored, program(EDITED_TIMER), shared=shared) == -2
+
+
+@pytest.mark.slow
+async def test_overdue_timer_of_a_restore_is_not_repeated_with_other_code_once_a_caller_has_seen_it(restored):
+    async with copycat.open(restored, resources=[first := program(EDITED_TIMER)]) as cc:
+        assert await (await cc.get("shop", first)).show() == -2
+        killed = copy_as_if_killed(restored, "killed")
+
+    with pytest.raises(EditedClassError, match=r"Shop\.ship"):
+        await show(killed, program())
+    assert await show(killed, program(EDITED_TIMER)) == -2
 
 
 @pytest.mark.slow

@@ -55,8 +55,9 @@ class Lineages:
         self._early_calls: dict[tuple[int, str], tuple[StateMachine, int]] | None = None
 
     def start_term(self) -> None:
-        """Note the first entry of a term. It fires timers before the new leader can record its code."""
-        self._early_calls = {}
+        """Note the first entry of a term, or a backup's age. Both fire timers before a leader can record its code."""
+        if self._early_calls is None:  # otherwise no leader has served yet, so the earlier timers are still early
+            self._early_calls = {}
         self.is_term_ended = False
 
     def use_capabilities(self, recorded: Sequence[Capability]) -> None:
