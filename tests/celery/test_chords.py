@@ -33,6 +33,7 @@ celery = pytest.importorskip("celery")
 from celery import chain, chord, group  # noqa: E402
 from celery.app.task import Context  # noqa: E402
 from celery.exceptions import ChordError, Ignore, Reject, WorkerLostError  # noqa: E402
+from kombu.exceptions import EncodeError  # noqa: E402
 
 from copycat.celery import Backend, chords, role  # noqa: E402
 from copycat.celery.queues import StoredQueues  # noqa: E402
@@ -351,16 +352,10 @@ def test_success_that_a_task_has_stored_is_its_outcome_despite_a_later_state(sho
 
 
 @pytest.mark.parametrize("states", [["SUCCESS"], ["SUCCESS", "PROGRESS"]], ids=["one state", "two states"])
-@pytest.mark.parametrize("successor", ["retry", "replacement"])
-def test_successor_has_the_outcome_although_its_task_stores_success_after_sending_it(shop, successor, states):
+def test_replacement_has_the_outcome_although_its_task_stores_success_after_sending_it(shop, states):
     def report(task):
-        if task.request.retries:
-            return "successor"
         try:
-            if successor == "replacement":
-                task.replace(shop.echo.s("successor"))
-            task.retry(countdown=0, throw=False)
-            raise Ignore
+            task.replace(shop.echo.s("replaced"))
         finally:
             for state in states:
                 task.update_state(state=state, meta="stored")
@@ -368,7 +363,21 @@ def test_successor_has_the_outcome_although_its_task_stores_success_after_sendin
     chord([define(shop, report).s()])(shop.body.s())
     shop.run_tasks()
 
-    assert shop.read_notes() == [["body", ["successor"]]]
+    assert shop.read_notes() == [["body", ["replaced"]]]
+
+
+@pytest.mark.parametrize("successor", ["retry", "replacement"])
+def test_state_that_a_task_has_stored_is_its_outcome_if_its_successor_cannot_be_sent(shop, successor):
+    def report(task):
+        with pytest.raises((EncodeError, Reject)):
+            task.retry(args=[object()]) if successor == "retry" else task.replace(shop.echo.s(object()))
+        task.update_state(state="SUCCESS", meta="stored")
+        raise Ignore
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["stored"]]]
 
 
 def test_value_that_cannot_be_stored_fails_the_chord_although_its_task_has_stored_success(shop):

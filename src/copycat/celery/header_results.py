@@ -32,7 +32,7 @@ def wrap_replace(backend_class: type) -> None:
         try:
             return replace_with_same_id(self, sig)
         except Ignore:  # the replacement has been sent
-            self.request.copycat_has_successor = True
+            self.request.copycat_is_replaced = True
             raise
 
     def replace_with_same_id(self: Task, sig: Signature) -> Any:
