@@ -56,7 +56,7 @@ class Lineages:
 
     def start_term(self) -> None:
         """Note the first entry of a term, or a backup's age. Both fire timers before a leader can record its code."""
-        if self._early_calls is None:  # otherwise no leader has served yet, so the earlier timers are still early
+        if self._early_calls is None:  # otherwise no leader has recorded its code for the earlier timers yet
             self._early_calls = {}
         self.is_term_ended = False
 
