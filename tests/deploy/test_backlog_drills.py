@@ -267,7 +267,7 @@ async def test_low_space_ends_although_no_snapshot_fits_at_first(tmp_path: Path)
         await scene.leave_free(38)
         assert "no room" in await scene.type(["backup", "scratch.backup", "--force"], status=1)
 
-        runbook.follow("4. If the disk still has")
+        runbook.follow("4. If the disk is not really full")
         await restart_each(scene, "--free-space-min", "16")
 
 
@@ -283,7 +283,7 @@ async def test_low_space_ends_although_the_leader_has_less_than_half_of_its_rese
             await adverts.clear(timeout=3)
         assert await (await client.get("orders/mail", DistributedQueue)).taken() == []
 
-        runbook.follow("4. If the disk still has")
+        runbook.follow("4. If the disk is not really full")
         await restart_each(scene, "--free-space-min", "16")
         await scene.problem("low_space")
         await adverts.clear()

@@ -34,7 +34,7 @@ class Limit:
 
 ENDS_FROM_OUTSIDE = Stop.HANDLE, Stop.COPYCAT, Stop.DELETE
 
-OUTAGE_SENTENCE = "Locks and items that it could not hand back stay until the session ends"
+OUTAGE_SENTENCE = "Locks and items that the stop could not hand back stay taken until the session ends"
 """Because of this limit, a cell in an outage does not check what has been handed back."""
 
 LIMITS = [
@@ -55,7 +55,7 @@ LIMITS = [
         name="a body that outlasts the close lets the session expire",
         applies=lambda case: case.stop is Stop.COPYCAT and (case.state is State.SLOW or case.by is By.GIVEN_UP),
         breaches=(Breach.STAYS_HELD, Breach.ATTEMPT_USED),
-        sentence="the session is left to time out, which uses up an attempt",
+        sentence="Copycat lets the session time out instead of ending it, and a job's item uses up an attempt",
     ),
     Limit(
         name="a blocking team's block is not interrupted",
