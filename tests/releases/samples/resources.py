@@ -6,6 +6,7 @@ because a restore or an import changes those. The comparison of the replayed sta
 
 import asyncio
 from contextlib import AsyncExitStack, suppress
+from contextvars import Context
 from datetime import date
 from decimal import Decimal
 from functools import partial
@@ -320,7 +321,7 @@ async def write_conflicts(site: Site) -> None:
 
             def increment(number: int | None) -> int:
                 if disturbances:
-                    theirs.put("number", (number or 0) + disturbances.pop())
+                    Context().run(theirs.put, "number", (number or 0) + disturbances.pop())
                 return (number or 0) + 1
 
             cc.transaction(lambda t: t.use(ours).put("number", increment(t.use(ours).get("number"))))
@@ -372,7 +373,7 @@ def backup_record_class() -> Any:
 async def write_backup_record(site: Site) -> None:
     """Store the record as `copycat backup --every` does after a failure."""
     record = backup_record_class()(every_s=21600.0, last="2020-01-02T03:04:05+00:00", problem="the tape is full")
-    await (await site.cc.create("copycat/backup", atomic.DistributedAtomicValue[Any])).set(record)
+    await (await site.cc.create("copycat/backup", atomic.DistributedAtomicValue[type(record)])).set(record)
 
 
 async def read_backup_record(site: Site) -> Any:

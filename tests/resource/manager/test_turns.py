@@ -341,7 +341,7 @@ async def what_users_see(kind: Any, seed: int) -> list[Any]:
         handle, session = clients[place]
         if chance < 0.55:
             mode = PersistenceMode.EPHEMERAL if chance < 0.5 else PersistenceMode.PERSISTENT
-            seen.append(await write(handle, key, mode=mode, ttl=chooser.choice((None, None, 0.004))))
+            seen.append(await write(handle, key, mode=mode, keep_ttl=False, ttl=chooser.choice((None, None, 0.004))))
         elif chance < 0.65:
             is_by_value = kind is DistributedMap and chance < 0.6
             seen.append(await (handle.remove(key, key) if is_by_value else handle.remove(key)))
