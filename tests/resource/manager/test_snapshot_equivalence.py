@@ -86,7 +86,7 @@ def test_more_seeds_pass_and_cover_every_operation_timer_and_admin_command() -> 
 def test_equivalence_check_detects_injected_queue_divergence(monkeypatch: pytest.MonkeyPatch) -> None:
     """With all items in one heap, the queue behaves as it did before version 5."""
     monkeypatch.setattr(QueueMachine, "_make_ready", lambda queue, id_, _until: heappush(queue._ready_ids, id_))
-    seeds = range(RESOURCES.index(QueueMachine.type_name), 30 * ROUND, ROUND)
+    seeds = range(RESOURCES.index(QueueMachine.type_name), 60 * ROUND, ROUND)
 
     with pytest.raises(AssertionError, match="differ"):
         list(map(check_seed, seeds))
