@@ -55,7 +55,7 @@ class Lineages:
         self._early_calls: dict[tuple[int, str], tuple[StateMachine, int]] | None = None
 
     def start_term(self) -> None:
-        """Note the first entry of a term, or a backup's age. Both fire timers before a leader can record its code."""
+        """Attribute the timers that fire next to the next leader that records its code, as at the start of a term."""
         if self._early_calls is None:  # otherwise no leader has recorded its code for the earlier timers yet
             self._early_calls = {}
         self.is_term_ended = False
