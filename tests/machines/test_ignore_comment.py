@@ -47,10 +47,6 @@ FINDINGS = {
         "@dataclasses.dataclass\nclass Order:\n    def __post_init__(self):\n        self.helper = Plain()",
         "def __init__(self):\n    self.order = Order() #",
     ),
-    "unset fields": (
-        "class User(pydantic.BaseModel):\n    name: str\n    age: int = 0",
-        "@command\ndef add(self, user: User): #\n    return [each.model_dump(exclude_unset=True) for each in [user]]",
-    ),
     "read that reorders a cache": (
         "@dataclasses.dataclass\nclass LRUCache: ...",
         "recent: LRUCache = LRUCache()\n@query\ndef get(self):\n    return self.recent.get(1) #",

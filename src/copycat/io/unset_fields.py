@@ -24,7 +24,7 @@ ENCODED_UNSET_KEY: Final = msgspec.msgpack.encode(UNSET_KEY)
 NESTING_CLASSES: Final[frozenset[Any]] = frozenset({dict, list, tuple})
 """The classes of the forms that can contain the map of a model."""
 
-UnsetNames = dict[int, tuple[object, list[str]]]
+UnsetNames = dict[int, tuple[dict[str, Any], list[str]]]
 """The map of each model, which keeps its id in use, and the stored names of its unset fields, by that id."""
 
 _Convert = Callable[[Any, Any], Any]

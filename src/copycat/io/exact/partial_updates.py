@@ -1,17 +1,91 @@
-"""Omits the unset fields of pydantic models from a call, so that `exclude_unset` works in the method.
+"""Tells the members which fields of a call's pydantic models were set, so that `exclude_unset` works in the method.
 
-`UserUpdate(name="Ada")` is sent as {"name": "Ada"}, and not as {"name": "Ada", "email": None}.
+`UserUpdate(name="Ada")` is sent as {"name": "Ada"}, and not as {"name": "Ada", "email": None}. Keeping unset fields
+doubles the cost of a call. Other arguments than such partial updates therefore keep them only if the class reads them.
 """
 
-from typing import Any
+import sys
+from collections.abc import Iterable, Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final
 
-from copycat.io.exact.objects import has_fields, record_class
+from copycat.io.comparison import Mismatch, differences
+from copycat.io.exact.objects import has_fields, objects_in, record_class
 from copycat.io.records import is_pydantic_class
+
+_NAMES_OF_FIELDS_SET: Final = frozenset(
+    {"exclude_unset", "model_fields_set", "__fields_set__", "__pydantic_fields_set__"}
+)
+_UNSEARCHED_PACKAGES: Final = sys.stdlib_module_names | {"copycat", "pydantic", "pydantic_core"}
 
 
 def is_partial_update(cls: Any) -> bool:
     """Return whether `cls` is a pydantic model that has no required field."""
     return is_pydantic_class(cls) and not any(each.is_required() for each in cls.model_fields.values())
+
+
+def has_unset_fields(value: Any) -> bool:
+    """Return whether any pydantic model in `value` has a field that was not set."""
+    models = (each for each in objects_in(value) if is_pydantic_class(type(each)))
+    return any(type(each).model_fields.keys() - each.model_fields_set for each in models)
+
+
+def has_same_fields_set(value: Any, copy: Any) -> bool:
+    """Return whether the models in `copy` have the same fields set as those in `value`."""
+    return all(each.change is not Mismatch.FIELDS_SET for each in differences(value, copy))
+
+
+def reads_fields_set(code: Iterable[object]) -> bool:
+    """Return whether any of these classes and functions, or any that they name, asks which fields were set."""
+    seen = set[int]()
+    left: list[Any] = [*code]
+    for each in left:  # the list grows during the iteration, and keeps the ids in use
+        if id(each) in seen:
+            continue
+        seen.add(id(each))
+        kind = type(each)  # `isinstance` would run the code of a proxy
+        if issubclass(kind, type):
+            own = [vars(base) for base in each.__mro__ if _is_searched(base.__module__)]
+            left += [member for members in own for member in members.values()]
+        elif kind is FunctionType:
+            if _is_searched(each.__globals__.get("__name__")):
+                names = {*_names_in(each.__code__)}
+                if names & _NAMES_OF_FIELDS_SET:
+                    return True
+                left += _values_named(each.__globals__, names)
+            left.append(vars(each).get("__wrapped__"))
+        elif kind is property:
+            left.append(each.fget)
+        elif kind in (classmethod, staticmethod):
+            left.append(each.__func__)
+        elif kind.__module__ == "functools":
+            left += [getattr(each, name, None) for name in ("func", "__wrapped__")]
+    return False
+
+
+def _is_searched(module: object) -> bool:
+    return str(module).partition(".")[0] not in _UNSEARCHED_PACKAGES
+
+
+def _names_in(code: CodeType) -> Iterator[object]:
+    """Yield the globals, attributes, keywords and string constants of a function, and of the functions in it."""
+    yield from code.co_names
+    for each in code.co_consts:
+        if type(each) is CodeType:
+            yield from _names_in(each)
+        else:  # the compiler stores the keywords of each call as a constant tuple
+            yield from each if type(each) is tuple else [each]
+
+
+def _values_named(variables: dict[Any, Any], names: set[object]) -> list[Any]:
+    """Return the values that `names` can refer to, directly or as attributes of modules."""
+    found = [variables[name] for name in names if name in variables]
+    modules = set[int]()
+    for each in found:  # the list grows during the iteration
+        if type(each) is ModuleType and id(each) not in modules:
+            modules.add(id(each))
+            found += [vars(each)[name] for name in names if name in vars(each)]
+    return found
 
 
 def remove_unset_fields(value: Any, form: Any, depth_max: float) -> bool:

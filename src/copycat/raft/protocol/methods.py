@@ -136,6 +136,7 @@ class Method:
         self._sampled_calls = sampled_calls()
         self._expects_enums = False  # whether the latest call had members of unregistered Enums
         self._returns_enums = False  # the same, for the latest result of a query
+        self._reads_unset_fields: bool | None = None  # decided at the first call, when the class's helpers exist
         self._sampled_reads = sampled_calls()
         self._sampled_results = sampled_calls()
         self._type_arguments: TypeArguments = {}
@@ -155,6 +156,7 @@ class Method:
         """
         own = object.__new__(type(self))
         vars(own).update((name, each) for name, each in vars(self).items() if name not in ANNOTATION_CACHE_ATTRIBUTES)
+        own._reads_unset_fields = None
         own._type_arguments = type_arguments(machine).get(self._owner, {})
         own._qualified_name = f"{machine.__name__}.{self.name}"
         return own
@@ -490,6 +492,12 @@ class Method:
                 )
             ):
                 return whole
+            if self._reads_unset_fields is None:
+                self._reads_unset_fields = exact.are_unset_fields_read(self._code_of_owner())
+            if self._reads_unset_fields and (
+                whole := exact.keep_unset_fields(arguments, self._tuple_kinds[-1], data, self._exact_of_owner(codec))
+            ):
+                return whole
             if exact.names_partial_update and (shorter := exact.omit_unset_fields(arguments, data)):
                 if next(self._sampled_calls) and len(shorter) < _SAMPLE_BYTES_MAX:
                     copies = codec.decode_value(shorter, self._tuple_kinds[-1])
@@ -498,6 +506,11 @@ class Method:
         if next(self._sampled_calls) and len(data) < _SAMPLE_BYTES_MAX:
             _warn_of_losses(codec, arguments, self.kinds, self._places[:-1])
         return data
+
+    def _code_of_owner(self) -> list[object]:
+        """Return the class and the functions of its operations. Any of them may get a model that this method stores."""
+        methods = [each for base in self._owner.__mro__ for each in vars(base).values() if isinstance(each, Method)]
+        return [self._owner, *(each.function for each in methods), *(each.precheck for each in methods)]
 
     def _encode_zones(self, codec: ValueCodec, arguments: CallArguments, data: bytes) -> bytes:
         try:

@@ -14,12 +14,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any, Final
 
 from copycat.errors import ConfigurationError, CopycatError
 from copycat.io.exact.shapes import classes_in, shape_of
-from copycat.io.records import is_pydantic_class, is_record
+from copycat.io.records import is_record
 from copycat.raft.machine.class_values import CONTAINERS, is_mutable_object, own_value_advice, shared_values
 from copycat.raft.machine.host import MachineHost
 from copycat.raft.machine.tables import run_to_completion, state_annotations
@@ -65,7 +65,6 @@ def find_pitfalls(machine: StateMachine, codec: ValueCodec) -> list[str]:
         _in_copied_constants(machine),
         _in_attributes(machine, codec),
         _in_signatures(cls, codec),
-        _in_unset_fields(cls),
         _in_hooks(cls),
         _in_source(machine, codec),
         _in_decimal_context(cls),
@@ -222,38 +221,6 @@ def _in_signatures(cls: type[StateMachine], codec: ValueCodec) -> Iterator[str]:
             for each in dataclasses.fields(record) if dataclasses.is_dataclass(record) else ():
                 if each.default is None and not shape_of(record).fields(record)[each.name].allows(type(None)):
                     yield f"a call fails if {record.__name__}.{each.name} is None: add `| None` to its annotation"
-
-
-def _in_unset_fields(cls: type[StateMachine]) -> Iterator[str]:
-    """Find `user.model_dump(exclude_unset=True)`, if the argument `user` arrives with all its fields set."""
-    models: dict[Method, list[Any]] = {
-        method: [*filter(is_pydantic_class, classes_in(method.kinds))] for method in operation_methods(cls)
-    }
-    all_models = [model for own in models.values() for model in own]
-    if not all_models:
-        return
-    for method, own in models.items():
-        if not _passes_keyword(inspect.unwrap(method.function).__code__, "exclude_unset"):
-            continue
-        candidates = own or all_models  # a method that takes no model may dump a model that another method has stored
-        if not any(map(_has_only_none_defaults, candidates)):
-            yield (
-                f"{method} uses exclude_unset, but a {candidates[0].__name__} in a call arrives with all fields set, "
-                "unless they all default to None: write exclude_defaults=True"
-            )
-
-
-def _has_only_none_defaults(model: Any) -> bool:
-    return all(field.default is None for field in model.model_fields.values())
-
-
-def _passes_keyword(code: CodeType, name: str) -> bool:
-    """Return whether a function, or a comprehension in it, has a call with this keyword."""
-    # The compiler stores the keywords of each call as a constant tuple of names.
-    return any(
-        (type(each) is tuple and name in each) or (type(each) is CodeType and _passes_keyword(each, name))
-        for each in code.co_consts
-    )
 
 
 def _in_hooks(cls: type[StateMachine]) -> Iterator[str]:
