@@ -188,3 +188,33 @@ async def test_last_call_of_on_gap_follows_what_other_kinds_accepted_before_the_
     additions.notify(4, key="a")
     await turns()
     assert heard == ["added", "gap", "removed", "gap"]
+
+
+async def test_backlog_of_calls_that_suspend_starts_few_spare_tasks_with_an_eager_factory() -> None:
+    tasks = calls = 0
+    rng = random.Random(0)
+    finished = asyncio.Event()
+
+    def start_eagerly(loop, coroutine, **options):
+        nonlocal tasks
+        tasks += 1
+        return asyncio.Task(coroutine, loop=loop, **options | {"eager_start": True})
+
+    async def hear(_number: int) -> None:
+        nonlocal calls
+        for _ in range(rng.randrange(1, 5)):
+            await asyncio.sleep(0)
+        if (calls := calls + 1) == 1000:
+            finished.set()
+
+    (group,) = sharing_an_order(TaskOwner("owner"), "update")
+    group.add(hear)
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(start_eagerly)
+    try:
+        for number in range(1000):
+            group.notify(number, key=number % 20)
+        await finished.wait()
+    finally:
+        loop.set_task_factory(None)
+    assert tasks < 4 * calls

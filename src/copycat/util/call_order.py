@@ -56,6 +56,7 @@ class CallOrder:
         self._newest_by_key: dict[Hashable, dict[Caller, Call]] = {}
         self._waiting: OrderedDict[Call, float] = OrderedDict()  # since when each call waits
         self._ready: deque[Call] = deque()  # the waiting calls whose turn has come
+        self._has_idle_runner = False  # whether a runner of the latest round has found no call
         self._dispatcher: OwnedTask | None = None  # from the first waiting call, until no call is unfinished
         self._changed: asyncio.Future[None] | None = None  # wakes the dispatcher
         self._warning_timer: asyncio.TimerHandle | None = None  # kept after its warning, until no call waits
@@ -152,10 +153,12 @@ class CallOrder:
         spare = 0
         while self.unfinished and not self._tasks.is_closed:
             if self._ready:
+                self._has_idle_runner = False
                 for _ in range(min(len(self._ready) + spare, len(self._waiting))):
                     self._start_runner()
                 await asyncio.sleep(0)  # resumes after the first step of each runner
-                spare = min(2 * spare + 1, SPARE_RUNNERS_MAX)
+                # Spare runners help only while calls finish without suspending.
+                spare = spare // 2 if self._has_idle_runner else min(2 * spare + 1, SPARE_RUNNERS_MAX)
             else:
                 spare = 0
                 self._changed = asyncio.get_running_loop().create_future()
@@ -168,6 +171,7 @@ class CallOrder:
 
     async def _run_ready_call(self) -> None:
         if not self._ready:
+            self._has_idle_runner = True
             return
         call = self._ready.popleft()
         del self._waiting[call]
