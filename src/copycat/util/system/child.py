@@ -52,9 +52,10 @@ def start_child(produce: Callable[[], Iterator[bytes]]) -> tuple[int, socket.soc
     """
     warnings.filterwarnings("ignore", ".*multi-threaded", DeprecationWarning, __name__)
     ours, theirs = socket.socketpair()
-    # The child keeps this mask. Otherwise it would run the application's handlers, and wake the parent's event loop.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
+        # The child keeps this mask. Otherwise it would run the application's handlers, and wake the parent's loop.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         if not (process_id := os.fork()):
             _run_child(produce, theirs)
     except BaseException:

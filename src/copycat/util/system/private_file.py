@@ -59,8 +59,9 @@ class ThreadPrivateFile:
         # The thread refers to the closing steps, and so keeps each held mutex mapped until the kernel has marked it.
         steps = chain(iter(self._steps.get, None), self._closing_steps)
         with paused_collector():
-            unblocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the new thread inherits it
-            try:
+            unblocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+            try:  # the handler of a pending signal may raise as soon as the mask is set
+                signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the new thread inherits it
                 start_new_thread(self._outcomes.extend, (map(call, steps),))
             except RuntimeError as error:  # no more threads can be started
                 raise OSError(str(error)) from error
