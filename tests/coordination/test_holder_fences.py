@@ -358,6 +358,29 @@ def test_ephemeral_entry_returns_only_if_its_holder_has_released_normally():
     run(scenario)
 
 
+@pytest.mark.parametrize("is_ephemeral", [False, True])
+def test_keys_that_a_holder_has_finished_with_do_not_keep_other_entries_from_returning(is_ephemeral):
+    async def scenario(program):
+        await program.stock.put("outside", 1, mode=PersistenceMode.EPHEMERAL)
+        with suppress(LeadershipLostError):
+            async with program.election.lead():
+                for number in range(50):
+                    key = str(number)
+                    if is_ephemeral:
+                        await program.stock.put(key, 1, mode=PersistenceMode.EPHEMERAL)
+                        await program.stock.remove(key)
+                    else:
+                        await program.stock.add(key, 1)
+                # The command that restores entries lists these keys, and must not outgrow the limit of its size.
+                ((_, keys),) = local_client(program.cc).returning._restore_info_by_resource.values()
+                assert len(keys) <= 1  # the hashes of two keys may collide
+                await program.expire()
+        await sleep(5)
+        assert await program.stock.get("outside") == 1
+
+    run(scenario)
+
+
 def test_client_forgets_the_ephemeral_keys_of_released_holders():
     async def scenario(program):
         for key in range(PRUNING_WRITES_MIN + 1):
