@@ -1,6 +1,9 @@
 """Arguments and results arrive as they would in a plain call."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
@@ -86,6 +89,23 @@ def test_partial_update_keeps_which_fields_were_set(fields):
     cluster.call(cls.send(Update(**fields)))
 
     assert [each.last[0].model_dump(exclude_unset=True) for each in cluster.machines] == [fields] * 2
+
+
+@pytest.mark.parametrize("level", [34, 35])
+@pytest.mark.parametrize(
+    "value", [datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Paris")), Debit(1)], ids=["zone", "union of records"]
+)
+def test_members_agree_on_a_generated_field_that_the_callers_class_lacks(value, level):
+    fields = [("part", datetime | Credit | Debit)]
+    old = make_dataclass("Entry", fields, module=__name__)
+    new = make_dataclass("Entry", [*fields, ("id", UUID, field(default_factory=uuid4))], module=__name__)
+    cls = echo(new, object)
+    cluster = Members(cls, cls, cls, level=level)
+    cluster.call(echo(old, object).send(old(value), []))
+    cluster.restart(2)
+
+    first, *others = [each.last[0] for each in cluster.machines]
+    assert (others, repr(first.part)) == ([first, first], repr(value))
 
 
 class NestedUpdate(pydantic.BaseModel):

@@ -4,6 +4,7 @@ import functools
 import math
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from decimal import Decimal
 from types import ModuleType
 from uuid import UUID, uuid4
 
@@ -113,15 +114,31 @@ def test_update_changes_only_the_fields_that_the_caller_has_set():
     assert cluster.machines[0].settings == Settings(theme="dark", is_active=False, tags=["a"])
 
 
-def test_class_that_never_asks_keeps_the_cheaper_encoding():
+def test_method_that_never_asks_keeps_the_cheaper_encoding():
     class Users(StateMachine):
         @command
         def add(self, user: UserUpdate) -> None:
             user.model_dump()
 
+        @command
+        def update(self, user: UserUpdate) -> None:
+            user.model_dump(exclude_unset=True)
+
     cluster = Members(Users)
     cluster.call(Users.add(UserUpdate(id=1)))
     assert b"copycat.exact" not in cluster.blocks[-1].body
+
+
+def test_leader_converts_the_update_of_a_caller_with_an_earlier_class():
+    old = pydantic.create_model("Item", __module__=__name__, price=(int, ...), count=(int, 0))
+    id_field = UUID, pydantic.Field(default_factory=uuid4)
+    new = pydantic.create_model("Item", __module__=__name__, price=(Decimal, ...), count=(int, 0), id=id_field)
+    cls = recorder(new)
+    cluster = Members(cls, cls)
+    cluster.call(recorder(old).send(old(price=3), []))
+
+    assert repr(dump(cluster.machines[1].last)) == repr({"price": Decimal(3)})
+    assert cluster.machines[0].last.id == cluster.machines[1].last.id
 
 
 crud = ModuleType("crud")
@@ -143,9 +160,10 @@ class Patch(pydantic.BaseModel):
         (lambda models: [cached_dump(each) for each in models], True),
         (lambda model: model.model_dump(**{"exclude_unset": True}), True),  # noqa: PIE804
         (Patch, True),
+        (lambda patch: patch.names, True),
         (Settings, False),
         (lambda: pydantic.TypeAdapter(Settings).dump_python(Settings()), False),
     ],
 )
 def test_search_follows_names_through_the_program_but_not_through_pydantic(code, expected):
-    assert reads_fields_set([code]) is expected
+    assert reads_fields_set(code, recorder(int), [Patch]) is expected

@@ -1,22 +1,23 @@
 """Tells the members which fields of a call's pydantic models were set, so that `exclude_unset` works in the method.
 
-`UserUpdate(name="Ada")` is sent as {"name": "Ada"}, and not as {"name": "Ada", "email": None}. Keeping unset fields
-doubles the cost of a call. Other arguments than such partial updates therefore keep them only if the class reads them.
+`UserUpdate(name="Ada")` is sent as {"name": "Ada"}, and not as {"name": "Ada", "email": None}. The leader then
+supplies the defaults, which costs time. Other arguments than such partial updates are therefore sent in that way only
+to a method that asks which fields were set.
 """
 
-import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from copycat.io.comparison import Mismatch, differences
 from copycat.io.exact.objects import has_fields, objects_in, record_class
 from copycat.io.records import is_pydantic_class
+from copycat.util.users_code import is_users_module, with_lazy_imports_resolved
 
 _NAMES_OF_FIELDS_SET: Final = frozenset(
     {"exclude_unset", "model_fields_set", "__fields_set__", "__pydantic_fields_set__"}
 )
-_UNSEARCHED_PACKAGES: Final = sys.stdlib_module_names | {"copycat", "pydantic", "pydantic_core"}
+_MODULES_OF_WRAPPERS: Final = ("functools", "copycat.resource.methods")  # a command may call another one
 
 
 def is_partial_update(cls: Any) -> bool:
@@ -35,36 +36,43 @@ def has_same_fields_set(value: Any, copy: Any) -> bool:
     return all(each.change is not Mismatch.FIELDS_SET for each in differences(value, copy))
 
 
-def reads_fields_set(code: Iterable[object]) -> bool:
-    """Return whether any of these classes and functions, or any that they name, asks which fields were set."""
+def reads_fields_set(function: object, machine: type, models: Iterable[type]) -> bool:
+    """Return whether a method of `machine`, or any of the user's functions that it names, asks which fields were set.
+
+    Args:
+        models: The classes of the method's arguments, whose own methods it may call.
+    """
+
+    def is_searched(namespace: Mapping[str, Any], key: str) -> bool:
+        return type(module := namespace.get(key)) is str and is_users_module(module, machine)
+
+    def bodies_of(cls: type) -> list[Mapping[str, Any]]:
+        return [vars(base) for base in cls.__mro__ if is_searched(vars(base), "__module__")]
+
+    members = [body for cls in (machine, *models) for body in bodies_of(cls)]
     seen = set[int]()
-    left: list[Any] = [*code]
+    left: list[Any] = [function]
     for each in left:  # the list grows during the iteration, and keeps the ids in use
         if id(each) in seen:
             continue
         seen.add(id(each))
         kind = type(each)  # `isinstance` would run the code of a proxy
-        if issubclass(kind, type):
-            own = [vars(base) for base in each.__mro__ if _is_searched(base.__module__)]
-            left += [member for members in own for member in members.values()]
-        elif kind is FunctionType:
-            if _is_searched(each.__globals__.get("__name__")):
+        if kind is FunctionType:
+            if is_searched(each.__globals__, "__name__"):
                 names = {*_names_in(each.__code__)}
                 if names & _NAMES_OF_FIELDS_SET:
                     return True
-                left += _values_named(each.__globals__, names)
+                left += _values_named([each.__globals__, *members], names)
             left.append(vars(each).get("__wrapped__"))
+        elif issubclass(kind, type):
+            left += [member for body in bodies_of(each) for member in body.values()]
         elif kind is property:
             left.append(each.fget)
         elif kind in (classmethod, staticmethod):
             left.append(each.__func__)
-        elif kind.__module__ == "functools":
-            left += [getattr(each, name, None) for name in ("func", "__wrapped__")]
+        elif vars(kind).get("__module__") in _MODULES_OF_WRAPPERS:
+            left += [getattr(each, name, None) for name in ("function", "func", "__wrapped__")]
     return False
-
-
-def _is_searched(module: object) -> bool:
-    return str(module).partition(".")[0] not in _UNSEARCHED_PACKAGES
 
 
 def _names_in(code: CodeType) -> Iterator[object]:
@@ -77,14 +85,15 @@ def _names_in(code: CodeType) -> Iterator[object]:
             yield from each if type(each) is tuple else [each]
 
 
-def _values_named(variables: dict[Any, Any], names: set[object]) -> list[Any]:
+def _values_named(namespaces: Iterable[Mapping[Any, Any]], names: set[Any]) -> list[Any]:
     """Return the values that `names` can refer to, directly or as attributes of modules."""
-    found = [variables[name] for name in names if name in variables]
-    modules = set[int]()
-    for each in found:  # the list grows during the iteration
-        if type(each) is ModuleType and id(each) not in modules:
-            modules.add(id(each))
-            found += [vars(each)[name] for name in names if name in vars(each)]
+    found: list[Any] = []
+    left = [*namespaces]
+    for namespace in left:  # the list grows during the iteration
+        values = with_lazy_imports_resolved({name: namespace[name] for name in names if name in namespace}).values()
+        found += values
+        modules = [vars(each) for each in values if type(each) is ModuleType]
+        left += [each for each in modules if not any(each is known for known in left)]
     return found
 
 

@@ -493,7 +493,7 @@ class Method:
             ):
                 return whole
             if self._reads_unset_fields is None:
-                self._reads_unset_fields = exact.are_unset_fields_read(self._code_of_owner())
+                self._reads_unset_fields = self._find_reader_of_unset_fields(codec)
             if self._reads_unset_fields and (
                 whole := exact.keep_unset_fields(arguments, self._tuple_kinds[-1], data, self._exact_of_owner(codec))
             ):
@@ -507,10 +507,16 @@ class Method:
             _warn_of_losses(codec, arguments, self.kinds, self._places[:-1])
         return data
 
-    def _code_of_owner(self) -> list[object]:
-        """Return the class and the functions of its operations. Any of them may get a model that this method stores."""
+    def _find_reader_of_unset_fields(self, codec: ValueCodec) -> bool:
+        """Return whether the class may ask which fields of the models in this method's arguments were set."""
+        exact = self._exact(codec)
+        if not exact.models:
+            return False
         methods = [each for base in self._owner.__mro__ for each in vars(base).values() if isinstance(each, Method)]
-        return [self._owner, *(each.function for each in methods), *(each.precheck for each in methods)]
+        # A method that takes no model can only ask about one that another method has stored.
+        readers = [self, *(each for each in methods if each is not self and not each._exact(codec).models)]
+        functions = [function for each in readers for function in (each.function, each.precheck)]
+        return any(exact.reads_fields_set(each, self._owner) for each in functions)
 
     def _encode_zones(self, codec: ValueCodec, arguments: CallArguments, data: bytes) -> bytes:
         try:
