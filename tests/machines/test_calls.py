@@ -95,10 +95,16 @@ def test_partial_update_keeps_which_fields_were_set(fields):
 @pytest.mark.parametrize(
     "value", [datetime(2027, 1, 1, tzinfo=ZoneInfo("Europe/Paris")), Debit(1)], ids=["zone", "union of records"]
 )
-def test_members_agree_on_a_generated_field_that_the_callers_class_lacks(value, level):
+@pytest.mark.parametrize("by_hook", [False, True])
+def test_members_agree_on_a_generated_field_that_the_callers_class_lacks(value, level, by_hook):
+    def fill(self):
+        self.id = self.id or uuid4()
+
     fields = [("part", datetime | Credit | Debit)]
     old = make_dataclass("Entry", fields, module=__name__)
-    new = make_dataclass("Entry", [*fields, ("id", UUID, field(default_factory=uuid4))], module=__name__)
+    added = "id", UUID | None, field(default=None) if by_hook else field(default_factory=uuid4)
+    hooks = {"__post_init__": fill} if by_hook else {}
+    new = make_dataclass("Entry", [*fields, added], namespace=hooks, module=__name__)
     cls = echo(new, object)
     cluster = Members(cls, cls, cls, level=level)
     cluster.call(echo(old, object).send(old(value), []))

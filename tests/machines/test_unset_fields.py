@@ -1,7 +1,6 @@
 """A class that asks which fields of a pydantic model were set gets the answer that a plain call would get."""
 
 import functools
-import math
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -12,6 +11,7 @@ import pydantic
 import pytest
 
 from copycat.io.exact.partial_updates import reads_fields_set
+from copycat.raft.protocol.operations import TypedOperations
 from copycat.resource import StateMachine, command, query
 from tests.machines.members import Members
 
@@ -28,9 +28,10 @@ class UserUpdate(pydantic.BaseModel):
     settings: Settings = Settings()
 
 
-class Generated(pydantic.BaseModel):
-    id: UUID = pydantic.Field(default_factory=uuid4)
-    score: float = 0.0
+class Profile(pydantic.BaseModel):
+    name: str = ""
+    settings: Settings = pydantic.Field(default_factory=Settings)
+    friends: set[int] = pydantic.Field(default_factory=set)
 
 
 class Meeting(pydantic.BaseModel):
@@ -76,8 +77,7 @@ CASES = [
     (list[UserUpdate], [UserUpdate(id=1, name="ann"), UserUpdate(id=2)]),
     (dict[str, Settings], {"a": Settings(theme="light")}),
     (Envelope, Envelope([UserUpdate(id=1)])),
-    (Generated, Generated(score=1.5)),
-    (Generated, Generated(score=math.nan)),
+    (Profile, Profile(name="ann")),
     (Meeting, Meeting(start=datetime(2027, 1, 1, tzinfo=UTC))),
     (NotNullable, NotNullable(name="ann")),
     (NotNullable, NotNullable(is_active=True)),
@@ -114,6 +114,24 @@ def test_update_changes_only_the_fields_that_the_caller_has_set():
     assert cluster.machines[0].settings == Settings(theme="dark", is_active=False, tags=["a"])
 
 
+def test_subclass_may_ask_about_what_an_inherited_method_has_stored():
+    class Store(StateMachine):
+        last: Settings | None = None
+
+        @command
+        def put(self, settings: Settings) -> None:
+            self.last = settings
+
+    class Reporting(Store):
+        @query
+        def given(self) -> list[str]:
+            return sorted(self.last.model_fields_set)
+
+    cluster = Members(Reporting)
+    cluster.call(Reporting.put(Settings(theme="dark")))
+    assert cluster.machines[0].given() == ["theme"]
+
+
 def test_method_that_never_asks_keeps_the_cheaper_encoding():
     class Users(StateMachine):
         @command
@@ -127,6 +145,21 @@ def test_method_that_never_asks_keeps_the_cheaper_encoding():
     cluster = Members(Users)
     cluster.call(Users.add(UserUpdate(id=1)))
     assert b"copycat.exact" not in cluster.blocks[-1].body
+
+
+def test_value_from_the_callers_factory_arrives():
+    user = ["ann"]
+
+    class Note(pydantic.BaseModel):
+        author: str = pydantic.Field(default_factory=lambda: user[0])
+        is_public: bool = False
+
+    cls = recorder(Note)
+    cluster = Members(cls)
+    data = TypedOperations(cluster.serializer, "notes").encode(cls.send(Note(), []))
+    user[0] = "the leader"
+    cluster.submit([cluster.target, 0, cls.send.operation_id, data])
+    assert dump(cluster.machines[0].last) == {"author": "ann"}
 
 
 def test_leader_converts_the_update_of_a_caller_with_an_earlier_class():

@@ -10,8 +10,8 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from copycat.io.comparison import Mismatch, differences
-from copycat.io.exact.objects import has_fields, objects_in, record_class
-from copycat.io.records import is_pydantic_class
+from copycat.io.exact.objects import has_fields, record_class
+from copycat.io.records import is_pydantic_class, pydantic_fields
 from copycat.util.users_code import is_users_module, with_lazy_imports_resolved
 
 _NAMES_OF_FIELDS_SET: Final = frozenset(
@@ -23,12 +23,6 @@ _MODULES_OF_WRAPPERS: Final = ("functools", "copycat.resource.methods")  # a com
 def is_partial_update(cls: Any) -> bool:
     """Return whether `cls` is a pydantic model that has no required field."""
     return is_pydantic_class(cls) and not any(each.is_required() for each in cls.model_fields.values())
-
-
-def has_unset_fields(value: Any) -> bool:
-    """Return whether any pydantic model in `value` has a field that was not set."""
-    models = (each for each in objects_in(value) if is_pydantic_class(type(each)))
-    return any(type(each).model_fields.keys() - each.model_fields_set for each in models)
 
 
 def has_same_fields_set(value: Any, copy: Any) -> bool:
@@ -95,6 +89,21 @@ def _values_named(namespaces: Iterable[Mapping[Any, Any]], names: set[Any]) -> l
         modules = [vars(each) for each in values if type(each) is ModuleType]
         left += [each for each in modules if not any(each is known for known in left)]
     return found
+
+
+def remove_constant_defaults(model: Any, form: dict[str, Any]) -> None:
+    """Remove from the map of a model the unset fields to which the leader would give the same values."""
+    for name, field in type(model).model_fields.items():
+        if name not in model.model_fields_set and _has_constant_default(field):
+            form.pop(record_class(type(model)).stored_names[name], None)
+
+
+def _has_constant_default(field: Any) -> bool:
+    # Any other factory may read the clock, the name of the host, or the current user.
+    factory = field.default_factory
+    if isinstance(factory, type) and is_pydantic_class(factory):
+        return all(map(_has_constant_default, pydantic_fields(factory).values()))
+    return factory in (None, list, dict, set, tuple, frozenset)
 
 
 def remove_unset_fields(value: Any, form: Any, depth_max: float) -> bool:

@@ -4,6 +4,7 @@ Source: protocol §3.4 to §3.7, §7.2.
 """
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import suppress
 from enum import EnumType
 from functools import cached_property, partial
 from itertools import combinations
@@ -494,11 +495,12 @@ class Method:
                 return whole
             if self._reads_unset_fields is None:
                 self._reads_unset_fields = self._find_reader_of_unset_fields(codec)
-            if self._reads_unset_fields and (
-                whole := exact.keep_unset_fields(arguments, self._tuple_kinds[-1], data, self._exact_of_owner(codec))
-            ):
-                return whole
-            if exact.names_partial_update and (shorter := exact.omit_unset_fields(arguments, data)):
+            shorter = b""
+            if self._reads_unset_fields:
+                shorter = exact.omit_all_unset_fields(arguments, self._tuple_kinds[-1], data)
+            if not shorter and exact.names_partial_update:
+                shorter = exact.omit_unset_fields(arguments, data)
+            if shorter:
                 if next(self._sampled_calls) and len(shorter) < _SAMPLE_BYTES_MAX:
                     copies = codec.decode_value(shorter, self._tuple_kinds[-1])
                     _warn_of_losses(codec, arguments, self.kinds, self._places[:-1], copies)
@@ -512,11 +514,16 @@ class Method:
         exact = self._exact(codec)
         if not exact.models:
             return False
-        methods = [each for base in self._owner.__mro__ for each in vars(base).values() if isinstance(each, Method)]
-        # A method that takes no model can only ask about one that another method has stored.
-        readers = [self, *(each for each in methods if each is not self and not each._exact(codec).models)]
-        functions = [function for each in readers for function in (each.function, each.precheck)]
-        return any(exact.reads_fields_set(each, self._owner) for each in functions)
+        machines = [self._owner]
+        for machine in machines:  # the list grows during the iteration, because subclasses inherit this method
+            machines += machine.__subclasses__() if machine is not object else ()
+            for each in (each for base in machine.__mro__ for each in vars(base).values() if isinstance(each, Method)):
+                with suppress(ConfigurationError):  # an overridden method may have annotations that cannot be read
+                    # A method that takes no model can only ask about one that another method has stored.
+                    may_ask = each.function is self.function or not each._exact(codec).models
+                    if may_ask and any(exact.reads_fields_set(f, machine) for f in (each.function, each.precheck)):
+                        return True
+        return False
 
     def _encode_zones(self, codec: ValueCodec, arguments: CallArguments, data: bytes) -> bytes:
         try:
