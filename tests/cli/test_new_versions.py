@@ -1,4 +1,4 @@
-"""Which commands begin a new version of a user's class in a shared directory."""
+"""No command begins a new version of a user's class, because that would end the program's time for a rollback."""
 
 import asyncio
 import subprocess
@@ -35,7 +35,7 @@ class Second(StateMachine, name="test.diary", version=2, upgrades=1):
 @pytest.mark.long
 @pytest.mark.posix
 @pytest.mark.parametrize("name", ["lock", "resources"])
-async def test_only_the_command_that_runs_the_program_begins_its_version(tmp_path, name):
+async def test_command_leaves_a_new_version_to_the_program(tmp_path, name):
     async with copycat.open(tmp_path, shared=True, resources=[First]) as cc:
         await cc.create("diary", First)
     arguments = [name, "--members", str(tmp_path), "--resources", f"{__name__}:Second"]
@@ -44,8 +44,5 @@ async def test_only_the_command_that_runs_the_program_begins_its_version(tmp_pat
 
     async with copycat.open(tmp_path, shared=True, resources=[Second], level_after=3600) as cc:
         diary = await cc.get("diary", Second)
-        if name == "lock":
+        with pytest.raises(NotYetSupportedError):
             await diary.erase()
-        else:
-            with pytest.raises(NotYetSupportedError):
-                await diary.erase()

@@ -53,7 +53,7 @@ def resolve_prefix_argument(options: Namespace) -> None:
 
 
 def open_cluster_location(
-    options: Namespace, *, may_begin: bool = False, runs_program: bool = False
+    options: Namespace, *, may_begin: bool = False
 ) -> AbstractAsyncContextManager[ConnectionInfo]:
     """Return a context manager that yields the members and client arguments for the command's target.
 
@@ -68,9 +68,7 @@ def open_cluster_location(
     from copycat.cli.shared_directory import open_shared_directory
     from copycat.io.transport.tcp import TcpTransport
 
-    return open_shared_directory(
-        location.path, TcpTransport(tls=options.tls), options.resources, may_begin=may_begin, runs_program=runs_program
-    )
+    return open_shared_directory(location.path, TcpTransport(tls=options.tls), options.resources, may_begin=may_begin)
 
 
 def resolve_servers(target: str, tls: TlsSource | None) -> ConnectionInfo:

@@ -75,7 +75,7 @@ class SharedDirectoryClientTransport:
 
 @asynccontextmanager
 async def open_shared_directory(
-    directory: str, network: Transport, resources: Sequence[str], *, may_begin: bool = False, runs_program: bool = False
+    directory: str, network: Transport, resources: Sequence[str], *, may_begin: bool = False
 ) -> AsyncIterator[ConnectionInfo]:
     """Open a shared directory, and yield the members and client arguments for connecting to its serving process.
 
@@ -112,8 +112,7 @@ async def open_shared_directory(
         return
     # A command keeps the options of the last serving process. Otherwise a backup could end the chance to go back to an
     # earlier release, or expire entries whose time should stand still. The program's `level_after` is not stored, so a
-    # command leaves new versions of the user's classes to the program. A program that a command runs never gets to
-    # serve the directory, so that command must not hold its levels back.
+    # command leaves new versions of the user's classes to the program.
     async with AsyncExitStack() as stack:
         try:
             with suppress_logging():
@@ -123,7 +122,7 @@ async def open_shared_directory(
                         shared=True,
                         resources=import_resource_classes(resources),
                         level_max=max(stored.level_max, SERVING_LEVEL_MIN) if stored and stored.level_max else None,
-                        level_after=CENTURY_SECONDS if resources and not runs_program else None,
+                        level_after=CENTURY_SECONDS if resources else None,
                         count_downtime=stored is None or stored.count_downtime is not False,
                     )
                 )
