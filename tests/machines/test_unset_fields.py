@@ -34,6 +34,11 @@ class Profile(pydantic.BaseModel):
     friends: set[int] = pydantic.Field(default_factory=set)
 
 
+class Discount(pydantic.BaseModel):
+    code: str
+    rate: float = 0
+
+
 class Meeting(pydantic.BaseModel):
     start: pydantic.AwareDatetime
     seats: int = 4
@@ -78,6 +83,7 @@ CASES = [
     (dict[str, Settings], {"a": Settings(theme="light")}),
     (Envelope, Envelope([UserUpdate(id=1)])),
     (Profile, Profile(name="ann")),
+    (Discount, Discount(code="spring")),
     (Meeting, Meeting(start=datetime(2027, 1, 1, tzinfo=UTC))),
     (NotNullable, NotNullable(name="ann")),
     (NotNullable, NotNullable(is_active=True)),
@@ -145,6 +151,22 @@ def test_method_that_never_asks_keeps_the_cheaper_encoding():
     cluster = Members(Users)
     cluster.call(Users.add(UserUpdate(id=1)))
     assert b"copycat.exact" not in cluster.blocks[-1].body
+
+
+def test_default_that_the_caller_has_changed_in_place_arrives():
+    class Item(pydantic.BaseModel):
+        id: int
+        tags: list[str] = []
+
+        def __eq__(self, other):
+            return self.id == other.id
+
+    item = Item(id=1)
+    item.tags.append("a")
+    cls = recorder(Item)
+    cluster = Members(cls)
+    cluster.call(cls.send(item, []))
+    assert cluster.machines[0].last.tags == ["a"]
 
 
 def test_value_from_the_callers_factory_arrives():

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
-from copycat.io.comparison import Mismatch, differences
+from copycat.io.comparison import Mismatch, differences, first_difference
 from copycat.io.exact.objects import has_fields, record_class
 from copycat.io.records import is_pydantic_class, pydantic_fields
 from copycat.util.users_code import is_users_module, with_lazy_imports_resolved
@@ -95,7 +95,10 @@ def remove_constant_defaults(model: Any, form: dict[str, Any]) -> None:
     """Remove from the map of a model the unset fields to which the leader would give the same values."""
     for name, field in type(model).model_fields.items():
         if name not in model.model_fields_set and _has_constant_default(field):
-            form.pop(record_class(type(model)).stored_names[name], None)
+            # `user.tags.append("new")` changes a field without setting it.
+            default = field.get_default(call_default_factory=True)
+            if first_difference(getattr(model, name), default, ignore=[Mismatch.SHARING]) is None:
+                form.pop(record_class(type(model)).stored_names[name], None)
 
 
 def _has_constant_default(field: Any) -> bool:
