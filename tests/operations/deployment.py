@@ -3,11 +3,12 @@
 import json
 import re
 import shlex
+import ssl
 import sys
 import time
 from base64 import b64decode, b64encode
 from contextlib import closing, contextmanager
-from http.client import HTTPConnection
+from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from subprocess import PIPE
 
@@ -91,7 +92,8 @@ class Deployment:
         directory = f"data/{name}" if self.has_members else "data/"
         etcd = self._etcd if name == "a" else None
         if self.way == "servers":
-            options |= {"data": directory, "tls": f"certificates/{name}.pem", "etcd": etcd}
+            tls = f"certificates/{name}.pem"
+            options |= {"data": directory, "tls": tls, "etcd": etcd, "etcd_tls": etcd and tls}
             flags = [f"--{key.replace('_', '-')}={value}" for key, value in options.items() if value is not None]
             self.spawn(name, release, "-m", "copycat", "server", *flags, *RESOURCES.split())
         else:
@@ -106,6 +108,8 @@ class Deployment:
         if self.way == "servers":
             for start in ("copycat access watch", "copycat grant orders", "copycat access on") if is_new else ():
                 self.run(documented("topics/security", start))
+            if is_new:
+                self.run(documented("resources/etcd", "copycat grant patroni").replace("patroni", "orders"))
             self._spawn_shop("client", release, f"copycat://{self.target}", {"tls": "certificates/orders.pem"}, None)
             self.wait_until_ready(["client"])
 
@@ -150,11 +154,20 @@ class Deployment:
         print(json.dumps(call), file=process.stdin, flush=True)
         return json.loads(process.stdout.readline())
 
+    def _connect_to_etcd(self):
+        if self.way != "servers":
+            return HTTPConnection(self._etcd, timeout=60)
+        certificate = self.folder / "certificates" / "orders.pem"
+        context = ssl.create_default_context(cafile=certificate)
+        context.load_cert_chain(certificate)
+        context.check_hostname = False  # the manual's certificates name no hosts
+        return HTTPSConnection(self._etcd, timeout=60, context=context)
+
     def etcd(self, call, **fields):
         """Return the status and body of a call. Like etcd's clients, repeat it during an election."""
         body = json.dumps({name: b64encode(text.encode()).decode() for name, text in fields.items()})
         for _ in range(20):
-            with closing(HTTPConnection(self._etcd, timeout=60)) as connection:
+            with closing(self._connect_to_etcd()) as connection:
                 connection.request("POST", f"/v3/kv/{call}", body)
                 response = connection.getresponse()
                 if response.status != 503:
