@@ -401,10 +401,11 @@ def find_growth(before):
 
 
 import_server()  # otherwise a background thread imports these modules at some point between the counts
+counts = Counter()
 with closing(globals()[ending]()) as rounds:
     for _ in range(WARM_UP_ROUNDS):
         next(rounds)
-        counts = count_all()
+        counts |= count_all()  # a listener that is being registered again lacks several objects
     for _ in range(ROUNDS):
         next(rounds)
     wait_until(lambda: not find_growth(counts), lambda: find_growth(counts))
