@@ -13,7 +13,7 @@ permissions:
 jobs:
   simulate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150  # a seed takes about 7 s of CPU, so one core would do
+    timeout-minutes: 150  # a seed takes about 13 s of CPU on a slow core, and the runner has four
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1  # v7.0.1
         with:

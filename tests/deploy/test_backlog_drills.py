@@ -247,15 +247,16 @@ async def test_low_space_of_all_members_ends_after_a_removal(tmp_path: Path) -> 
 
 @asynccontextmanager
 async def disks_with_spare_data(home: Path) -> AsyncIterator[SmallDisks]:
-    """Start members with a reserve of 128 MiB, a snapshot of 32 MiB, and room for a backlog of about 14 MiB.
+    """Start members with a reserve of 128 MiB, a snapshot of 32 MiB, and room for a backlog of about 11 MiB.
 
     If only 38 MiB are later free, a member can still lead, but neither admits a removal nor fits a snapshot of the
     backlog. With a reserve of 16 MiB it does both, but refuses other commands until it has replaced the snapshot.
+    That needs room for two snapshots of the backlog, which can be 3 MiB larger on a busy host.
     """
     async with started(SmallDisks(home, 128, a=1000, b=1000, c=1000)) as scene:
         await add_spare_data(scene, 33)
         await scene.until(lambda found: all(each["snapshot_index"] for each in found.values()), "the snapshots")
-        await scene.leave_free(128 + 32 + 14)
+        await scene.leave_free(128 + 32 + 11)
         yield scene
 
 
