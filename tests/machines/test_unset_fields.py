@@ -37,6 +37,7 @@ class Profile(pydantic.BaseModel):
 class Discount(pydantic.BaseModel):
     code: str
     rate: float = 0
+    fee: Decimal = pydantic.Field("1.5", validate_default=True)
 
 
 class Meeting(pydantic.BaseModel):

@@ -94,11 +94,16 @@ def _values_named(namespaces: Iterable[Mapping[Any, Any]], names: set[Any]) -> l
 def remove_constant_defaults(model: Any, form: dict[str, Any]) -> None:
     """Remove from the map of a model the unset fields to which the leader would give the same values."""
     for name, field in type(model).model_fields.items():
-        if name not in model.model_fields_set and _has_constant_default(field):
-            # `user.tags.append("new")` changes a field without setting it.
-            default = field.get_default(call_default_factory=True)
-            if first_difference(getattr(model, name), default, ignore=[Mismatch.SHARING]) is None:
-                form.pop(record_class(type(model)).stored_names[name], None)
+        if name not in model.model_fields_set and _has_constant_default(field) and not _is_changed(model, name, field):
+            form.pop(record_class(type(model)).stored_names[name], None)
+
+
+def _is_changed(model: Any, name: str, field: Any) -> bool:
+    """Return whether an unset field differs from its default, as it does after `user.tags.append("new")`."""
+    if field.validate_default or model.model_config.get("validate_default"):
+        return False  # the default is not the value; the caller of `remove_constant_defaults` compares the models
+    default = field.get_default(call_default_factory=True)
+    return first_difference(getattr(model, name), default, ignore=[Mismatch.SHARING]) is not None
 
 
 def _has_constant_default(field: Any) -> bool:
@@ -106,7 +111,7 @@ def _has_constant_default(field: Any) -> bool:
     factory = field.default_factory
     if isinstance(factory, type) and is_pydantic_class(factory):
         return all(map(_has_constant_default, pydantic_fields(factory).values()))
-    return factory in (None, list, dict, set, tuple, frozenset)
+    return factory in (None, list, dict, set, tuple, frozenset) and not field.is_required()
 
 
 def remove_unset_fields(value: Any, form: Any, depth_max: float) -> bool:
