@@ -6,8 +6,8 @@ import shutil
 import threading
 from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from urllib.request import urlopen
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
 
 import pytest
 
@@ -169,8 +169,11 @@ def test_prometheus_scrapes_a_member_over_tls(shell):
 
     def has_scraped():
         assert scraper.poll() is None, scraper.stderr.read()
-        with suppress(OSError), urlopen(f"http://{prometheus}/api/v1/targets") as response:
-            targets[:] = json.load(response)["data"]["activeTargets"]
+        with suppress(OSError), closing(HTTPConnection(prometheus)) as connection:
+            connection.request("GET", "/api/v1/targets")
+            with connection.getresponse() as response:
+                if response.status == 200:  # it answers 503 while it starts
+                    targets[:] = json.load(response)["data"]["activeTargets"]
         return targets and targets[0]["health"] != "unknown"
 
     block_until(has_scraped)
