@@ -144,9 +144,8 @@ def retry_early_if_lost(raft: Raft, role: Candidate) -> None:
     no member leads this term, so there is no reason to wait for the full timeout. If another candidate has won after
     all, the winner's first message arrives within one heartbeat interval.
     """
-    if not role.is_election_lost and len(raft.voters) - len(role.refusing_voters | raft.dead_members) < quorum_size(
-        len(raft.voters)
-    ):
+    possible_votes = set(raft.voters) - role.refusing_voters - raft.dead_members  # a dead member may have no vote
+    if not role.is_election_lost and len(possible_votes) < quorum_size(len(raft.voters)):
         role.is_election_lost = True
         raft.election_backoff_until_ms = raft.now
         role.deadline_ms = min(role.deadline_ms, raft.now + int(raft.config.heartbeat_ms * (1 + raft.random())))
