@@ -351,6 +351,7 @@ def test_election_is_lost_when_a_quorum_becomes_impossible(refusals: list[tuple[
     for name, term in refusals:
         member.receive(name, VoteResponse(term=term, granted=False))
     assert candidate_of(member).is_election_lost is is_lost
+    assert (member.raft.deadline_ms < deadline) is is_lost
 
 
 def test_dead_member_without_a_vote_does_not_make_a_candidate_give_up() -> None:
@@ -360,7 +361,6 @@ def test_dead_member_without_a_vote_does_not_make_a_candidate_give_up() -> None:
     member.persist()
     member.receive("b", VoteResponse(term=3, granted=False))
     assert not candidate_of(member).is_election_lost  # the vote of c may still be on its way to a slow disk
-    assert (member.raft.deadline_ms < deadline) is is_lost
 
 
 @pytest.mark.long
