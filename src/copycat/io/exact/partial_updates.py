@@ -2,7 +2,7 @@
 
 `UserUpdate(name="Ada")` is sent as {"name": "Ada"}, and not as {"name": "Ada", "email": None}. The leader then
 supplies the defaults, which costs time. Other arguments than such partial updates are therefore sent in that way only
-to a method that asks which fields were set.
+to a method that uses `exclude_unset` or `model_fields_set`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -31,7 +31,7 @@ def has_same_fields_set(value: Any, copy: Any) -> bool:
 
 
 def reads_fields_set(function: object, machine: type, models: Iterable[type]) -> bool:
-    """Return whether a method of `machine`, or any of the user's functions that it names, asks which fields were set.
+    """Return whether `function`, a method of `machine`, or its helpers use `exclude_unset` or `model_fields_set`.
 
     Args:
         models: The classes of the method's arguments, whose own methods it may call.
@@ -92,7 +92,7 @@ def _values_named(namespaces: Iterable[Mapping[Any, Any]], names: set[Any]) -> l
 
 
 def remove_constant_defaults(model: Any, form: dict[str, Any]) -> None:
-    """Remove from the map of a model the unset fields to which the leader would give the same values."""
+    """Remove a model's unset fields from `form`, its encoded dict, if the members can restore them from defaults."""
     for name, field in type(model).model_fields.items():
         if name not in model.model_fields_set and _has_constant_default(field) and not _is_changed(model, name, field):
             form.pop(record_class(type(model)).stored_names[name], None)

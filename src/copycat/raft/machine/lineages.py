@@ -55,7 +55,7 @@ class Lineages:
         self._early_calls: dict[tuple[int, str], tuple[StateMachine, int]] | None = None
 
     def start_term(self) -> None:
-        """Attribute the timers that fire next to the next leader that records its code, as at the start of a term."""
+        """Postpone the check of timers for edited code until the new leader has written its code digests to the log."""
         if self._early_calls is None:  # otherwise no leader has recorded its code for the earlier timers yet
             self._early_calls = {}
         self.is_term_ended = False

@@ -510,7 +510,7 @@ class Method:
         return data
 
     def _find_reader_of_unset_fields(self, codec: ValueCodec) -> bool:
-        """Return whether the class may ask which fields of the models in this method's arguments were set."""
+        """Return whether the state machine may use `exclude_unset` or `model_fields_set` on this method's arguments."""
         exact = self._exact(codec)
         if not exact.models:
             return False
