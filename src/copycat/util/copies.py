@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 T = TypeVar("T")
 
 DECODINGS_BEFORE_COPIER: Final = 16
-"""How many receivers decode an event before a copier is built for the rest. Building it costs a few decodings."""
+"""How many listeners each decode an event. Further listeners get copies, which are faster after a costly set-up."""
 
 _SCALAR_TYPES: Final = frozenset({str, bytes, int, bool, float, type(None)})
 _IMMUTABLE_TYPE_NAMES: Final = frozenset(  # by name, so that no program has to import these modules
