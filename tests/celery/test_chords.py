@@ -30,12 +30,15 @@ from tests.support.certificates import Certificates
 
 celery = pytest.importorskip("celery")
 
+from billiard.einfo import ExceptionInfo  # noqa: E402
 from celery import chain, chord, group  # noqa: E402
 from celery.app.task import Context  # noqa: E402
 from celery.exceptions import ChordError, Ignore, Reject, WorkerLostError  # noqa: E402
+from celery.worker.request import Request  # noqa: E402
 from kombu.exceptions import EncodeError  # noqa: E402
 
 from copycat.celery import Backend, chords, role  # noqa: E402
+from copycat.celery.backend_start import count_successes_of_lost_processes  # noqa: E402
 from copycat.celery.queues import StoredQueues  # noqa: E402
 from tests.celery import chord_shop  # noqa: E402
 from tests.celery.chord_shop import Shop  # noqa: E402
@@ -349,6 +352,41 @@ def test_success_that_a_task_has_stored_is_its_outcome_despite_a_later_state(sho
     shop.run_tasks()
 
     assert shop.read_notes() == [["body", ["stored"]]]
+
+
+def test_success_that_an_earlier_attempt_has_stored_is_the_outcome_of_a_task_that_raises_ignore(shop):
+    def report(task):
+        if task.request.retries:
+            raise Ignore
+        task.update_state(state="SUCCESS", meta="stored")
+        raise task.retry(countdown=0)
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["stored"]]]
+
+
+def test_success_that_a_task_has_stored_is_its_outcome_if_its_process_dies(shop):
+    def report(task):
+        task.update_state(state="SUCCESS", meta="stored")
+        raise SystemExit
+
+    task = define(shop, report)
+    result = chord([task.s().set(queue="a")])(shop.body.s())
+    count_successes_of_lost_processes()
+    (message,) = shop.take("a")
+    with pytest.raises(SystemExit):
+        shop.run(message)
+    try:
+        raise WorkerLostError
+    except WorkerLostError:
+        Request(message, app=shop.app, task=task).on_failure(ExceptionInfo())
+    shop.run_all()
+
+    # Before 5.7, Celery fails the task.
+    assert shop.read_notes() == ([["body", ["stored"]]] if hasattr(Request, "_success_was_stored") else [])
+    assert result.ready()
 
 
 @pytest.mark.parametrize("states", [["SUCCESS"], ["SUCCESS", "PROGRESS"]], ids=["one state", "two states"])

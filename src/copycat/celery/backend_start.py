@@ -4,6 +4,7 @@ Workers of other backends import this module too, so it must not import the rest
 """
 
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 from celery import bootsteps, signals
@@ -20,6 +21,30 @@ class PrepareBackend(bootsteps.Step):
         poll = worker.app.tasks["celery.chord_unlock"]
         poll.acks_late = True
         poll.reject_on_worker_lost = True
+        count_successes_of_lost_processes()
+
+
+@cache
+def count_successes_of_lost_processes() -> None:
+    """Count a header's task whose process dies after the task has stored SUCCESS itself.
+
+    Since 5.7, Celery neither fails nor repeats such a task, and sends no signal. A poll cannot tell it from a task that
+    is still running, and may return another value.
+    """
+    from celery.worker.request import Request
+
+    from copycat.celery.chords import RUNNING_TASK, WRITER_FIELD
+
+    if (read_success := getattr(Request, "_success_was_stored", None)) is None:
+        return
+
+    def read_and_count_success(request: Request) -> Any:
+        meta = read_success(request)
+        if meta and meta.get(WRITER_FIELD) == RUNNING_TASK:
+            request.task.backend._get_chords().count(request._context, meta["status"], meta["result"])
+        return meta
+
+    Request._success_was_stored = read_and_count_success
 
 
 @signals.worker_init.connect
