@@ -1,4 +1,4 @@
-"""Canaries in incremental work, which only seeds with tiny bounds or long scans can find."""
+"""Canaries in incremental work. Most need a seed with tiny bounds or long scans."""
 
 from tests.canaries.canary import Canary
 
@@ -19,6 +19,18 @@ INCREMENTAL = (
         after="if False:",
         danger="a member that was restored during a mass expiry diverges, and finished items come back",
         judges=("6", "21", "28", "30"),
+    ),
+    Canary(
+        name="A snapshot lists the feature levels in an order that differs between members",
+        module="copycat.raft.machine.snapshot",
+        before="levels = [[SnapshotRecordKind.LEVELS, sorted(context.levels.items())]] if context.levels else []",
+        # A state check passes no marks. It keeps the right order, so that only invariant 28 can find this bug.
+        after="""
+        pairs = sorted(context.levels.items(), key=lambda pair: hash((id(context), pair)))
+        levels = [[SnapshotRecordKind.LEVELS, pairs if marks != () else sorted(pairs)]] if pairs else []
+        """,
+        danger="members with the same state write different snapshots",
+        judges=("28",),
     ),
     Canary(
         name="A quota refuses a batch by its estimate",
