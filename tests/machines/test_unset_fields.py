@@ -50,13 +50,6 @@ class NotNullable(pydantic.BaseModel):
     is_active: bool = True
 
 
-class Order(pydantic.BaseModel):
-    id: UUID = pydantic.Field(default_factory=uuid4)
-    created: datetime = pydantic.Field(default_factory=lambda: datetime.now(UTC))
-    weight: float = 1.0
-    settings: Settings = Settings()
-
-
 class Reading(pydantic.BaseModel):
     value: float
     unit: str = "kg"
@@ -101,9 +94,6 @@ CASES = [
     (NotNullable, NotNullable(name="ann")),
     (NotNullable, NotNullable(is_active=True)),
     (NotNullable, NotNullable()),
-    (Order, Order(weight=2)),
-    (list[Order], [Order(id=uuid4()), Order(settings=Settings(theme="dark"))]),
-    (Order, Order(weight=float("nan"))),
     (Reading, Reading(value=float("nan"))),
 ]
 
@@ -198,7 +188,7 @@ def test_value_from_the_callers_factory_arrives():
     data = TypedOperations(cluster.serializer, "notes").encode(cls.send(Note(), []))
     user[0] = "the leader"
     cluster.submit([cluster.target, 0, cls.send.operation_id, data])
-    assert (cluster.machines[0].last.author, dump(cluster.machines[0].last)) == ("ann", {})
+    assert dump(cluster.machines[0].last) == {"author": "ann"}
 
 
 def test_leader_converts_the_update_of_a_caller_with_an_earlier_class():

@@ -502,7 +502,7 @@ class Method:
                 shorter = exact.omit_unset_fields(arguments, data)
             if shorter:
                 if next(self._sampled_calls) and len(shorter) < _SAMPLE_BYTES_MAX:
-                    copies = exact.decode_as_caller(shorter, self._tuple_kinds[-1])
+                    copies = codec.decode_value(shorter, self._tuple_kinds[-1])
                     _warn_of_losses(codec, arguments, self.kinds, self._places[:-1], copies)
                 return shorter
         if next(self._sampled_calls) and len(data) < _SAMPLE_BYTES_MAX:
