@@ -367,6 +367,20 @@ def test_success_that_an_earlier_attempt_has_stored_is_the_outcome_of_a_task_tha
     assert shop.read_notes() == [["body", ["stored"]]]
 
 
+def test_task_that_raises_ignore_does_not_take_the_result_of_another_chord_with_its_id(shop):
+    def report(task, value):
+        if value == "ignored":
+            raise Ignore
+        return value
+
+    task = define(shop, report)
+    for value in ("first", "ignored"):
+        chord([task.s(value).set(task_id="fixed")])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["first"]]]
+
+
 def test_success_that_a_task_has_stored_is_its_outcome_if_its_process_dies(shop):
     def report(task):
         task.update_state(state="SUCCESS", meta="stored")
