@@ -52,9 +52,10 @@ ERRORS = {
     "ENOSPC": "pwrite64 ftruncate fsync fdatasync mkdirat rename renameat bind epoll_ctl",
     "ENOLCK": "flock",
     "ENOMEM": "mmap mprotect mremap openat newfstatat statx fstat fstatfs readlink getdents64 getcwd pread64 chmod "
-    "unlink unlinkat close_range clone clone3 vfork execve socket bind accept4 sendto sendmsg recvfrom epoll_ctl poll",
+    "unlink unlinkat close_range clone clone3 vfork execve socket bind accept4 sendto sendmsg recvfrom epoll_ctl poll "
+    "ppoll stat lstat fchmod",
     "EINTR": "openat read write pread64 pwrite64 ftruncate fsync fdatasync flock fstatfs accept4 connect sendto "
-    "sendmsg recvfrom epoll_wait epoll_pwait poll getrandom wait4 io_uring_enter",
+    "sendmsg recvfrom epoll_wait epoll_pwait poll ppoll getrandom wait4 io_uring_enter",
 }
 """The calls that can have each error on a host that is short of something."""
 
@@ -62,7 +63,8 @@ NEVER_FAIL = (
     "epoll_change "
     "brk close dup2 exit exit_group fcntl futex getpid gettid geteuid getuid getegid getgid getgroups getsockname "
     "getpeername getsockopt setsockopt ioctl listen lseek madvise munmap prlimit64 rseq rt_sigaction rt_sigprocmask "
-    "rt_sigreturn set_robust_list setsid chdir shutdown uname clock_nanosleep clock_gettime sched_yield sysinfo"
+    "rt_sigreturn set_robust_list setsid chdir shutdown uname clock_nanosleep clock_gettime sched_yield sysinfo "
+    "prctl sched_getaffinity"
 )
 """Not for that reason. `brk` has no errors: the C library asks `mmap` next, which fails here."""
 
