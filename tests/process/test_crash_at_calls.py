@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from copycat.raft.server.storage.disk import EXIT_STATUS
+from copycat.raft.server.storage.disk import EXIT_STATUS, HALTED_EXIT_STATUS
 from tests.support.process_cluster import Numbers, ProcessCluster, client_of
 
 
@@ -40,7 +40,7 @@ FEWEST = {"openat": 8, "pwrite64": 15, "fdatasync": 15, "fsync": 3, "renameat": 
 
 CALLS = tuple(FEWEST)
 KILL, FAIL = "signal=SIGKILL", "error=EIO"
-STATUSES = {KILL: (-9,), FAIL: (EXIT_STATUS, 1)}  # 1: the server could not even start
+STATUSES = {KILL: (-9,), FAIL: (EXIT_STATUS, HALTED_EXIT_STATUS, 1)}  # the last two: it could not even start
 PUTS = 12
 SEGMENT = "copycat-00000001-00000000000000000001.log"
 FILES = ("lock", *(name + end for name in ("metadata-a", "metadata-b", SEGMENT) for end in ("", ".tmp")))
@@ -72,6 +72,14 @@ async def put_all(cluster: ProcessCluster) -> list[int | None]:
         return found
 
 
+def only_optional_calls_failed(directory: Path) -> bool:
+    """Return whether the injected errors, if any, have only concerned `.gitignore`, which a server can do without."""
+    lines = [line for line in (directory / "trace").read_text().splitlines() if "INJECTED" in line]
+    # The server lists the directory before it writes that file.
+    is_missing = not (directory / "a" / ".gitignore").exists()
+    return all(".gitignore" in line or (is_missing and "O_DIRECTORY" in line) for line in lines)
+
+
 async def happens(directory: Path, injection: Injection) -> bool:
     """Put while that is to happen, and go on when the server is back. Returns whether it did happen."""
     trace = directory / "trace"
@@ -83,20 +91,29 @@ async def happens(directory: Path, injection: Injection) -> bool:
             while cluster.is_running("a") and not putting.done():
                 await asyncio.wait((putting,), timeout=0.02)
             has_ended = not cluster.is_running("a")
-            assert has_ended or "INJECTED" not in trace.read_text(), f"it went on after {injection}"
+            assert has_ended or only_optional_calls_failed(directory), f"it went on after {injection}"
             if has_ended:
                 status = await cluster.ended("a")
                 assert status in STATUSES[injection.effect], f"exit status {status} after {injection}"
                 cluster.wrapper = ()
                 cluster.start()
             assert await putting == [None, *range(PUTS - 1)], f"after {injection}"
-        assert await cluster.hang_up("a") == 0
+        status = await cluster.hang_up("a")
+        is_injected = has_ended or status != 0 or "INJECTED" in trace.read_text()
+        if is_injected and not has_ended:  # the fault may have hit the shutdown
+            assert status in (0, *STATUSES[injection.effect]), f"exit status {status} after {injection}"
+            cluster.wrapper = ()
+            cluster.start()
+            async with client_of(cluster) as client:
+                assert await (await client.create("numbers", Numbers)).get("key") == PUTS - 1, f"after {injection}"
+            status = await cluster.hang_up("a")
+        assert status == 0
     except BaseException as error:
         error.add_note(f"{injection}\n{cluster.logs()}")
         raise
     finally:
         cluster.kill()
-    return has_ended
+    return is_injected
 
 
 @pytest.mark.long
