@@ -1,6 +1,7 @@
 """A client's text stays text in a log."""
 
 import json
+import errno
 import logging
 import sys
 
@@ -33,3 +34,13 @@ def test_text_in_a_message_or_any_linked_error_cannot_forge_a_line(formatter: lo
 
 def test_json_record_keeps_the_text_of_its_message() -> None:
     assert json.loads(JsonFormatter("a").format(record_with_linked_errors()))["message"] == f"message {TEXT}"
+
+
+def test_record_keeps_its_exception_if_the_traceback_cannot_be_formatted(monkeypatch):
+    def fail_to_import(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("copycat.raft.log_format.TracebackException", fail_to_import)
+    record = logging.makeLogRecord({"msg": "failed", "exc_info": (ValueError, ValueError("a\nb"), None)})
+
+    assert EscapingFormatter().format(record) == "failed\nValueError: a\\nb"
