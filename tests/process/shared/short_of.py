@@ -14,7 +14,6 @@ import os
 import signal
 import socket
 import sys
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -103,8 +102,8 @@ def live(role: str, directory: str, calls: list[str], test: socket.socket) -> No
     announce(calls, test)
     try:
         {"keeper": keeper.main, "starter": start_keeper}.get(role, work)(directory)
-    except Exception:  # of a keeper, its program tells the worker
-        traceback.print_exc()
+    except Exception as error:  # of a keeper, its program tells the worker in the same way
+        os.write(2, f"{type(error).__name__}: {error}\n".encode())
 
 
 def main() -> None:

@@ -74,7 +74,7 @@ LASTING_SECONDS = 0.3
 
 REASONS = {
     "EAGAIN": ["can't start new thread"],
-    "ENOMEM": ["can't start new thread", "MemoryError"],
+    "ENOMEM": ["can't start new thread", "MemoryError", "No module named"],  # importlib hides the error of a `stat`
     "ENOSPC": ["no room on the disk"],
 }
 """Other words for each than the system's."""
@@ -139,6 +139,8 @@ class InterceptedProcess:
     def _fails(self, name: str, thread: int, first: int) -> bool:
         if name in WITH_FILES and first <= 2:
             return False  # it talks to this test
+        if name == "write" and "eventfd" in os.path.realpath(f"/proc/{thread}/fd/{first}"):
+            return False  # this write never blocks, so no signal can interrupt it, and libuv would abort
         if self._has_executed and not os.path.exists(f"/proc/{self.pid}/task/{thread}"):
             return False  # another program's
         self._has_executed |= name == "execve"
