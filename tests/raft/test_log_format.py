@@ -1,7 +1,7 @@
 """A client's text stays text in a log."""
 
-import json
 import errno
+import json
 import logging
 import sys
 
