@@ -74,7 +74,8 @@ LASTING_SECONDS = 0.3
 
 REASONS = {
     "EAGAIN": ["can't start new thread"],
-    "ENOMEM": ["can't start new thread", "MemoryError", "No module named"],  # importlib hides the error of a `stat`
+    # Python hides the error of a `stat` that looks for a module or for the interpreter.
+    "ENOMEM": ["can't start new thread", "MemoryError", "No module named", "this program embeds Python"],
     "ENOSPC": ["no room on the disk"],
 }
 """Other words for each than the system's."""
