@@ -26,7 +26,7 @@ class PrepareBackend(bootsteps.Step):
 
 @cache
 def count_successes_of_lost_processes() -> None:
-    """Count a header's task whose process dies after the task has stored SUCCESS itself.
+    """Make Celery tell a chord about a task that has stored SUCCESS itself, and whose process has then died.
 
     Since 5.7, Celery neither fails nor repeats such a task, and sends no signal. A poll cannot tell it from a task that
     is still running, and may return another value.
