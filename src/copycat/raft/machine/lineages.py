@@ -55,7 +55,10 @@ class Lineages:
         self._early_calls: dict[tuple[int, str], tuple[StateMachine, int]] | None = None
 
     def start_term(self) -> None:
-        """Postpone the check of timers for edited code until the new leader has written its code digests to the log."""
+        """Begin a term, in which timers may fire before the log says which code the new leader runs.
+
+        Whether such a timer has run other code than the leader's is decided once the log says so.
+        """
         if self._early_calls is None:  # otherwise no leader has recorded its code for the earlier timers yet
             self._early_calls = {}
         self.is_term_ended = False
