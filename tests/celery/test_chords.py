@@ -367,18 +367,25 @@ def test_success_that_an_earlier_attempt_has_stored_is_the_outcome_of_a_task_tha
     assert shop.read_notes() == [["body", ["stored"]]]
 
 
-def test_task_that_raises_ignore_does_not_take_the_result_of_another_chord_with_its_id(shop):
-    def report(task, value):
-        if value == "ignored":
-            raise Ignore
-        return value
+@pytest.mark.parametrize(
+    ("first", "second", "bodies"), [("returns", "ignores", 1), ("stores", "ignores", 1), ("returns", "stores", 2)]
+)
+def test_task_with_the_id_of_another_chords_task_ends_its_chord_only_if_it_has_stored_a_state(
+    shop, first, second, bodies
+):
+    def report(task, action):
+        if action == "returns":
+            return "value"
+        if action == "stores":
+            task.update_state(state="SUCCESS", meta="value")
+        raise Ignore
 
     task = define(shop, report)
-    for value in ("first", "ignored"):
-        chord([task.s(value).set(task_id="fixed")])(shop.body.s())
+    for action in (first, second):
+        chord([task.s(action).set(task_id="fixed")])(shop.body.s())
     shop.run_tasks()
 
-    assert shop.read_notes() == [["body", ["first"]]]
+    assert shop.read_notes() == [["body", ["value"]]] * bodies
 
 
 def test_success_that_a_task_has_stored_is_its_outcome_if_its_process_dies(shop):

@@ -66,6 +66,8 @@ WRITER_FIELD: Final = "copycat_writer"
 """The field of a header task's state that holds the id of its chord, or `RUNNING_TASK`."""
 RUNNING_TASK: Final = "task"
 """The writer of a finished state that a task has stored itself. The task may still return another value."""
+CHORD_FIELD: Final = "copycat_chord"
+"""The field that holds the id of the chord if the writer is `RUNNING_TASK`."""
 
 RECORD_TTL_SECONDS: Final = 30 * 86400.0
 """How long an outcome lasts at most, and how long the record of an unfinished chord outlasts its latest poll."""
