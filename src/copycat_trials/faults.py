@@ -212,8 +212,9 @@ def _restart_with_slow_replay(cluster: SimulatedCluster, member: str, seconds: f
 # -- the network -------------------------------------------------------------------------------------------------------
 
 
-def _draw_partition(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
-    names = picker.hosts()
+def _draw_partition(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
+    if len(names := picker.hosts()) < 2:
+        return None
     at = picker.rng.randrange(1, len(names))
     there = picker.cluster.there()
     members = [name for name in names if name in there]
@@ -364,10 +365,15 @@ def _stall_leader(
     cluster.later(awake / 4, pause_leader)
 
 
-def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentValue]:
-    """Draw the source and target of a link. At least one is a member, because clients do not connect to each other."""
+def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentValue] | None:
+    """Draw the source and target of a link, or return None if a sole member has no live client.
+
+    At least one end is a member, because clients do not connect to each other.
+    """
     member = picker.rng.choice(picker.cluster.there())
-    pair = [member, next(name for name in picker.hosts() if name != member)]
+    if (other := next((name for name in picker.hosts() if name != member), None)) is None:
+        return None
+    pair = [member, other]
     picker.rng.shuffle(pair)
     return {"source": pair[0], "target": pair[1]}
 
@@ -375,7 +381,8 @@ def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentVal
 def _draw_flapping_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     down = picker.seconds(0.05, 1)
     up = picker.seconds(0.05, 1)
-    return {**draw_link(picker), "down": down, "up": up, "times": float(picker.rng.randrange(2, 8))}
+    link = draw_link(picker)
+    return link and {**link, "down": down, "up": up, "times": float(picker.rng.randrange(2, 8))}
 
 
 def _flap_link(cluster: SimulatedCluster, source: str, target: str, down: float, up: float, times: float) -> None:
@@ -389,7 +396,8 @@ def _flap_link(cluster: SimulatedCluster, source: str, target: str, down: float,
 
 def _draw_slow_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
     rate = picker.rng.choice((0.0, 20_000.0, 200_000.0))
-    return {**draw_link(picker), "latency": picker.seconds(0.02, 0.5), "rate": rate}
+    link = draw_link(picker)
+    return link and {**link, "latency": picker.seconds(0.02, 0.5), "rate": rate}
 
 
 def _degrade_network(cluster: SimulatedCluster, stall: float, cut: float) -> EndFaultCallback:

@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import Callable
 from itertools import repeat
+from random import Random
 
 import pytest
 
 from copycat.collections import DistributedMap
 from copycat.testing.simulator.cluster import SimulatedCluster, simulate
 from copycat_trials.faults import FAULTS
-from copycat_trials.nemesis import Action, Nemesis
+from copycat_trials.nemesis import Action, FaultArgumentPicker, Nemesis
 
 SECONDS = 9.0
 QUICK = {"kill", "partition", "rot"}
@@ -91,3 +92,13 @@ def test_faults_can_target_hosts_that_are_already_down(kind: str) -> None:
     _, actions, _ = run(lambda _, it: it.replay([*dead, *drawn]))
 
     assert len(actions) == len(dead) + len(drawn)
+
+
+def test_sole_member_without_clients_gets_no_fault_that_needs_a_second_host() -> None:
+    async def scenario(cluster: SimulatedCluster) -> set[str]:
+        pickers = [FaultArgumentPicker(cluster, Random(seed), 3) for seed in range(10)]
+        return {name for name, fault in FAULTS.items() for picker in pickers if fault.draw(picker) is not None}
+
+    possible = simulate(scenario, members=1)
+    assert "kill" in possible
+    assert "partition" not in possible
