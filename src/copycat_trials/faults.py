@@ -532,6 +532,8 @@ def _lose_acknowledged_data(
     if kind == "copy" and not others:
         # A rolled-back sole voter leads until another member reaches it. See docs/topics/durability.md.
         return
+    if kind == "copy" and len(others) == 1 and cluster.membership.is_last_entry_a_change:
+        return  # if another fault then damages the copy's last record, it is that of a sole voter, and rightly halts
     late = [name for name in others if name != leader][:1] if strike and leader in others else []
     heal = cluster.partition(late, [name for name in nodes if name not in late], refusing=True)
 
