@@ -237,6 +237,23 @@ def test_host_suspend_advances_boot_time_but_not_monotonic_time() -> None:
     run(main)
 
 
+def test_overlapping_suspensions_count_their_common_time_once() -> None:
+    async def main(loop: VirtualLoop) -> None:
+        host, seen = Host(loop, "a"), list[float]()
+        host.start(tick(seen))
+        await asyncio.sleep(1.5)
+        host.suspend(6)
+        await asyncio.sleep(2)
+        host.suspend(8)
+        host.suspend(1)
+        await asyncio.sleep(8.6)
+        assert seen == [0, 1, 2]
+        assert host.clock.monotonic() == pytest.approx(2.1)
+        await host.cancel_remaining_tasks()
+
+    run(main)
+
+
 def test_simulated_clock_does_not_count_busy_time_twice() -> None:
     now = 10.0
     clock = SimulatedClock(lambda: now, rate=2)
