@@ -1,5 +1,6 @@
 """Tests that the linearizability models match the resources in the result and effect of every operation."""
 
+from random import Random
 from typing import Any
 
 import pytest
@@ -305,6 +306,35 @@ def test_indeterminate_acquire_does_not_block_other_semaphore_holders() -> None:
 
     assert check([lost, op("lock", 1, 2, (3, 3), 7)], SemaphoreModel())
     assert not check([lost, op("lock", 1, 2, (3, 3), 7), op("lock", 3, 4, (1, 3), 8)], SemaphoreModel())
+
+
+@pytest.mark.parametrize("is_last_reader_lost", [True, False])
+def test_semaphore_history_with_many_doubtful_holders_is_decided(is_last_reader_lost: bool) -> None:
+    readers = [op("lock", 3 * n, 3 * n + 1, (1, 99), n + 1) for n in range(40)]
+    losses = [op("lost", 3 * n + 2, None, n + 1) for n in range(40 if is_last_reader_lost else 39)]
+
+    verdict = check([*readers, *losses, op("lock", 200, 201, (99, 99), 50)], SemaphoreModel(), steps_max=10_000)
+
+    assert (bool(verdict), verdict.undecided) == (is_last_reader_lost, ())
+
+
+def test_early_releases_do_not_change_the_verdict_on_a_semaphore() -> None:
+    class Unpruned(SemaphoreModel):
+        _find_early = Model._find_early
+
+    verdicts = []
+    for rng in map(Random, range(500)):
+        history = []
+        for token in range(1, 5):
+            begun = 4 * token + rng.randrange(4)
+            history.append(op("lock", begun, begun + rng.randint(1, 6), (rng.randint(1, 3), 3), token))
+            for _ in range(rng.randint(0, 2)):
+                at, f = begun + rng.randint(-2, 8), rng.choice(("lost", "unlock"))
+                is_known = rng.random() < 0.3
+                history.append(op(f, at, at + 2, token, rng.random() < 0.7) if is_known else op(f, at, None, token))
+        verdicts.append(bool(check(history, SemaphoreModel())))
+        assert verdicts[-1] == bool(check(history, Unpruned())), history
+    assert 20 < sum(verdicts) < 480
 
 
 # -- the queue ---------------------------------------------------------------------------------------------------------

@@ -108,6 +108,11 @@ class Model(Generic[S]):
         """Return the key of the independent part of the resource that `operation` uses, or WHOLE for all parts."""
         return operation.key
 
+    def _find_early(self, operations: list[Operation]) -> list[Operation]:
+        """Return the operations that never make another one of `operations` impossible. See `early`."""
+        names = self.reads | self.early
+        return [each for each in operations if each.f in names]
+
     def expected(self, state: S, operation: Operation) -> str:
         """Return a phrase for failure reports that explains which result `operation` should have had in `state`."""
         result, _ = self.apply(state, operation)
@@ -262,7 +267,7 @@ class _LinearizationSearch(Generic[S]):
     def __init__(self, operations: list[Operation], model: Model[S], steps_max: int) -> None:
         self.steps = 0
         self._model = model
-        self._greedily_ordered_names = model.reads | model.early
+        self._greedily_ordered_ids = {*map(id, model._find_early(operations))}
         self._steps_max = steps_max
         self._completed_operations = [each for each in operations if each.ended is not None]
         self._completion_positions = [each.ended for each in operations if each.ended is not None]
@@ -320,7 +325,7 @@ class _LinearizationSearch(Generic[S]):
                 if any(each & used == each for each in before):
                     continue
                 before.append(used)
-                if self._operation_by_number(move).f in self._greedily_ordered_names:
+                if id(self._operation_by_number(move)) in self._greedily_ordered_ids:
                     moves = iter(())  # if any valid order exists, one continues with this move
                 back.append((move, state, ordered_prefix_length, ordered_mask, unknown_mask, line, moves))
                 (ordered_prefix_length, ordered_mask, state), unknown_mask, line = place, used, (move, line)

@@ -298,6 +298,13 @@ class SemaphoreModel(Model[SemaphoreState]):
                 return state if operation.result is UNSTATED and operation.f == "unlock" else IMPOSSIBLE
         raise self.stranger(operation)
 
+    def _find_early(self, operations: list[Operation]) -> list[Operation]:
+        # Freeing permits can only contradict a completed release of the same token. Without this rule, the search would
+        # try each subset of the holders that may have lost their permits.
+        releases = [each for each in operations if each.f in ("unlock", "lost")]
+        released = {each.argument for each in releases if each.ended is not None}
+        return [*super()._find_early(operations), *(each for each in releases if each.argument not in released)]
+
     def expected(self, state: SemaphoreState, operation: Operation) -> str:
         held, last = state
         if operation.f == "lock":
