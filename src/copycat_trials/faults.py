@@ -378,7 +378,7 @@ def draw_link(picker: FaultArgumentPicker[FaultTarget]) -> dict[str, ArgumentVal
     return {"source": pair[0], "target": pair[1]}
 
 
-def _draw_flapping_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
+def _draw_flapping_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     down = picker.seconds(0.05, 1)
     up = picker.seconds(0.05, 1)
     link = draw_link(picker)
@@ -394,7 +394,7 @@ def _flap_link(cluster: SimulatedCluster, source: str, target: str, down: float,
         cluster.later(at + down, cluster.network.unblock, source, target)
 
 
-def _draw_slow_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments:
+def _draw_slow_link(picker: FaultArgumentPicker[FaultTarget]) -> Arguments | None:
     rate = picker.rng.choice((0.0, 20_000.0, 200_000.0))
     link = draw_link(picker)
     return link and {**link, "latency": picker.seconds(0.02, 0.5), "rate": rate}
