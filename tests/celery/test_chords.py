@@ -38,8 +38,8 @@ from celery.worker.request import Request  # noqa: E402
 from kombu.exceptions import EncodeError  # noqa: E402
 
 from copycat.celery import Backend, chords, role  # noqa: E402
-from copycat.celery.backend_start import count_successes_of_lost_processes  # noqa: E402
 from copycat.celery.queues import StoredQueues  # noqa: E402
+from copycat.celery.results import count_successes_of_lost_processes  # noqa: E402
 from tests.celery import chord_shop  # noqa: E402
 from tests.celery.chord_shop import Shop  # noqa: E402
 

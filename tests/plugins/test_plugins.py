@@ -26,6 +26,7 @@ PLUGINS = ("celery", "channels", "django", "limits")
 OF_FRAMEWORKS = {
     *("_callbacks", "_parent_pid", "_consume_from", "_reload_current_worker", "_ready", "_pending_operations"),
     *("_cache", "_maybe_set_cache", "_maybe_reraise_parent_error", "_failed_join_report"),
+    *("_success_was_stored", "_context"),
 }
 """Private names of Celery, kombu and billiard, which offer no others."""
 LARGE = "x" * (1 << 20)
