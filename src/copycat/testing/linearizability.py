@@ -109,7 +109,10 @@ class Model(Generic[S]):
         return operation.key
 
     def _find_early(self, operations: list[Operation]) -> list[Operation]:
-        """Return the operations that never make another one of `operations` impossible. See `early`."""
+        """Return the operations that the search may order as early as possible, without trying later positions.
+
+        That is safe for an operation if applying it sooner cannot invalidate the result of any other operation.
+        """
         names = self.reads | self.early
         return [each for each in operations if each.f in names]
 
