@@ -354,6 +354,17 @@ def test_success_that_a_task_has_stored_is_its_outcome_despite_a_later_state(sho
     assert shop.read_notes() == [["body", ["stored"]]]
 
 
+def test_state_that_a_task_has_stored_through_the_backend_ends_its_chord_without_a_poll(shop):
+    def report(task):
+        task.backend.mark_as_done(task.request.id, "stored")
+        raise Ignore
+
+    chord([define(shop, report).s()])(shop.body.s())
+    shop.run_tasks()
+
+    assert shop.read_notes() == [["body", ["stored"]]]
+
+
 def test_success_that_an_earlier_attempt_has_stored_is_the_outcome_of_a_task_that_raises_ignore(shop):
     def report(task):
         if task.request.retries:
