@@ -11,6 +11,7 @@ import asyncio
 import logging
 import os
 import signal
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -86,6 +87,19 @@ class Store(StateMachine, name="benchmarks.store", pickle=True):
         return len(padding)
 
 
+def resident_mib(process_id: int, field: str) -> float:
+    status = Path(f"/proc/{process_id}/status").read_text()
+    return int(status.partition(f"{field}:")[2].split()[0]) / 1024
+
+
+def build_and_measure_state(kind: str, count: int) -> float:
+    """Return the MiB by which a state grows this process, which must not have freed much memory before."""
+    store = Store()
+    before = resident_mib(os.getpid(), "VmRSS")
+    store.fill(kind, 0, count)
+    return resident_mib(os.getpid(), "VmRSS") - before
+
+
 class MeasuredCluster(LocalCluster):
     """Three members that take snapshots often, and whose leader survives the pauses."""
 
@@ -98,8 +112,7 @@ class MeasuredCluster(LocalCluster):
 
     def memory_mib(self, name: str, field: str) -> float:
         """Return a member's current ("VmRSS") or peak ("VmHWM") resident memory."""
-        status = Path(f"/proc/{self.process_id(name)}/status").read_text()
-        return int(status.partition(f"{field}:")[2].split()[0]) / 1024
+        return resident_mib(self.process_id(name), field)
 
     def reset_peak(self, name: str) -> None:
         Path(f"/proc/{self.process_id(name)}/clear_refs").write_text("5")
@@ -178,6 +191,10 @@ async def measure(cluster: MeasuredCluster, kind: str, count: int) -> tuple[floa
         snapshots = asyncio.create_task(cluster.cause_snapshots(follower, store, 2))
         forked = await asyncio.to_thread(peak_mib_until, snapshots.done, cluster.process_id(follower))
         await snapshots
+    if kind != "map":
+        # A member may copy a user's state at any time, and keep the freed memory, which would lower every ratio.
+        with ProcessPoolExecutor(1) as pool:
+            state = pool.submit(build_and_measure_state, kind, count).result()
     return state, [start - empty, snapshot - empty, install - empty, forked - empty_proportional]
 
 
@@ -190,7 +207,6 @@ def main() -> None:
         parser.error(f"no state has {options.word!r} in its name")
     logging.disable(logging.WARNING)
     print("| State | MiB | Start | Snapshot | Install | Snapshot in a child |\n|---|---|---|---|---|---|")
-    sizes: dict[str, float] = {}
     for name, (kind, count) in states.items():
         with TemporaryDirectory(prefix="copycat-benchmark-") as directory:
             cluster = MeasuredCluster(Path(directory))
@@ -199,8 +215,6 @@ def main() -> None:
                 state, peaks = asyncio.run(measure(cluster, kind, count))
             finally:
                 cluster.kill()
-        # Both readings of a pickled state can include the freed memory of a pickle, which would shrink all factors.
-        state = sizes[kind] = min(state, sizes.get(kind.removeprefix("pickled "), state))
         print(f"| {name} | {state:.0f} |", *(f"{peak / state:.1f} |" for peak in peaks), flush=True)
 
 
