@@ -93,7 +93,10 @@ def resident_mib(process_id: int, field: str) -> float:
 
 
 def build_and_measure_state(kind: str, count: int) -> float:
-    """Return the MiB by which a state grows this process, which must not have freed much memory before."""
+    """Build a state, and return the growth of this process's resident memory, in MiB.
+
+    Call this in a new process. An older one would reuse freed memory, so the state would seem smaller.
+    """
     store = Store()
     before = resident_mib(os.getpid(), "VmRSS")
     store.fill(kind, 0, count)
@@ -192,7 +195,7 @@ async def measure(cluster: MeasuredCluster, kind: str, count: int) -> tuple[floa
         forked = await asyncio.to_thread(peak_mib_until, snapshots.done, cluster.process_id(follower))
         await snapshots
     if kind != "map":
-        # A member may copy a user's state at any time, and keep the freed memory, which would lower every ratio.
+        # The member's resident memory can include a freed copy of the state, so measure the state elsewhere.
         with ProcessPoolExecutor(1) as pool:
             state = pool.submit(build_and_measure_state, kind, count).result()
     return state, [start - empty, snapshot - empty, install - empty, forked - empty_proportional]

@@ -109,9 +109,10 @@ class Model(Generic[S]):
         return operation.key
 
     def _find_early(self, operations: list[Operation]) -> list[Operation]:
-        """Return the operations that the search may order as early as possible, without trying later positions.
+        """Return the operations that can be linearized at the first point where they are valid, such as reads.
 
-        That is safe for an operation if applying it sooner cannot invalidate the result of any other operation.
+        The linearizability check tries no later point for them, which shortens its search. That is safe for an
+        operation if applying it sooner cannot invalidate the result of any other operation.
         """
         names = self.reads | self.early
         return [each for each in operations if each.f in names]
